@@ -156,6 +156,18 @@ impl Batch {
     /// # Errors
     /// Any of [`Error`] but [`Error::MaxTimestampMismatch`].
     pub fn inspect(&self, limits: &Limits) -> Result<Inspection> {
+        self.inspect_as(limits, true)
+    }
+
+    /// As [`Batch::inspect`], for a batch whose offsets may be without a record, all of them too.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn inspect_sparse(&self, limits: &Limits) -> Result<Inspection> {
+        self.inspect_as(limits, false)
+    }
+
+    fn inspect_as(&self, limits: &Limits, is_dense: bool) -> Result<Inspection> {
         let size = self.bytes.len();
         if size > limits.max_batch_bytes {
             return Err(Error::BatchTooLarge {
@@ -165,10 +177,10 @@ impl Batch {
         }
         self.check_counts(limits)?;
         self.check_producer()?;
-        if self.header.record_count == 0 {
+        if is_dense && self.header.record_count == 0 {
             return Err(Error::EmptyBatch);
         }
-        if self.header.record_count - 1 != self.header.last_offset_delta {
+        if is_dense && self.header.record_count - 1 != self.header.last_offset_delta {
             return Err(Error::InvalidHeader {
                 field: "last_offset_delta",
                 value: i64::from(self.header.last_offset_delta),
@@ -188,14 +200,17 @@ impl Batch {
             uncompressed_len: data.len(),
             null_keys: 0,
         };
-        let mut at = 0;
-        for delta in 0..self.header.record_count {
-            let index = delta as usize;
+        let (mut at, mut delta) = (0, -1);
+        // Offsets without a record.
+        let spare =
+            i64::from(self.header.last_offset_delta) + 1 - i64::from(self.header.record_count);
+        for index in 0..self.header.record_count as usize {
             let raw = walk::record(data, at, index, limits)?;
             let invalid = |flaw| Error::InvalidRecord { index, flaw };
-            if raw.offset_delta != delta {
+            if raw.offset_delta <= delta || i64::from(raw.offset_delta) > index as i64 + spare {
                 return Err(invalid(RecordFlaw::OffsetOutOfOrder));
             }
+            delta = raw.offset_delta;
             let timestamp = self
                 .header
                 .base_timestamp
@@ -213,7 +228,9 @@ impl Batch {
                 extra: data.len() - at,
             });
         }
-        if self.header.timestamp_type() == TimestampType::LogAppendTime {
+        if self.header.timestamp_type() == TimestampType::LogAppendTime
+            || self.header.record_count == 0
+        {
             found.max_timestamp = self.header.max_timestamp;
             found.max_timestamp_offset_delta = 0;
         }

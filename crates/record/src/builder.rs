@@ -7,8 +7,8 @@ use crate::header::{
     NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_SEQUENCE, TRANSACTIONAL_BIT, UNCHECKED_LEN,
 };
 use crate::{
-    Batch, BatchHeader, Codec, Error, Header, Limits, ProducerStamp, Record, Result, TimestampMs,
-    TimestampType, varint,
+    Batch, BatchHeader, Codec, Error, Header, Limits, ProducerStamp, Record, RecordFlaw, Result,
+    TimestampMs, TimestampType, varint,
 };
 
 /// How a [`BatchBuilder`] builds.
@@ -48,6 +48,8 @@ pub struct BatchBuilder {
     /// Room for the header, then the records.
     buffer: BytesMut,
     count: usize,
+    /// Offsets that it takes: one for each record, and those that were left out.
+    offsets: usize,
     base_timestamp: TimestampMs,
     max_timestamp: TimestampMs,
 }
@@ -76,6 +78,7 @@ impl BatchBuilder {
             options,
             buffer,
             count: 0,
+            offsets: 0,
             base_timestamp: -1,
             max_timestamp: -1,
         }
@@ -110,7 +113,7 @@ impl BatchBuilder {
         headers: &[Header],
     ) -> usize {
         let delta = self.timestamp_delta(timestamp).unwrap_or(i64::MAX);
-        let len = record_len(delta, self.count, key, value, headers);
+        let len = record_len(delta, self.offsets, key, value, headers);
         self.buffer.len() + varint::len(len as i64) + len
     }
 
@@ -134,7 +137,7 @@ impl BatchBuilder {
         headers: &[Header],
     ) -> Result<()> {
         let delta = self.timestamp_delta(timestamp)?;
-        let len = record_len(delta, self.count, key, value, headers);
+        let len = record_len(delta, self.offsets, key, value, headers);
         let total = self.buffer.len() + varint::len(len as i64) + len;
         self.check_room(total, headers)?;
 
@@ -143,7 +146,7 @@ impl BatchBuilder {
         let mut at = varint::write(&mut prefix, len as i64);
         at += 1; // Attributes: none is defined.
         at += varint::write(&mut prefix[at..], delta);
-        at += varint::write(&mut prefix[at..], self.count as i64);
+        at += varint::write(&mut prefix[at..], self.offsets as i64);
         at += varint::write(&mut prefix[at..], nullable_len(key));
         if let Some(key) = key {
             self.buffer.extend_from_slice(&prefix[..at]);
@@ -171,6 +174,7 @@ impl BatchBuilder {
         }
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.count += 1;
+        self.offsets += 1;
         Ok(())
     }
 
@@ -185,6 +189,28 @@ impl BatchBuilder {
             record.value.as_deref(),
             &record.headers,
         )
+    }
+
+    /// As [`BatchBuilder::append_record`], so many offsets behind the batch's first one. The batch then passes only
+    /// [`Batch::inspect_sparse`].
+    ///
+    /// # Errors
+    /// As that, and [`Error::InvalidRecord`] for an offset that is taken or too far away. Nothing is changed then.
+    pub fn append_at(&mut self, offset_delta: i64, record: &Record) -> Result<()> {
+        if !(self.offsets as i64..i64::from(i32::MAX)).contains(&offset_delta) {
+            return Err(Error::InvalidRecord {
+                index: self.count,
+                flaw: RecordFlaw::OffsetOutOfOrder,
+            });
+        }
+        let before = std::mem::replace(&mut self.offsets, offset_delta as usize);
+        self.append_record(record)
+            .inspect_err(|_| self.offsets = before)
+    }
+
+    /// Lets the batch take at least so many offsets.
+    pub fn cover(&mut self, offsets: i32) {
+        self.offsets = self.offsets.max(offsets.max(0) as usize);
     }
 
     #[inline]
@@ -298,7 +324,7 @@ impl BatchBuilder {
             magic: CURRENT_MAGIC,
             crc: 0,
             attributes,
-            last_offset_delta: self.count as i32 - 1,
+            last_offset_delta: self.offsets as i32 - 1,
             base_timestamp: self.base_timestamp,
             max_timestamp: self.max_timestamp,
             producer_id: producer.map_or(NO_PRODUCER_ID, |producer| producer.id),
@@ -310,7 +336,7 @@ impl BatchBuilder {
 }
 
 /// Writes `header` into the room at the front of `bytes`, with their checksum.
-fn finish(mut header: BatchHeader, bytes: &mut [u8]) -> BatchHeader {
+pub(crate) fn finish(mut header: BatchHeader, bytes: &mut [u8]) -> BatchHeader {
     bytes[..BATCH_HEADER_LEN].copy_from_slice(&header.encode());
     header.crc = crc32c::crc32c(&bytes[UNCHECKED_LEN..]);
     bytes[..BATCH_HEADER_LEN].copy_from_slice(&header.encode());

@@ -41,6 +41,7 @@ mod error;
 mod header;
 mod limits;
 mod record;
+mod sparse;
 mod traceparent;
 mod varint;
 mod walk;
@@ -56,6 +57,7 @@ pub use header::{
 };
 pub use limits::Limits;
 pub use record::{Header, Record, Records};
+pub use sparse::{RecordRef, Retained, Unpacked};
 pub use traceparent::{NoTraceParent, TraceParent};
 
 /// The position of a record in its partition, from 0, never reused.
