@@ -6,7 +6,7 @@ use timberline_consensus::{NodeId, place};
 use timberline_replica::{LogGroup, Now, Replicas, Settings};
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{
-    Checkpoint, CheckpointSync, Cycle, DirectSync, Error, ReplicaId, Store, StoreOptions,
+    Checkpoint, CheckpointSync, Cycle, DirectSync, Error, Pass, ReplicaId, Store, StoreOptions,
 };
 
 use crate::outside::Surroundings;
@@ -48,6 +48,7 @@ pub(crate) struct Running {
     pub(crate) checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,
     /// Snapshots on their way.
     pub(crate) transfers: Transfers,
+    pub(crate) passes: BTreeMap<NodeId, Pass>,
     pub(crate) turn_due: bool,
     /// Shards that look soon whether there is room for more entries.
     pub(crate) room_due: [bool; SHARDS],
@@ -69,6 +70,7 @@ impl Running {
             directs: BTreeMap::new(),
             checkpoint: None,
             transfers: Transfers::default(),
+            passes: BTreeMap::new(),
             turn_due: false,
             room_due: [false; SHARDS],
             flush_due: false,

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use harness::compacted::append_keyed;
 use timberline_consensus::{NodeId, Role};
 use timberline_record::{Batch, BatchBuilder, Codec, ProducerStamp, TimestampType};
 use timberline_replica::WriteRules;
@@ -160,9 +161,18 @@ impl World {
             _ => self.rng.within(3_000, 30_000),
         };
         let value = self.rng.bytes(len as usize);
-        builder
-            .append(now_ms, None, Some(&value), &[])
-            .expect("a small record fits an empty batch");
+        match self.settings.compaction {
+            true => append_keyed(
+                &mut builder,
+                &mut self.rng,
+                crate::compaction::KEYS,
+                &value,
+                now_ms,
+            ),
+            false => builder
+                .append(now_ms, None, Some(&value), &[])
+                .expect("a small record fits an empty batch"),
+        }
         builder.build(stamp).expect("it holds a record")
     }
 
@@ -320,6 +330,9 @@ impl World {
             return Ok(());
         }
         let log = part.log();
+        if self.settings.compaction {
+            return self.read_table(group, broker, &log.clone());
+        }
         let (start, end) = (log.log_start(), log.high_watermark());
         let back = self.rng.pick(&[3, 20, 10_000]);
         let from = start.max(end - self.rng.below(back) as i64);

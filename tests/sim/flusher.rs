@@ -235,6 +235,7 @@ impl World {
         self.open_closed(broker)?;
         self.confirm(broker);
         self.housekeep(broker)?;
+        self.compact(broker)?;
         let at = &self.brokers[broker];
         let Some(running) = &at.running else {
             return Ok(());
@@ -338,6 +339,7 @@ impl World {
                 return Ok(());
             };
             running.transfers.forget(node);
+            running.passes.remove(&node);
             self.release(broker, node)?;
             let Some(running) = &mut self.brokers[broker].running else {
                 return Ok(());

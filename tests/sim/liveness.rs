@@ -202,6 +202,9 @@ impl World {
                 return Some(format!("n{} is not there", member.node));
             };
             let log = part.log();
+            if log.compaction().is_due() {
+                return Some(format!("n{} compacts: {:?}", member.node, log.compaction()));
+            }
             if log.commit_index() < committed || log.last_index() > log.commit_index() {
                 return Some(format!(
                     "n{} is at commit {} of {}, n{leader} leads at {committed}",
@@ -245,6 +248,7 @@ impl World {
             self.stats.checkpoints += running.store.stats().checkpoints;
         }
         for group in 0..self.groups.len() {
+            self.check_compacted(group)?;
             for member in self.groups[group].members.1.members() {
                 let Some(running) = &self.brokers[member.broker as usize].running else {
                     continue;

@@ -18,13 +18,14 @@
 //! network (`transfer`).
 //!
 //! What brokers make of the cluster's metadata, and damage at rest, have histories of their own: `metadata`. So have disks that are lost and put
-//! back, `disks`, wall clocks that jump, `clocks`, networks that are slower than the load, `links`, and `transactions`.
+//! back, `disks`, wall clocks that jump, `clocks`, networks that are slower than the load, `links`, `transactions`, and `compaction`.
 
 mod ahead;
 mod broker;
 mod checker;
 mod clients;
 mod clocks;
+mod compaction;
 mod disks;
 mod faults;
 mod flusher;
@@ -45,6 +46,7 @@ mod transactions;
 mod transfer;
 mod world;
 
+use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -88,6 +90,31 @@ fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
         }
     });
     sums.into_inner().expect("no thread panicked")
+}
+
+/// Does work for each number on all threads; the results in their order.
+fn on_all_threads<T: Send>(all: Range<u64>, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
+    std::panic::set_hook(Box::new(|_| {}));
+    let (next, done) = (AtomicU64::new(all.start), Mutex::new(Vec::new()));
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= all.end {
+                        return;
+                    }
+                    let result = work(number);
+                    let mut done = done.lock().expect("no thread panics while it holds this");
+                    done.push((number, result));
+                }
+            });
+        }
+    });
+    let _ = std::panic::take_hook();
+    let mut done = done.into_inner().expect("no thread panicked");
+    done.sort_by_key(|(number, _)| *number);
+    done.into_iter().map(|(_, result)| result).collect()
 }
 
 fn run_one(seed: u64, settings: Settings) {

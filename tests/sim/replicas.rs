@@ -577,9 +577,10 @@ impl World {
                 );
                 Ok(())
             }
-            why @ (Refusal::Record(_) | Refusal::OutOfRange { .. } | Refusal::Transaction(..)) => {
-                Err(format!("n{node}: refuses: {why:?}"))
-            }
+            why @ (Refusal::Record(_)
+            | Refusal::OutOfRange { .. }
+            | Refusal::OffsetMismatch { .. }
+            | Refusal::Transaction(..)) => Err(format!("n{node}: refuses: {why:?}")),
         }
     }
 
@@ -637,7 +638,9 @@ impl World {
             }
             Fault::Roll(error) => ensure!(at.may_fail(&error), "n{node}: rolling: {error}"),
             Fault::Reopen(error) => ensure!(excused, "n{node}: opening again: {error}"),
-            Fault::Retain(why) => return self.judge_refusal(broker, node, why),
+            Fault::Retain(why) | Fault::Compact(why) => {
+                return self.judge_refusal(broker, node, why);
+            }
         }
         Ok(())
     }

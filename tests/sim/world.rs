@@ -19,6 +19,7 @@ use crate::ahead::{self, Ahead};
 use crate::broker::Broker;
 use crate::checker::{Check, Checker};
 use crate::clients::Producer;
+use crate::compaction::Compaction;
 use crate::network::Network;
 use crate::profile::Profile;
 use crate::stats::{Stats, Trace};
@@ -50,6 +51,8 @@ pub(crate) struct Settings {
     pub(crate) planted: Option<Planted>,
     /// There are clients that write in transactions.
     pub(crate) transactions: bool,
+    /// Records have keys, and all groups are compacted.
+    pub(crate) compaction: bool,
     /// Keep the trace.
     pub(crate) words: bool,
 }
@@ -62,6 +65,8 @@ pub(crate) struct Outcome {
     pub(crate) failure: Option<String>,
     /// Transactions that were committed, and aborted.
     pub(crate) transactions: (usize, usize),
+    /// What compaction met.
+    pub(crate) compaction: BTreeMap<&'static str, u64>,
     pub(crate) trace: Vec<String>,
 }
 
@@ -159,6 +164,7 @@ pub(crate) struct World {
     /// Counts requests of producers that send ahead.
     pub(crate) requests: u64,
     pub(crate) transactions: Transactions,
+    pub(crate) compaction: Compaction,
     pub(crate) network: Network,
     pub(crate) checker: Checker,
     pub(crate) stats: Stats,
@@ -185,6 +191,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         hash: world.trace.hash(),
         failure,
         transactions: world.transactions.ended,
+        compaction: world.compaction.met.clone(),
         trace: world.trace.lines(),
     };
     if outcome.failure.is_some() {
@@ -210,6 +217,9 @@ impl World {
             // They take longer than a batch.
             profile.fault_ms *= 2;
         }
+        if settings.compaction {
+            profile.store.compaction_memory_bytes = rng.pick(&[200, 1 << 20]);
+        }
         let brokers = (0..profile.brokers()).map(|at| {
             let disk = FaultDisk::new(seed.wrapping_mul(31) + at as u64);
             Broker::new(disk, profile.store_options(at), at as i64 * 13)
@@ -230,6 +240,7 @@ impl World {
             steps: 0,
             requests: 0,
             transactions: Transactions::new(seed, settings),
+            compaction: Compaction::default(),
             network: Network::default(),
             checker: Checker::default(),
             stats: Stats::default(),
@@ -243,6 +254,7 @@ impl World {
             let spec = (Uuid::from_u128(7 + at as u128), at as u32);
             let tag = chain_seed(spec.0, spec.1);
             self.checker.found(at, tag);
+            self.checker.history(at).compacted = self.settings.compaction.then(Default::default);
             let producers = self.profile.groups[at].producers;
             self.groups.push(Table {
                 tag,

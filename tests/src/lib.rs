@@ -1,4 +1,5 @@
 //! Harness shared by the product tests.
 #![forbid(unsafe_code)]
 
+pub mod compacted;
 pub mod rng;

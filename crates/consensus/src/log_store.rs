@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::Batch;
 use timberline_storage::{
-    Appended, ColdRead, Durability, EntryKind, Error, FramesOutcome, HardState, Install, Log,
-    MARKER_LEN_MAX, Marker,
+    Appended, ColdRead, Decision, Durability, EntryKind, Error, FramesOutcome, HardState, Install,
+    Log, MARKER_LEN_MAX, Marker,
 };
 
 use crate::message::{Frame, SnapshotMark};
@@ -26,6 +26,8 @@ pub enum Proposal {
     LogStart(i64),
     /// The end of a transaction.
     Marker(Marker),
+    /// What every replica is to compact.
+    Decision(Decision),
 }
 
 impl Proposal {
@@ -36,6 +38,7 @@ impl Proposal {
             Proposal::Command(payload) => payload.len(),
             Proposal::LogStart(_) => 8,
             Proposal::Marker(_) => MARKER_LEN_MAX,
+            Proposal::Decision(_) => Decision::LEN,
         }
     }
 
@@ -189,6 +192,7 @@ impl LogStore for Arc<Log> {
             }
             Proposal::LogStart(offset) => self.append_log_start(term, *offset, now_ms),
             Proposal::Marker(marker) => self.append_marker(term, marker, now_ms),
+            Proposal::Decision(decision) => self.append_decision(term, decision, now_ms),
         }
     }
 

@@ -112,11 +112,9 @@ impl<S: LogStore> Storage for RaftStorage<S> {
             true => high.min(low + 1),
             false => high,
         };
+        // Another thread may move the first index meanwhile: that is `Compacted`, too.
         (low..high)
-            .map(|index| match self.term_at(index) {
-                Some(term) => Ok(self.stub(index, term)),
-                None => Err(StorageError::Unavailable.into()),
-            })
+            .map(|index| Ok(self.stub(index, self.term(index)?)))
             .collect()
     }
 

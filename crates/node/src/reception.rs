@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::canary;
 use crate::clock;
+use crate::cluster::compaction::reports;
 use crate::cluster::controller::{REGISTER, register};
 use crate::cluster::handover::TRANSFER;
 use crate::cluster::identity::{Identity, Past};
@@ -191,6 +192,18 @@ impl Reception {
                 let answer = mend::answer(core, wanted).await?;
                 core.sends.throttle(answer.data.len() as u64).await;
                 Ok(answer.encode_to_vec().into())
+            }
+            mend::batches::BATCHES => {
+                let wanted =
+                    pb::RepairBatchesRequest::decode(request.payload).map_err(malformed)?;
+                let answer = mend::batches::answer(core, wanted).await?;
+                core.sends.throttle(answer.data.len() as u64).await;
+                Ok(answer.encode_to_vec().into())
+            }
+            reports::REPORTS => {
+                let wanted =
+                    pb::CompactionReportsRequest::decode(request.payload).map_err(malformed)?;
+                Ok(reports::answer(core, &wanted).encode_to_vec().into())
             }
             mend::DAMAGED => {
                 let damaged = pb::DamagedReplicas::decode(request.payload).map_err(malformed)?;

@@ -33,6 +33,9 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
         Error::Damaged { from, to, .. } => ApiError::new(Reason::DataDamaged, error.to_string())
             .with("damaged_from", from)
             .with("damaged_to", to),
+        Error::Uncleaned { .. } => {
+            ApiError::new(Reason::NoLeader, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
+        }
         _ if error.is_shortage() => {
             ApiError::new(Reason::Overloaded, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }
@@ -118,6 +121,12 @@ pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::Log) -> ApiErr
         log_start: log.log_start(),
         high_watermark: log.high_watermark(),
     })
+}
+
+/// A record without a key, for a topic that is compacted.
+pub(crate) fn without_key() -> ApiError {
+    let why = "the topic is compacted (cleanup.policy), so each record needs a key";
+    ApiError::invalid("key", why).with(MALFORMED, true)
 }
 
 #[cfg(test)]

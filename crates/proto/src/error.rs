@@ -187,6 +187,8 @@ reasons! {
     Timeout = "TIMEOUT", DeadlineExceeded, true, "Retry; changes carry a request id and are applied once.";
     /// A defect of the broker.
     Internal = "INTERNAL", Internal, false, "Look into the broker's log and report it.";
+    /// A copied batch does not begin at the end of the log; the metadata has that end.
+    OffsetMismatch = "OFFSET_MISMATCH", FailedPrecondition, false, "Compare what the partition has with the source, and go on at its end.";
 }
 
 impl fmt::Display for Reason {

@@ -45,6 +45,8 @@ pub enum Fault {
     Reopen(OpenError),
     /// Retention was not proposed.
     Retain(Refusal),
+    /// Compaction was not proposed.
+    Compact(Refusal),
 }
 
 /// What surrounds the replicas of a shard. Nothing here may block, or call back.

@@ -38,6 +38,13 @@ pub enum Refusal {
     },
     /// The batch is not what the producer's transaction here allows.
     Transaction(Box<BatchHeader>, TransactionFault),
+    /// A copied batch does not begin at the end of the log.
+    OffsetMismatch {
+        /// Where it begins.
+        base_offset: i64,
+        /// The offset behind the last record, committed or not.
+        end_offset: i64,
+    },
     /// The batch is not what it should be.
     Record(timberline_record::Error),
     /// The group did not take it.
@@ -81,7 +88,9 @@ impl Refusal {
             Refusal::Transaction(_, TransactionFault::Outside) => false,
             Refusal::Transaction(..) => true,
             Refusal::Sequence(..) | Refusal::Record(_) => false,
-            Refusal::OutOfRange { .. } | Refusal::NoSuccessor => false,
+            Refusal::OutOfRange { .. } | Refusal::OffsetMismatch { .. } | Refusal::NoSuccessor => {
+                false
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use timberline_consensus::{Alive, Change, Envelope, NodeId, Tick, View};
 use timberline_record::Batch;
-use timberline_storage::{Ages, Install, Marker, ReplicaId};
+use timberline_storage::{Ages, Decision, Install, Marker, ReplicaId};
 
 use crate::bugs::Bug;
 use crate::heard::Heard;
@@ -213,6 +213,13 @@ impl<O: Outside> Replicas<O> {
     ) {
         self.with(replica, outside, |replica, around| {
             replica.command(term, payload, waiter, around);
+        });
+    }
+
+    /// Proposes what the replica's log has planned while it led in `term`.
+    pub fn compact(&mut self, replica: ReplicaId, term: u64, decision: Decision, outside: &mut O) {
+        self.with(replica, outside, |replica, around| {
+            replica.compact(term, decision, around)
         });
     }
 

@@ -57,10 +57,53 @@ pub enum Bug {
     StableUncommitted,
     /// A marker does not tell where its transaction began.
     ForgetFirst,
+    /// Compaction drops the newest record of a key, too.
+    DropNewest,
+    /// Aborted records count as newer values.
+    SeeAborted,
+    /// A decision reaches into a transaction that is open.
+    SeeOpenTransaction,
+    /// Aborted records stay, also when their marker goes.
+    KeepAborted,
+    /// A marker counts as a newer value of the key that it has.
+    MarkerIsKey,
+    /// Tombstones go without the wait of `delete.retention.ms`.
+    ForgetEarly,
+    /// A leader takes what it has cleaned for what all have.
+    ForgetAlone,
+    /// A replica serves what it has not cleaned although all once had.
+    ServeUncleaned,
+    /// The batch at the end of what is compacted goes when it is empty.
+    DropLastBatch,
+    /// Keys that do not fit into memory are passed over.
+    MapTellsResult,
+    /// A kept file takes the place of others without a sync.
+    ExchangeUnsynced,
+    /// Replaced files are deleted although a snapshot holds them.
+    DeleteReplaced,
+    /// A repair takes batches from a replica that has compacted less.
+    RepairFromAny,
 }
 
 impl Bug {
-    /// All that show with one store; [`Bug::DropUntrimmed`] takes one replica that asks another.
+    /// Those of compaction.
+    pub const OF_COMPACTION: &[Bug] = &[
+        Bug::DropNewest,
+        Bug::SeeAborted,
+        Bug::SeeOpenTransaction,
+        Bug::KeepAborted,
+        Bug::MarkerIsKey,
+        Bug::ForgetEarly,
+        Bug::ForgetAlone,
+        Bug::ServeUncleaned,
+        Bug::DropLastBatch,
+        Bug::MapTellsResult,
+        Bug::ExchangeUnsynced,
+        Bug::DeleteReplaced,
+        Bug::RepairFromAny,
+    ];
+
+    /// The others that show with one store; [`Bug::DropUntrimmed`] takes one replica that asks another.
     pub const ALL: &[Bug] = &[
         Bug::SkipJournalSync,
         Bug::SkipDirectSync,

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::bugs::Bug;
@@ -56,6 +57,8 @@ pub(crate) struct Checkpoints {
 pub struct Checkpoint {
     table: Table,
     covers_before: u64,
+    /// Which capture it is.
+    number: u64,
     unsynced: Vec<(Arc<Segment>, u64)>,
     deletable: Vec<Arc<Segment>>,
 }
@@ -101,6 +104,7 @@ impl Store {
         if shared.poisoned().is_some() {
             return None;
         }
+        let _capturing = shared.capturing.lock();
         let (from, seq, journal_bytes) = {
             let mut journal = self.inner.journal.lock();
             let mut checkpoints = self.inner.checkpoints.lock();
@@ -115,6 +119,7 @@ impl Store {
             }
             (journal.head, journal.seq, journal.ring.len())
         };
+        let number = shared.captures.fetch_add(1, Ordering::AcqRel) + 1;
         // The counter before the logs: a file that is allocated and not yet in its log keeps that log locked.
         let next_file = shared.next_file();
         let (mut unsynced, mut rows) = (Vec::new(), Vec::new());
@@ -153,6 +158,7 @@ impl Store {
                 replicas: rows,
             },
             covers_before: checkpoints.covers,
+            number,
             unsynced,
             deletable,
         })
@@ -234,6 +240,9 @@ impl Store {
         let began = Instant::now();
         shared.fatal(Table::put(&*file, &bytes))?;
         shared.report_sync(SyncKind::Table, began.elapsed());
+        shared
+            .captured_durably
+            .store(checkpoint.number, Ordering::Release);
         let (due, more) = {
             let mut journal = self.inner.journal.lock();
             let mut checkpoints = self.inner.checkpoints.lock();

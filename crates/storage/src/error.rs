@@ -52,6 +52,12 @@ pub enum Error {
         /// First offset that is not readable yet.
         high_watermark: i64,
     },
+    /// This replica has still to compact what all replicas once had compacted (INV-13); ask later, or another one.
+    #[error("offsets below {below} are not served by this replica before it has compacted them")]
+    Uncleaned {
+        /// First offset that is served.
+        below: i64,
+    },
     /// The index is not in the log (any more).
     #[error("entry {index} is not in the log")]
     IndexOutOfRange {

@@ -21,7 +21,9 @@ const MAGIC: &[u8; 8] = b"TBLFOOTR";
 /// Without transactions.
 const PLAIN: u32 = 1;
 /// With transactions in the producer state, and the aborted ones in the index.
-const VERSION: u32 = 2;
+const WITH_TRANSACTIONS: u32 = 2;
+/// Of a kept file.
+const VERSION: u32 = 3;
 
 /// What a sealed segment's footer holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +38,8 @@ pub(crate) struct Footer {
     pub(crate) index: SparseIndex,
     /// Membership as of the last entry, if it is known.
     pub(crate) membership: Membership,
+    /// Of a kept file: the chain of its own last frame.
+    pub(crate) kept: Option<u64>,
 }
 
 impl Footer {
@@ -49,8 +53,15 @@ impl Footer {
         self.producers.encode(&mut out);
         let has_transactions =
             has_transactions(&out[producers_at..]) || !self.index.aborted().is_empty();
-        let version = if has_transactions { VERSION } else { PLAIN };
-        self.index.encode(has_transactions, &mut out);
+        let version = match self.kept {
+            Some(_) => VERSION,
+            None if has_transactions => WITH_TRANSACTIONS,
+            None => PLAIN,
+        };
+        self.index.encode(version > PLAIN, &mut out);
+        if let Some(chain) = self.kept {
+            out.u64(chain);
+        }
         let (len, crc) = (out.len() as u64, versioned_crc(version, &out));
         out.raw(MAGIC);
         out.u32(version);
@@ -75,6 +86,9 @@ impl Footer {
             membership: Membership::decode(reader.blob()?)?,
             producers: Producers::decode(&mut reader)?,
             index: SparseIndex::decode(version > PLAIN, &mut reader)?,
+            kept: (version > WITH_TRANSACTIONS)
+                .then(|| reader.u64())
+                .transpose()?,
         };
         if reader.is_empty() {
             Ok(footer)

@@ -33,9 +33,19 @@ pub enum EntryKind {
     LogStart,
     /// A command of a state log such as the cluster's metadata; takes no offset.
     Command,
+    /// A decision to compact; takes no offset.
+    Decision,
+    /// No entry, but what compaction left of a batch. Only kept files have it: there frames are numbered anew, have a chain of their own,
+    /// and may leave offsets out.
+    Kept,
 }
 
 impl EntryKind {
+    /// Whether the payload is a record batch.
+    pub fn has_records(self) -> bool {
+        matches!(self, EntryKind::Data | EntryKind::Kept)
+    }
+
     fn code(self) -> u8 {
         match self {
             EntryKind::Data => 1,
@@ -43,6 +53,8 @@ impl EntryKind {
             EntryKind::Config => 3,
             EntryKind::LogStart => 4,
             EntryKind::Command => 5,
+            EntryKind::Decision => 6,
+            EntryKind::Kept => 7,
         }
     }
 
@@ -53,6 +65,8 @@ impl EntryKind {
             3 => EntryKind::Config,
             4 => EntryKind::LogStart,
             5 => EntryKind::Command,
+            6 => EntryKind::Decision,
+            7 => EntryKind::Kept,
             _ => return None,
         })
     }
@@ -102,7 +116,7 @@ pub struct FrameHeader {
     pub index: u64,
     /// For data the offset of the first record; otherwise the next record's.
     pub base_offset: i64,
-    /// Records in it; 0 unless data.
+    /// Offsets that its batch takes, with or without a record; 0 without a batch.
     pub record_count: u32,
     /// The leader's clock when it was appended, ms since the epoch; never goes back within a log.
     pub append_time_ms: i64,
@@ -174,7 +188,7 @@ impl FrameHeader {
     /// # Errors
     /// [`FrameFault::Shape`].
     pub(crate) fn check_shape(&self) -> Result<(), FrameFault> {
-        let is_data = self.kind == EntryKind::Data;
+        let is_data = self.kind.has_records();
         if self.payload_len as usize > PAYLOAD_LEN_MAX
             || (is_data && (self.payload_len as usize) < BATCH_HEADER_LEN)
             || is_data == (self.record_count == 0)
@@ -209,7 +223,8 @@ impl FrameHeader {
         chain: u64,
     ) -> Result<(), FrameFault> {
         let follows = self.index == index + 1
-            && self.base_offset == next_offset
+            && (self.base_offset == next_offset
+                || self.kind == EntryKind::Kept && self.base_offset > next_offset)
             && self.chain == self.chain_after(chain);
         if follows {
             Ok(())
@@ -226,7 +241,7 @@ impl FrameHeader {
         if payload.len() != self.payload_len as usize {
             return Err(FrameFault::Short);
         }
-        if self.kind != EntryKind::Data {
+        if !self.kind.has_records() {
             let matches = crc32c::crc32c(payload) == self.payload_crc;
             return if matches {
                 Ok(())

@@ -43,7 +43,7 @@ use crate::terms::TermRuns;
 
 /// Staged bytes of a segment are synced in pieces of this size. The journal's syncs wait behind each: with 4 MiB, p99 of acks under a
 /// rebuild was twice what it is, and in one burst a hundred times.
-const SYNC_EVERY: u64 = 256 << 10;
+pub(crate) const SYNC_EVERY: u64 = 256 << 10;
 
 /// What a segment still lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -352,6 +352,7 @@ impl Install {
                 .as_ref()
                 .map_or_else(Producers::default, |s| s.0.clone()),
             index: walk.index,
+            kept: manifest.kept,
             membership: state
                 .as_ref()
                 .map_or_else(Membership::default, |s| s.1.clone()),
@@ -434,7 +435,8 @@ impl Install {
     fn row(&self) -> Result<InstallRow> {
         let manifest = &self.manifest;
         let mut files = Vec::with_capacity(self.stages.len());
-        let first = manifest.first();
+        // Where the entries begin.
+        let mut first = manifest.first();
         let mut terms = TermRuns::at(first.index, first.term);
         let mut config = None;
         let mut state = None;
@@ -447,7 +449,13 @@ impl Install {
                 first: installed_first(segment),
                 end: segment.frames_end,
                 sealed: true,
+                kept: segment.kept,
             });
+            if segment.kept.is_some() {
+                first = segment.last;
+                terms = TermRuns::at(first.index, first.term);
+                continue;
+            }
             for &(index, term) in &checked.terms {
                 terms.push(index, term, manifest.last().index);
             }
@@ -489,6 +497,7 @@ impl Install {
             producers: Arc::new(encoded),
             membership: membership.clone(),
             terms,
+            compaction: manifest.compaction,
         };
         Ok(InstallRow {
             row,
@@ -514,7 +523,8 @@ impl Install {
         let mut files = Vec::with_capacity(row.row.files.len());
         for (file, stage) in row.row.files.iter().zip(&self.stages) {
             let path = stage.open.as_ref().map(|open| open.path.clone())?;
-            let segment = Segment::found(file.id, file.first, path, file.end, true, map_len);
+            let segment = Segment::found(file.id, file.first, path, file.end, true, map_len)
+                .with_kept(file.kept);
             segment.set_verified(FIRST_FRAME, file.end);
             files.push(Arc::new(segment));
         }
@@ -564,7 +574,7 @@ fn installed_first(segment: &SegmentManifest) -> LogPosition {
     segment.first.within(FileId::ELSEWHERE, 0)
 }
 
-fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn DiskFile>> {
+pub(crate) fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn DiskFile>> {
     let what = || Error::io(format!("creating {}", path.display()));
     let dir = path.parent().map(PathBuf::from).unwrap_or_default();
     let file = match shared.open(path, OpenMode::CreateNew) {
@@ -580,7 +590,7 @@ fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn DiskFile>> 
 }
 
 /// A staged file that stays behind is deleted by the next start.
-fn remove(shared: &Shared, path: &std::path::Path) {
+pub(crate) fn remove(shared: &Shared, path: &std::path::Path) {
     let _ = shared.disk.remove_file(path);
     if let Some(dir) = path.parent() {
         shared.dirs.changed(dir);
@@ -635,7 +645,16 @@ impl<'a> Walk<'a> {
             self.follow(&header)?;
             self.accept(&header, payload);
         }
-        match self.place == self.manifest.last {
+        let (place, last) = (self.place, self.manifest.last);
+        let ends_right = match self.manifest.kept {
+            Some(chain) => {
+                place.chain == chain
+                    && place.index <= last.index
+                    && place.next_offset <= last.next_offset
+            }
+            None => place == last,
+        };
+        match ends_right {
             true => Ok(()),
             false => Err(Error::corrupt(name, "it does not end as the manifest says")),
         }
@@ -647,9 +666,11 @@ impl<'a> Walk<'a> {
             .check_follows(before.index, before.next_offset, before.chain)
             .is_ok();
         let (index, chain) = self.committed;
-        let agrees = header.index != index || header.chain == chain;
+        let is_kept = header.kind == EntryKind::Kept;
+        let agrees = is_kept || header.index != index || header.chain == chain;
         if follows
             && agrees
+            && is_kept == self.manifest.kept.is_some()
             && header.append_time_ms >= before.time_ms
             && header.term >= before.term
         {

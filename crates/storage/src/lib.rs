@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Store ── a data directory: open (recovery), cycles, checkpoints, threads (Running)
-//!   └─ Log ── one replica: append, truncate, commit, read, retention
+//!   └─ Log ── one replica: append, truncate, commit, read, retention, compaction
 //!        └─ Segment ── one file: frames, sparse index, footer, map
 //! Disk ── all access to files: RealDisk, FaultDisk
 //! ```
@@ -22,6 +22,7 @@ pub mod bugs;
 mod checkpoint;
 mod codec;
 mod committed;
+mod compaction;
 mod cycles;
 mod descriptors;
 mod dirs;
@@ -57,6 +58,10 @@ mod verify;
 
 pub use checkpoint::{Checkpoint, CheckpointSync};
 pub use committed::leave_out_aborted;
+pub use compaction::{
+    Cleaned, CompactionPolicy, CompactionReport, CompactionState, Decision, Goal, OtherReplica,
+    Pass, Reached, Repair,
+};
 pub use cycles::{Cycle, DirectSync, Work, WriteBack};
 pub use descriptors::{next_descriptor, raise_limit};
 pub use error::{Error, Result};

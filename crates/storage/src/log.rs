@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - Entries have dense indexes, records dense offsets (INV-2); both continue across files and restarts.
+//! - Indexes and offsets are given densely (INV-2); both continue across files and restarts.
+//! - Raft reads entries by index, from dense files. Readers read batches by offset, from the kept files before those, too.
 //! - No position of a file is ever given new content: a truncation ends the file at a cut, the next append starts
 //!   another one; so does the first append after an unclean stop.
 //! - Readers see committed records only (INV-3), from the log start on.
@@ -22,6 +23,7 @@ mod cycle;
 pub(crate) mod effects;
 mod frames;
 pub(crate) mod install;
+pub(crate) mod kept;
 mod mend;
 mod midway;
 mod outline;
@@ -45,9 +47,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::Ages;
+use crate::compaction::CompactionState;
 use crate::error::{Error, Result};
 use crate::frame;
 use crate::ids::{ReplicaId, ReplicaSpec};
@@ -90,6 +93,9 @@ pub struct Log {
     log_start: AtomicI64,
     end_offset: AtomicI64,
     size_bytes: AtomicU64,
+    compaction: Mutex<kept::Compaction>,
+    /// Readers get nothing below this offset (INV-13).
+    withheld_below: AtomicI64,
     /// Where the last calls of [`Log::frames`] ended.
     hints: frames::Hints,
     /// A snapshot is on its way in.
@@ -187,6 +193,7 @@ pub(crate) struct LogParts {
     pub(crate) memberships: Memberships,
     pub(crate) unproven: Option<String>,
     pub(crate) files: Vec<Arc<Segment>>,
+    pub(crate) compaction: CompactionState,
     pub(crate) dead: Vec<Arc<Segment>>,
     pub(crate) broken: Option<String>,
 }
@@ -213,6 +220,7 @@ impl LogParts {
             memberships: Memberships::new(Membership::default()),
             unproven: None,
             files: Vec::new(),
+            compaction: CompactionState::default(),
             dead: Vec::new(),
             broken: None,
         }
@@ -244,6 +252,8 @@ impl Log {
             log_start: AtomicI64::new(parts.log_start),
             end_offset: AtomicI64::new(parts.tail.next_offset),
             size_bytes: AtomicU64::new(size),
+            compaction: Mutex::new(kept::Compaction::found(parts.compaction)),
+            withheld_below: AtomicI64::new(parts.compaction.withheld_below()),
             files: RwLock::new(parts.files),
             hints: frames::Hints::default(),
             staging: AtomicBool::new(false),

@@ -24,13 +24,19 @@ pub struct StoreOptions {
     pub descriptors_max: usize,
     /// Descriptors from this number on are left to others: segments are closed as long as no lower one is free.
     pub descriptors_below: usize,
-    /// Bytes of one log that snapshots being sent may keep below its log start; more, and they are let go.
+    /// Bytes of one log that snapshots being sent may keep although they were trimmed or compacted; more, and they are let go.
     pub pinned_bytes_max: u64,
     /// While several records come at a time, a cycle begins so long after the one before, at least: they share a sync and what
     /// it wakes. A record that comes alone does not wait.
     pub cycle_interval: Duration,
     /// Threads that sync files beside the journal.
     pub sync_threads: usize,
+    /// Threads that compact.
+    pub compaction_threads: usize,
+    /// Memory for keys, of all of them together. Less means more passes, and the same result.
+    pub compaction_memory_bytes: u64,
+    /// What they read and write, all together.
+    pub compaction_bytes_per_second: u64,
     /// Space kept back for what makes space, bytes: trims and deletions on a full disk.
     pub spare_bytes: u64,
     /// There are no other replicas of what lies here: where the end of a log is lost, what is found is all there is.
@@ -57,6 +63,9 @@ impl Default for StoreOptions {
             pinned_bytes_max: 16 << 30,
             cycle_interval: Duration::from_millis(1),
             sync_threads: 8,
+            compaction_threads: 1,
+            compaction_memory_bytes: 128 << 20,
+            compaction_bytes_per_second: 64 << 20,
             spare_bytes: 0,
             alone: false,
             directory_id: None,

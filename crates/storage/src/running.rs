@@ -1,5 +1,6 @@
 //! The threads of a data directory: one flusher, a few that sync, one that works ahead in small pieces (of the
-//! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals and checkpoints).
+//! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals and checkpoints),
+//! and those that compact.
 //!
 //! Idle is idle: all wait on condition variables; the only timer is the flusher's, which writes one closing mark a
 //! moment after the last cycle and then sleeps until there is work.
@@ -79,6 +80,12 @@ impl Store {
         threads.push(spawn(self, "upkeep".into(), move || {
             run_upkeep(&store, &work)
         })?);
+        for n in 0..self.shared().options.compaction_threads.max(1) {
+            let store = self.clone();
+            threads.push(spawn(self, format!("compact-{n}"), move || {
+                crate::compaction::threads::run(&store)
+            })?);
+        }
         Ok(Running {
             store: self.clone(),
             threads,
@@ -102,7 +109,6 @@ fn spawn(
     };
     std::thread::Builder::new()
         .name(name)
-        .stack_size(512 << 10)
         .spawn(contained)
         .map_err(Error::io("starting a thread"))
 }
@@ -283,6 +289,7 @@ impl Running {
     fn end_threads(&mut self) {
         let shared = self.store.shared();
         shared.queue.lock().stop = true;
+        shared.compactors.stop();
         shared.wake.notify_all();
         shared.wake_upkeep.notify_all();
         for thread in self.threads.drain(..) {

@@ -54,6 +54,16 @@ impl<'a> FrameScan<'a> {
         Ok(header.check_payload(payload).map(|()| (header, payload)))
     }
 
+    /// Whether the whole frame at a position came with the last read.
+    pub(crate) fn has_frame(&self, pos: u64) -> bool {
+        let rest = pos
+            .checked_sub(self.buf_at)
+            .and_then(|at| self.buf.get(at as usize..));
+        rest.is_some_and(|rest| {
+            FrameHeader::decode(rest).is_ok_and(|header| header.frame_len() <= rest.len() as u64)
+        })
+    }
+
     /// The header at a position, the payload not looked at.
     pub(crate) fn header(&mut self, pos: u64) -> Result<Result<FrameHeader, FrameFault>> {
         if pos + FRAME_HEADER_LEN as u64 > self.end {

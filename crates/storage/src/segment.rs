@@ -61,6 +61,10 @@ pub(crate) struct Segment {
     /// The place that its first entry continues.
     pub(crate) first: LogPosition,
     pub(crate) path: PathBuf,
+    /// Of a file that compaction made: the chain of its own last frame.
+    pub(crate) kept: Option<u64>,
+    /// Other files have taken its place: readers look their offsets up again.
+    replaced: AtomicBool,
     /// Length of the map, bytes; no frame lies beyond.
     map_len: AtomicU64,
     /// Behind the last frame.
@@ -106,6 +110,8 @@ impl Segment {
             id,
             first,
             path,
+            kept: None,
+            replaced: AtomicBool::new(false),
             map_len: AtomicU64::new(map_len.max(end)),
             end: AtomicU64::new(end),
             reserved: AtomicU64::new(end),
@@ -125,6 +131,11 @@ impl Segment {
             used: AtomicBool::new(true),
             listed: AtomicBool::new(false),
         }
+    }
+
+    /// The same, as a kept file if it has such a chain.
+    pub(crate) fn with_kept(self, kept: Option<u64>) -> Segment {
+        Segment { kept, ..self }
     }
 
     /// Creates the file, reserves its first extent and writes its header. Neither is durable yet.
@@ -228,6 +239,14 @@ impl Segment {
 
     pub(crate) fn set_announced(&self) {
         self.announced.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.replaced.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_replaced(&self) {
+        self.replaced.store(true, Ordering::Release);
     }
 
     pub(crate) fn is_deleted(&self) -> bool {

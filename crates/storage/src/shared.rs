@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Ages;
 use crate::bugs::{self, Bug};
+use crate::compaction::threads::Compactors;
 use crate::dirs::Dirs;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -96,6 +97,12 @@ pub(crate) struct Shared {
     pub(crate) dirs: Dirs,
     pub(crate) handles: Handles,
     pub(crate) spare: Spare,
+    pub(crate) compactors: Compactors,
+    /// Held while a checkpoint captures the logs.
+    pub(crate) capturing: Mutex<()>,
+    /// Counts captures as they begin, and names the last one whose table is durable.
+    pub(crate) captures: AtomicU64,
+    pub(crate) captured_durably: AtomicU64,
     /// Producers that were forgotten before their time, because others came, and when the last one was, ms.
     pub(crate) producers_dropped: AtomicU64,
     /// Of frames that are not durable yet, of all logs.
@@ -128,6 +135,10 @@ impl Shared {
             dirs: Dirs::default(),
             handles: Handles::new(options.open_files_max),
             spare: Spare::new(options.spare_bytes),
+            compactors: Compactors::default(),
+            capturing: Mutex::default(),
+            captures: AtomicU64::new(0),
+            captured_durably: AtomicU64::new(0),
             producers_dropped: AtomicU64::new(0),
             held_bytes: Arc::default(),
             producer_dropped_ms: AtomicI64::new(i64::MIN),

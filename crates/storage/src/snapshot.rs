@@ -10,6 +10,7 @@
 use bytes::Bytes;
 use uuid::Uuid;
 
+use crate::compaction::CompactionState;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::footer::{FOOTER_LEN_MAX, TRAILER_LEN};
@@ -50,6 +51,8 @@ pub struct SegmentManifest {
     pub footer_len: u64,
     /// The footer's checksum, as its trailer has it.
     pub footer_crc: u32,
+    /// Of a file that compaction made: the chain of its own last frame.
+    pub kept: Option<u64>,
 }
 
 impl SegmentManifest {
@@ -61,6 +64,7 @@ impl SegmentManifest {
     /// Whether both hold the same entries, and so the same frames.
     pub(crate) fn has_frames_of(&self, other: &SegmentManifest) -> bool {
         (self.first, self.last, self.frames_end) == (other.first, other.last, other.frames_end)
+            && self.kept == other.kept
     }
 }
 
@@ -79,6 +83,8 @@ pub struct SnapshotManifest {
     pub membership: Bytes,
     /// In order, at least one.
     pub segments: Vec<SegmentManifest>,
+    /// What was decided up to the last entry, and how far the segments are compacted at least.
+    pub compaction: CompactionState,
 }
 
 impl SnapshotManifest {
@@ -114,7 +120,7 @@ impl SnapshotManifest {
                 || first.next_offset > last.next_offset
                 || first.time_ms > last.time_ms
                 || first.next_offset < 0
-                || segment.frames_end <= FIRST_FRAME
+                || segment.frames_end < FIRST_FRAME + u64::from(segment.kept.is_none())
                 || segment.frames_end > SEGMENT_LEN_MAX
                 || segment.footer_len > FOOTER_LEN_MAX + TRAILER_LEN as u64
                 || last.index == u64::MAX
@@ -127,6 +133,20 @@ impl SnapshotManifest {
             return fail("segments with gaps");
         }
         let (first, last) = (self.first(), self.last());
+        let is_dense = |segment: &SegmentManifest| segment.kept.is_none();
+        if !self.segments.iter().map(is_dense).is_sorted()
+            || !self.segments.last().is_some_and(is_dense)
+        {
+            return fail("a kept segment behind a dense one, or at the end");
+        }
+        let (decided, reached) = (self.compaction.decision.goal, self.compaction.reached.goal);
+        if self.compaction.index > last.index
+            || decided.seen > last.next_offset
+            || !decided.covers(&reached)
+            || reached.seen < 0
+        {
+            return fail("it is compacted by a later decision than it has");
+        }
         if !(first.next_offset..=last.next_offset).contains(&self.log_start) {
             return fail("the log start is outside");
         }

@@ -79,6 +79,12 @@ pub struct StoreStats {
     pub direct_syncs: u64,
     /// Checkpoints since the start.
     pub checkpoints: u64,
+    /// Bytes that compaction has read and written since the start.
+    pub compaction_bytes: u64,
+    /// Passes that it has completed.
+    pub compaction_passes: u64,
+    /// Passes that failed.
+    pub compaction_failures: u64,
     /// Producers that leaders forgot before their time, because a partition had too many, since the start. Their repeated batches would
     /// be written again.
     pub producers_dropped: u64,
@@ -256,6 +262,9 @@ impl Store {
             journal_position: journal.head,
             direct_syncs: journal.direct_syncs,
             checkpoints: self.inner.checkpoints.lock().done,
+            compaction_bytes: shared.compactors.bytes.load(Ordering::Relaxed),
+            compaction_passes: shared.compactors.passes.load(Ordering::Relaxed),
+            compaction_failures: shared.compactors.failures.load(Ordering::Relaxed),
             producers_dropped: shared.producers_dropped.load(Ordering::Relaxed),
             producer_dropped_ms: Some(shared.producer_dropped_ms.load(Ordering::Relaxed))
                 .filter(|at| *at > i64::MIN),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::codec::{Malformed, Put, Reader, versioned_crc};
+use crate::compaction::CompactionState;
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
@@ -21,7 +22,9 @@ use crate::terms::TermRuns;
 const MAGIC: &[u8; 8] = b"TBLTABLE";
 /// Without transactions in any producer state.
 const PLAIN: u32 = 2;
-const VERSION: u32 = 3;
+/// Without compaction in any log.
+const WITH_TRANSACTIONS: u32 = 3;
+const VERSION: u32 = 4;
 /// Magic, version, checksum, length.
 const HEAD_LEN: usize = 24;
 /// Longest table, bytes: a million replicas fit.
@@ -31,6 +34,8 @@ const TABLE_BYTES_MAX: u64 = 1 << 30;
 const TAIL_CLOSED: u8 = 1;
 const BROKEN: u8 = 2;
 const UNPROVEN: u8 = 4;
+/// Says of a file that it is sealed, and kept.
+const KEPT: u8 = 2;
 /// Space reserved for a table at least, bytes.
 const SLOT_BYTES_MIN: u64 = 64 << 10;
 
@@ -43,6 +48,8 @@ pub(crate) struct TableFile {
     /// Behind its last frame, bytes.
     pub(crate) end: u64,
     pub(crate) sealed: bool,
+    /// Of a kept file: the chain of its own last frame.
+    pub(crate) kept: Option<u64>,
 }
 
 /// One replica at the moment of the checkpoint.
@@ -69,6 +76,8 @@ pub(crate) struct TableReplica {
     pub(crate) membership: Membership,
     /// Terms of the entries up to `tail`.
     pub(crate) terms: TermRuns,
+    /// As of `committed`, and of `files`.
+    pub(crate) compaction: CompactionState,
 }
 
 /// The checkpoint.
@@ -103,10 +112,10 @@ impl Table {
         out.u64(self.next_file);
         out.u8(u8::from(self.clean));
         out.u32(self.replicas.len() as u32);
-        for replica in &self.replicas {
-            replica.encode(&mut out);
-        }
         let version = version_for(&self.replicas);
+        for replica in &self.replicas {
+            replica.encode(version, &mut out);
+        }
         let mut head = Vec::with_capacity(HEAD_LEN);
         head.raw(MAGIC);
         head.u32(version);
@@ -200,9 +209,9 @@ impl TableReplica {
     pub(crate) fn encode_install(&self, file: FileId) -> Vec<u8> {
         let mut body = Vec::with_capacity(1024);
         body.u64(file.0);
-        self.encode(&mut body);
-        let mut out = Vec::with_capacity(HEAD_LEN + body.len());
         let version = version_for(std::slice::from_ref(self));
+        self.encode(version, &mut body);
+        let mut out = Vec::with_capacity(HEAD_LEN + body.len());
         out.raw(INSTALL_MAGIC);
         out.u32(version);
         out.u32(versioned_crc(version, &body));
@@ -228,7 +237,7 @@ impl TableReplica {
         Ok(row.ok().filter(|_| reader.is_empty()))
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
+    fn encode(&self, version: u32, out: &mut Vec<u8>) {
         out.u64(self.spec.replica.0);
         out.uuid(self.spec.topic);
         out.u32(self.spec.partition);
@@ -250,11 +259,20 @@ impl TableReplica {
             out.u64(file.id.0);
             file.first.encode(out);
             out.u64(file.end);
-            out.u8(u8::from(file.sealed));
+            match file.kept {
+                Some(chain) => {
+                    out.u8(KEPT);
+                    out.u64(chain);
+                }
+                None => out.u8(u8::from(file.sealed)),
+            }
         }
         out.blob(&self.producers);
         out.blob(&self.membership.encode());
         self.terms.encode(out);
+        if version > WITH_TRANSACTIONS {
+            out.blob(&self.compaction.encode());
+        }
     }
 
     fn decode(version: u32, reader: &mut Reader<'_>) -> Result<TableReplica, Malformed> {
@@ -275,11 +293,14 @@ impl TableReplica {
         let count = reader.count(LogPosition::LEN + 17)?;
         let mut files = Vec::with_capacity(count);
         for _ in 0..count {
+            let (id, first) = (FileId(reader.u64()?), LogPosition::decode(reader)?);
+            let (end, form) = (reader.u64()?, reader.u8()?);
             files.push(TableFile {
-                id: FileId(reader.u64()?),
-                first: LogPosition::decode(reader)?,
-                end: reader.u64()?,
-                sealed: reader.u8()? != 0,
+                id,
+                first,
+                end,
+                sealed: form != 0,
+                kept: (form == KEPT).then(|| reader.u64()).transpose()?,
             });
         }
         let producers = Arc::new(reader.blob()?.to_vec());
@@ -287,6 +308,11 @@ impl TableReplica {
         let terms = match version {
             1 => terms_of_version_1(&files, &committed),
             _ => TermRuns::decode(reader)?,
+        };
+        let compaction = if version > WITH_TRANSACTIONS {
+            reader.blob()?
+        } else {
+            &[]
         };
         Ok(TableReplica {
             spec,
@@ -301,15 +327,24 @@ impl TableReplica {
             producers,
             membership,
             terms,
+            compaction: CompactionState::decode(compaction)
+                .ok_or(Malformed("the state of compaction"))?,
         })
     }
 }
 
 /// The oldest version that tells all of these rows.
 fn version_for(replicas: &[TableReplica]) -> u32 {
+    let is_compacted = |row: &TableReplica| {
+        row.compaction != CompactionState::default()
+            || row.files.first().is_some_and(|file| file.kept.is_some())
+    };
+    if replicas.iter().any(is_compacted) {
+        return VERSION;
+    }
     let mut states = replicas.iter().map(|replica| &replica.producers);
     match states.any(|state| has_transactions(state)) {
-        true => VERSION,
+        true => WITH_TRANSACTIONS,
         false => PLAIN,
     }
 }

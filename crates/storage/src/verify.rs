@@ -12,6 +12,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use timberline_record::BatchHeader;
 use uuid::Uuid;
 
 use crate::disk::{Disk, DiskFile, OpenMode};
@@ -371,8 +372,8 @@ impl Verifier<'_> {
         let mut after_damage = false;
         while walk.pos < end {
             let fault = match scan.frame(walk.pos)? {
-                Ok((header, _)) if after_damage || follows(&header, &walk.place) => {
-                    walk.take(&header);
+                Ok((header, payload)) if after_damage || follows(&header, &walk.place) => {
+                    walk.take(&header, payload);
                     after_damage = false;
                     continue;
                 }
@@ -406,7 +407,11 @@ impl Verifier<'_> {
     ) -> Result<()> {
         let what = match Footer::read(handle, name)? {
             None => "the footer is not whole; reading goes on without it",
-            Some(footer) if footer.last.pos != file.end || footer.last.index != last.index => {
+            Some(footer)
+                if footer.last.pos != file.end
+                    || footer.last.index != last.index
+                    || footer.kept != file.kept =>
+            {
                 "the footer disagrees with the checkpoint table"
             }
             Some(_) => return Ok(()),
@@ -502,9 +507,12 @@ impl Verifier<'_> {
 }
 
 impl Walk {
-    fn take(&mut self, header: &FrameHeader) {
+    fn take(&mut self, header: &FrameHeader, payload: &[u8]) {
         self.frames += 1;
-        self.records += u64::from(header.record_count);
+        if header.kind.has_records() {
+            self.records +=
+                BatchHeader::decode(payload).map_or(0, |batch| batch.record_count as u64);
+        }
         self.bytes += header.frame_len();
         self.pos += header.frame_len();
         self.place = LogPosition {
@@ -538,7 +546,7 @@ fn behind_the_table(
     };
     while walk.pos < len {
         match scan.frame(walk.pos)? {
-            Ok((header, _)) if follows(&header, &walk.place) => walk.take(&header),
+            Ok((header, payload)) if follows(&header, &walk.place) => walk.take(&header, payload),
             _ => break,
         }
     }

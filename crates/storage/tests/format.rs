@@ -193,6 +193,51 @@ fn the_bytes_are_those_of_the_fixtures() {
     let (running, closed) = history::write_transactions();
     running.compare(TRANSACTIONS_RUNNING);
     closed.compare(TRANSACTIONS_CLOSED);
+    history::write_compacted().compare(history::COMPACTED);
+}
+
+#[test]
+fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
+    let offsets = |log: &Arc<Log>| -> Vec<i64> {
+        let (mut cursor, mut batches) = (log.cursor(0), Vec::new());
+        while cursor.offset() < 10 {
+            batches.extend(log.read_blocking(&mut cursor, 1 << 20).unwrap());
+        }
+        let records = batches.into_iter().flat_map(|bytes| {
+            Batch::parse(bytes)
+                .unwrap()
+                .records(&Default::default())
+                .unwrap()
+        });
+        records.map(|record| record.unwrap().offset).collect()
+    };
+    for lost in [&[][..], &["table.0", "table.1"]] {
+        let mut tree = Tree::load(history::COMPACTED);
+        lost.iter()
+            .for_each(|name| assert_eq!(tree.remove_matching(name), 1));
+        let opened = open(&disk_with(&tree)).unwrap();
+        let log = log(&opened, 8);
+        log.refilled();
+        log.commit_to(7);
+        assert_eq!(
+            (offsets(&log), log.first_index(), log.log_start()),
+            (vec![2, 3], 5, 0)
+        );
+        assert_eq!(log.offset_for_time(0).unwrap(), Some((2, 1_002)));
+        // Kafka's clients take an earlier end for a truncation.
+        assert_eq!(log.end_of_term(3).unwrap(), Some((3, 3)));
+        let repeated = log.check_producer(history::produced("x", 0, 0).header());
+        assert!(matches!(
+            repeated,
+            SequenceCheck::Duplicate { base_offset: 0, .. }
+        ));
+        let mut pass = log.begin_pass().unwrap();
+        while pass.step().unwrap().is_some() {}
+        assert_eq!(
+            (offsets(&log), log.first_index(), log.segments()),
+            (vec![3], 7, 2)
+        );
+    }
 }
 
 #[test]
@@ -381,7 +426,7 @@ fn a_rotten_version_in_one_table_slot_loses_nothing() {
 #[test]
 fn newer_versions_are_refused_and_left_alone() {
     // The version's low byte: of the identity, and of both checkpoint tables.
-    for (files, known_here) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 3)] {
+    for (files, known_here) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {
             let path = Path::new(DIR).join(name);

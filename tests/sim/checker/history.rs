@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
+use harness::compacted::Model;
 use timberline_consensus::NodeId;
 use timberline_record::BatchHeader;
 use timberline_storage::{EntryKind, FrameHeader};
@@ -37,6 +38,8 @@ pub(crate) struct History {
     acked: BTreeMap<u64, i64>,
     /// Highest committed index by the term in which that was said.
     reach: BTreeMap<u64, u64>,
+    /// Of a group that is compacted: its records. It judges what readers get, and what may be missing.
+    pub(crate) compacted: Option<Model>,
 }
 
 pub(crate) fn digest(payload: &[u8]) -> u64 {
@@ -141,6 +144,9 @@ impl History {
             "n{node}: the term goes back at entry {}",
             header.index
         );
+        if let Some(model) = &mut self.compacted {
+            model.commit(header, payload)?;
+        }
         let mut stamp = None;
         if header.kind == EntryKind::Data {
             let batch = BatchHeader::decode(payload).map_err(|e| e.to_string())?;
@@ -225,7 +231,7 @@ impl History {
             seen.committed
         );
         ensure!(
-            seen.log_start > 0 || seen.terms.first <= 1,
+            seen.log_start > 0 || self.compacted.is_some() || seen.terms.first <= 1,
             "{who}: begins at entry {}, and nothing was trimmed",
             seen.terms.first
         );
@@ -265,6 +271,9 @@ impl History {
 
     /// INV-3: what a reader saw is committed, and whole.
     pub(crate) fn read(&self, node: NodeId, from: i64, batches: &[Bytes]) -> Check {
+        if let Some(model) = &self.compacted {
+            return model.check_read(from, batches).map(drop);
+        }
         let mut next = None;
         for bytes in batches {
             let batch = BatchHeader::decode(bytes).map_err(|e| e.to_string())?;
@@ -335,7 +344,7 @@ impl History {
         for (&index, &offset) in &self.acked {
             let gone = self.entries[index as usize - 1].header.next_offset() <= start;
             ensure!(
-                gone || index >= first.0.index,
+                gone || self.compacted.is_some() || index >= first.0.index,
                 "n{node}: offset {offset} was acknowledged and is not there (INV-1)"
             );
         }

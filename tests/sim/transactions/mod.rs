@@ -247,7 +247,7 @@ fn transactions() {
     }
     let from = crate::env("SIM_FROM").unwrap_or(0);
     let count = crate::env("SIM_SEEDS").unwrap_or(SEEDS);
-    let outcomes = planted::on_all_threads(from..from + count, |seed| {
+    let outcomes = crate::on_all_threads(from..from + count, |seed| {
         let outcome = world::run(seed, &settings);
         (seed, outcome.transactions, outcome.failure)
     });

@@ -167,6 +167,9 @@ struct PartitionRow {
     end: Option<i64>,
     bytes: Option<u64>,
     segments: Option<i32>,
+    /// Of a topic that is compacted.
+    dirty_bytes: Option<i64>,
+    saved_bytes: Option<i64>,
     replicas: Vec<ReplicaCell>,
 }
 
@@ -333,6 +336,8 @@ fn row(number: i32, seen: &Seen, reported: &Reported) -> PartitionRow {
         end: committed,
         bytes: leader.map(|one| one.size_bytes),
         segments: leader.map(|one| one.segments),
+        dirty_bytes: leader.and_then(|one| Some(one.compaction?.dirty_bytes)),
+        saved_bytes: leader.and_then(|one| Some(one.compaction?.saved_bytes)),
         replicas: replicas.collect(),
     }
 }

@@ -24,6 +24,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::access_service_server::AccessService;
 use timberline_proto::v1::admin_service_server::AdminService;
 use timberline_proto::v1::consumer_service_server::ConsumerService;
+use timberline_proto::v1::copy_service_server::CopyService;
 use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
@@ -207,6 +208,11 @@ service! {
     list_operations(ListOperationsRequest) -> ListOperationsResponse;
     cancel_operation(CancelOperationRequest) -> CancelOperationResponse;
     list_events(ListEventsRequest) -> ListEventsResponse;
+}
+
+service! {
+    CopyService:
+    append_copy(AppendCopyRequest) -> AppendCopyResponse;
 }
 
 service! {

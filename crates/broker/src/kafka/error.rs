@@ -35,7 +35,11 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::BrokerState | Reason::ReassignmentInProgress => Code::PolicyViolation,
         Reason::RecordTooLarge | Reason::MessageTooLarge => Code::MessageTooLarge,
         // Clients send a batch again for minutes that may have been damaged on its way.
-        Reason::CorruptBatch if error.metadata.contains_key(MALFORMED) => Code::InvalidRecord,
+        Reason::CorruptBatch | Reason::InvalidArgument
+            if error.metadata.contains_key(MALFORMED) =>
+        {
+            Code::InvalidRecord
+        }
         Reason::CorruptBatch | Reason::MalformedMessage => Code::CorruptMessage,
         Reason::OutOfOrderSequence => Code::OutOfOrderSequenceNumber,
         Reason::DuplicateSequence => Code::DuplicateSequenceNumber,

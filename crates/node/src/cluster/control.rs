@@ -358,7 +358,10 @@ async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError
     let found = Command::FoundCluster(pb::FoundCluster {
         cluster_id: core.cluster_id.clone(),
         founded_at_ms: core.clock.now_ms(),
-        feature_level: 0,
+        feature_level: super::level::at_founding(
+            &core.metadata.table(),
+            core.config.cluster.founding_level,
+        ),
         defaults: DEFAULTS,
     });
     core.metadata.change("", |_| Ok(found)).await.map(drop)

@@ -29,6 +29,12 @@ pub(crate) fn outdates_first_release(table: &Table) -> bool {
     table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_kept(topic))
 }
 
+/// The level at which a cluster is founded: the wanted one, unless a founder is older, or there are topics because only the founding was lost.
+pub(crate) fn at_founding(table: &Table, wanted: u32) -> u32 {
+    let is_new = table.topic_count() == 0 && plan::raise_feature_level(table, wanted).is_ok();
+    if is_new { wanted } else { 0 }
+}
+
 impl Core {
     /// Whether all brokers that there may ever be can read what this module is about.
     pub(crate) fn keeps_for_good(&self) -> bool {

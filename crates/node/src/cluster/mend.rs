@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! recovery, a reader, a look at all files ──► damage ──► hand over ──► gaps: frames of any replica, proven by the chain
+//!                                                                 ├──► what is compacted: batches of a replica that is as far
 //!                                                                 └──► a lost end: all that the leader has
 //! ```
 //!
@@ -11,6 +12,7 @@
 //!
 //! Not here: what a gap is, and how it is filled (`timberline_storage::Gap`).
 
+pub(crate) mod batches;
 mod frames;
 
 use std::sync::Arc;
@@ -198,6 +200,51 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
     if log.broken().is_some() {
         bytes += refill(core, log, others).await?;
     }
+    // Where it fails, a replica that has not compacted yet may have the entries.
+    let repaired = batches::repair(core, log, log.compaction().decision.goal.seen, others).await;
+    match (repaired, fill_files(core, log, others).await) {
+        (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
+        // Without a group it hears of no decision, and the others have compacted what it lacks.
+        (_, Err(error))
+            if error.reason == Some(Reason::OffsetOutOfRange) && log.unproven().is_some() =>
+        {
+            let (leader, _) = source_of_end(core, log, others).ok_or(error)?;
+            log.lose_end(
+                "it is replaced: the others have trimmed or compacted what is damaged".to_owned(),
+            );
+            bytes += replace(core, log, leader).await? + refill(core, log, others).await?;
+        }
+        // The others' compacted files end further on than the decision does. The file here can be replaced once an entry follows it.
+        (Ok(_), Err(error))
+            if error.reason == Some(Reason::OffsetOutOfRange) && log.compaction().index > 0 =>
+        {
+            let closed = Arc::clone(log);
+            let is_in_active = log
+                .file_ids()
+                .last()
+                .is_some_and(|file| !log.is_whole(*file));
+            if is_in_active {
+                blocking(move || closed.close_active(closed.last_index())).await?;
+            }
+            bytes += batches::repair(core, log, i64::MAX, others).await?;
+            if !log.quarantined().is_empty() {
+                return Err(error);
+            }
+        }
+        (Err(error), _) | (_, Err(error)) => return Err(error),
+    }
+    if log.unproven().is_some() {
+        let proven = Arc::clone(log);
+        if !blocking(move || proven.prove()).await? {
+            return Err(still_damaged("the log can't be proven"));
+        }
+    }
+    Ok(bytes)
+}
+
+/// Fills the gaps of damaged files with entries; returns their bytes.
+async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+    let mut bytes = 0;
     let mut files = log.file_ids();
     if files.iter().any(|file| !log.is_whole(*file)) {
         files.retain(|file| !log.is_whole(*file));
@@ -216,11 +263,8 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
         if any && !check().await?.is_empty() {
             return Err(still_damaged("what was mended is damaged again"));
         }
-    }
-    if log.unproven().is_some() {
-        let proven = Arc::clone(log);
-        if !blocking(move || proven.prove()).await? {
-            return Err(still_damaged("the log can't be proven"));
+        if !log.is_whole(file) && log.is_kept(file) {
+            return Err(still_damaged("a compacted file waits for its repair"));
         }
     }
     Ok(bytes)

@@ -8,6 +8,7 @@
 //!   damaged replicas lack. `survivor`: what is left of a partition whose majority is lost. `tidy`: what the metadata need not remember.
 
 pub(crate) mod clocks;
+pub(crate) mod compaction;
 pub(crate) mod confirm;
 pub(crate) mod control;
 pub(crate) mod controller;

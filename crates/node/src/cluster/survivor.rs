@@ -95,6 +95,13 @@ fn describe(
 /// Reads the log from its beginning; the last entry that is whole and continues those before.
 fn check(log: &Arc<Log>, last: u64) -> u64 {
     let began = Instant::now();
+    // Compacted files have no entries, and come before all of them.
+    for file in log.file_ids().into_iter().filter(|file| log.is_kept(*file)) {
+        let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_whole(file);
+        if began.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
+            return 0;
+        }
+    }
     let mut next = log.first_index();
     while next <= last && began.elapsed() < CHECK_TIME {
         match log.frames(next, last, CHECK_BYTES) {

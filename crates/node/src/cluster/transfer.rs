@@ -15,7 +15,8 @@ use timberline_consensus::{ConfigEntry, NodeId, SnapshotMark};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_storage::{
-    EntryPlace, Install, Log, Missing, ReplicaId, SegmentManifest, Snapshot, SnapshotManifest,
+    CompactionState, EntryPlace, Install, Log, Missing, ReplicaId, SegmentManifest, Snapshot,
+    SnapshotManifest,
 };
 use uuid::Uuid;
 
@@ -417,6 +418,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
         frames_end: segment.frames_end,
         footer_length: segment.footer_len,
         footer_crc: segment.footer_crc,
+        kept: segment.kept,
     };
     pb::SnapshotManifest {
         topic_id: id_bytes(manifest.topic),
@@ -424,6 +426,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
         log_start: manifest.log_start,
         membership_index: manifest.membership_index,
         membership: manifest.membership.clone(),
+        compaction: manifest.compaction.encode(),
         segments: manifest.segments.iter().map(segment).collect(),
     }
 }
@@ -437,6 +440,7 @@ fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
             frames_end: segment.frames_end,
             footer_len: segment.footer_length,
             footer_crc: segment.footer_crc,
+            kept: segment.kept,
         })
     };
     Some(SnapshotManifest {
@@ -445,6 +449,7 @@ fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
         log_start: manifest.log_start,
         membership_index: manifest.membership_index,
         membership: manifest.membership.clone(),
+        compaction: CompactionState::decode(&manifest.compaction)?,
         segments: manifest
             .segments
             .iter()

@@ -91,8 +91,9 @@ impl BrokerConfig {
                 window,
             ),
         ];
+        let keys = ("compaction.memory", &mut self.compaction.memory, free / 8);
         let mut lowered = Vec::new();
-        for (key, value, share) in bounds.into_iter().chain(windows) {
+        for (key, value, share) in bounds.into_iter().chain(windows).chain([keys]) {
             if value.0 > share {
                 value.0 = share;
                 lowered.push((key, *value));

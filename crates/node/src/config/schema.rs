@@ -3,6 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
+
 use super::setting::{
     AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TlsUse, UserNames,
 };
@@ -234,6 +236,8 @@ sections! {
         replacement_after: Span = Span(300 * SECOND), Span(SECOND) => Span(CENTURY);
         /// Bytes that this broker sends each second, at most, to build replicas elsewhere.
         transfer_rate: ByteSize = ByteSize(80 * MIB), ByteSize(64 * KIB) => ByteSize(TIB);
+        /// The feature level of a new cluster: a lower one lets older brokers join it. It has no effect on a cluster that exists.
+        founding_level: u32 = FEATURE_LEVEL_MAX, 1 => FEATURE_LEVEL_MAX;
     }
 
     /// Addresses to listen on.
@@ -320,6 +324,16 @@ sections! {
         housekeeping_interval: Span = Span(30 * SECOND), Span(100) => Span(DAY);
         /// Commands in the metadata log before a full image replaces them.
         metadata_image_commands: u64 = 20_000, 16 => 10_000_000;
+    }
+
+    /// Compaction of topics whose `cleanup.policy` has `compact`.
+    compaction: CompactionSection {
+        /// Memory for keys while partitions are compacted, 25 bytes for each; the threads share it. More keys take more passes.
+        memory: ByteSize = ByteSize(128 * MIB), ByteSize(KIB) => ByteSize(64 * GIB);
+        /// Bytes a second that compaction reads and writes, all together.
+        rate: ByteSize = ByteSize(64 * MIB), ByteSize(MIB) => ByteSize(TIB);
+        /// Partitions that are compacted at a time.
+        threads: usize = 1, 1 => 64;
     }
 
     /// Consumer groups.

@@ -151,6 +151,16 @@ metrics! {
     PRODUCERS_DROPPED: Counter "timberline_producers_forgotten_total" [] Broker ("1")
         "Producers that partitions led here forgot before `log.producer_expiry`, because each remembers 10,000. A batch that they repeat is written again.";
 
+    // Compaction.
+    COMPACTION_DIRTY: Gauge "timberline_compaction_dirty_bytes" [] Broker ("1") "Bytes of compacted topics here that are not compacted yet.";
+    COMPACTION_SAVED: Gauge "timberline_compaction_saved_bytes" [] Broker ("1") "By how much compaction has made the replicas here smaller.";
+    COMPACTION_PENDING: Gauge "timberline_compaction_pending_replicas" [] Broker ("1") "Replicas here whose compaction is decided and not finished.";
+    COMPACTION_BYTES: Counter "timberline_compaction_io_bytes_total" [] Broker ("1") "Bytes that compaction has read and written; `compaction.rate` bounds them.";
+    COMPACTION_PASSES: Counter "timberline_compaction_passes_total" [] Broker ("1") "Passes of compaction that were completed.";
+    COMPACTION_FAILURES: Counter "timberline_compaction_failures_total" [] Broker ("1") "Passes that broke off, for want of space or at damage.";
+    COMPACTION_MISMATCHES: Counter "timberline_compaction_mismatches_total" [] Broker ("1")
+        "Times that a replica here and another one had different records after compaction.";
+
     // Between brokers.
     REPLICATION_LAG: Gauge "timberline_replication_lag_records" ["broker"] Broker ("brokers")
         "Records that a follower's stable storage lacks, over all partitions led here, as their leaders saw it within the last 0.2 s.";

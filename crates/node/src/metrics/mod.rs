@@ -58,6 +58,7 @@ pub struct Metrics {
     committed_transactions: IntCounter,
     aborted_transactions: IntCounter,
     pub(crate) transactions_hanging: IntCounter,
+    pub(crate) compaction_mismatches: IntCounter,
 }
 
 fn options(spec: &Spec) -> Opts {
@@ -145,6 +146,7 @@ impl Metrics {
             committed_transactions: transactions.with_label_values(&["committed"]),
             aborted_transactions: transactions.with_label_values(&["aborted"]),
             transactions_hanging: make.counter(&catalog::TRANSACTIONS_HANGING)?,
+            compaction_mismatches: make.counter(&catalog::COMPACTION_MISMATCHES)?,
             requests,
             fsync,
             elections,

@@ -5,6 +5,7 @@
 //!
 //! What is only looked at (partitions, disk, process) is read when somebody scrapes. A value that is not known is left out.
 
+mod compaction;
 mod detailed;
 mod groups;
 mod kafka;

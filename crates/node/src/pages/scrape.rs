@@ -63,6 +63,7 @@ fn disk(core: &Core, text: &mut Text) {
     text.one(&SEGMENTS, stats.segments);
     text.one(&MAPPED, stats.mapped_segments);
     text.one(&PRODUCERS_DROPPED, stats.producers_dropped);
+    super::compaction::write(core, &stats, text);
     if let Some(bytes) = stats.disk_free_bytes {
         text.one(&DISK_FREE, bytes);
     }

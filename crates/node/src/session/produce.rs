@@ -36,6 +36,8 @@ pub enum Sending {
     Ahead,
     /// As [`Sending::Ahead`], in the transaction with this number: [`Session::transaction_of`] tells it.
     InTransaction(i32),
+    /// It copies another log: a batch is written only at the offset that it names, and offsets may be without a record.
+    AtItsOffset,
 }
 
 impl Session {
@@ -100,10 +102,11 @@ impl Core {
                 batch,
                 rules: WriteRules {
                     log_append_time: topic.config.load().log_append_time,
-                    sends_ahead: sending != Sending::InTurn,
+                    sends_ahead: matches!(sending, Sending::Ahead | Sending::InTransaction(_)),
+                    at_its_offset: sending == Sending::AtItsOffset,
                     registered: match sending {
                         Sending::InTransaction(number) => Some(number),
-                        Sending::InTurn | Sending::Ahead => None,
+                        Sending::InTurn | Sending::Ahead | Sending::AtItsOffset => None,
                     },
                 },
                 ticket: ticket.traced(way),
@@ -113,7 +116,7 @@ impl Core {
     }
 
     /// Parses and checks a client's batch.
-    fn check_batch(
+    pub(super) fn check_batch(
         &self,
         config: &TopicConfig,
         bytes: Bytes,
@@ -141,9 +144,24 @@ impl Core {
                 "a producer's batch carries create time; the topic decides about log append time",
             ));
         }
-        let found = batch
-            .inspect(&self.batch_limits(config))
+        let is_copy = sending == Sending::AtItsOffset;
+        if is_copy && header.producer().is_some() {
+            return Err(ApiError::invalid(
+                "batch",
+                "a copied batch has no producer id",
+            ));
+        }
+        let inspect = if is_copy {
+            Batch::inspect_sparse
+        } else {
+            Batch::inspect
+        };
+        let found = inspect(&batch, &self.batch_limits(config))
             .map_err(|error| refusals::from_record(&error))?;
+        // A copy has what its source has.
+        if found.null_keys > 0 && !is_copy && self.compaction_policy(config).is_some() {
+            return Err(refusals::without_key());
+        }
         if found.max_timestamp == header.max_timestamp {
             return Ok(batch);
         }

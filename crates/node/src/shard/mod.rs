@@ -45,6 +45,12 @@ pub(crate) enum Work {
         rules: WriteRules,
         ticket: Ticket,
     },
+    /// Propose a compaction, while this replica leads in the term that it was planned in.
+    Compact {
+        replica: ReplicaId,
+        term: u64,
+        decision: timberline_storage::Decision,
+    },
     /// Append to a state log, while this replica leads in the term that it was planned in.
     Command {
         replica: ReplicaId,

@@ -225,6 +225,10 @@ impl Outside for Surroundings {
             Fault::Install(why) => tracing::warn!(%replica, %why, "a snapshot was pulled in vain"),
             Fault::Roll(error) => tracing::warn!(%replica, %error, "rolling by age"),
             Fault::Reopen(error) => tracing::error!(%replica, %error, "opening the group again"),
+            Fault::Compact(why) => {
+                let error = refused(&self.cluster, &hosted.partition, why);
+                tracing::warn!(%replica, %error, "compaction was not proposed");
+            }
             Fault::Retain(why) => {
                 let error = refused(&self.cluster, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "retention");

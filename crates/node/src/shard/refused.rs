@@ -35,6 +35,14 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
         )
         .with("log_start", log_start)
         .with("high_watermark", high_watermark),
+        Refusal::OffsetMismatch {
+            base_offset,
+            end_offset,
+        } => ApiError::new(
+            Reason::OffsetMismatch,
+            format!("the batch begins at offset {base_offset}, the log ends at {end_offset}"),
+        )
+        .with("end_offset", end_offset),
         Refusal::NoSuccessor => {
             ApiError::new(Reason::NotInSync, "no other replica could take over now")
         }

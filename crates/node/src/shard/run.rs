@@ -137,6 +137,11 @@ impl Shard {
                 payload,
                 reply,
             } => replicas.command(replica, term, payload, Waiter::Call(reply), outside),
+            Work::Compact {
+                replica,
+                term,
+                decision,
+            } => replicas.compact(replica, term, decision, outside),
             Work::Trim {
                 replica,
                 before,

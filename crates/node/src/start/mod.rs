@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 
 use crate::Error;
 use crate::addresses::OwnHost;
+use crate::cluster::compaction;
 use crate::config::{BrokerConfig, TlsUse};
 use crate::core::Core;
 use crate::lifecycle::{Lifecycle, Phase};
@@ -161,11 +162,12 @@ async fn look_for_directory(core: Arc<Core>) {
     }
 }
 
-/// One timer for all partitions, and for the disk that they share. Retention rests on topics' configurations: without confirmed ones
+/// One timer for all partitions, and for the disk that they share. Retention and compaction rest on topics' configurations: without confirmed ones
 /// nothing is deleted.
 async fn housekeep(core: Arc<Core>) {
     let interval = core.config.log.housekeeping_interval.duration();
     let mut is_full = false;
+    let mut compaction = compaction::Rounds::default();
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     loop {
@@ -178,7 +180,11 @@ async fn housekeep(core: Arc<Core>) {
         if let Err(error) = &confirmed {
             tracing::warn!(%error, "retention waits");
         }
+        let is_confirmed = confirmed.is_ok();
         core.shards.housekeep(confirmed.ok());
+        if is_confirmed {
+            compaction.run(&core).await;
+        }
     }
 }
 

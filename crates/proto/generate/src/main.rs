@@ -19,6 +19,8 @@ const FILES: &[&str] = &[
     "timberline/v1/group.proto",
     "timberline/v1/access.proto",
     "timberline/v1/transaction.proto",
+    "timberline/v1/copy.proto",
+    "timberline/internal/v1/compaction.proto",
     "timberline/internal/v1/console.proto",
     "timberline/internal/v1/group.proto",
     "timberline/internal/v1/metadata.proto",

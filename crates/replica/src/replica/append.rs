@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use timberline_consensus::{Proposal, Refused};
 use timberline_record::{Batch, BatchHeader};
-use timberline_storage::{Appended, SequenceCheck};
+use timberline_storage::{Appended, Decision, SequenceCheck};
 
 use super::{Around, Replica};
 use crate::bugs::Bug;
-use crate::outside::Outside;
+use crate::outside::{Fault, Outside};
 use crate::refusal::{Acked, Refusal};
 
 /// How a client's batch is written.
@@ -20,6 +20,8 @@ pub struct WriteRules {
     pub sends_ahead: bool,
     /// Number of the producer's transaction, whose coordinator knows that the partition is part of it.
     pub registered: Option<i32>,
+    /// It is a copy, and is written only at the offset that it names.
+    pub at_its_offset: bool,
 }
 
 impl<O: Outside> Replica<O> {
@@ -74,6 +76,12 @@ impl<O: Outside> Replica<O> {
         let log_append_time = rules.log_append_time;
         let header = *batch.header();
         let log = self.log();
+        if rules.at_its_offset && header.base_offset != log.end_offset() {
+            return Err(Refusal::OffsetMismatch {
+                base_offset: header.base_offset,
+                end_offset: log.end_offset(),
+            });
+        }
         let last_ms = log.last_append_time_ms();
         let now_ms = around.outside.append_time_ms(around.now.ms, last_ms);
         let mut acked = Acked {
@@ -191,6 +199,16 @@ impl<O: Outside> Replica<O> {
             false => Err(self.not_leader()),
         };
         self.answer_proposed(proposed, waiter, around.outside);
+    }
+
+    /// Proposes a decision to compact, in no other term than it was planned in. One that is refused is planned again.
+    pub(crate) fn compact(&mut self, term: u64, decision: Decision, around: &mut Around<'_, O>) {
+        if self.group.term() != term || self.group.check_leads().is_err() {
+            return;
+        }
+        if let Err(why) = self.propose(&Proposal::Decision(decision), around) {
+            self.failed(Fault::Compact(why), around.outside);
+        }
     }
 
     fn answer_proposed(

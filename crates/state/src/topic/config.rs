@@ -11,6 +11,9 @@ const VALUE_LEN_MAX: usize = 256;
 
 /// The policy under which only a newer record of the same key replaces a record.
 const COMPACT: &str = "compact";
+/// Kafka's defaults of `min.cleanable.dirty.ratio` and `delete.retention.ms`.
+const DIRTY_RATIO: f64 = 0.5;
+const TOMBSTONE_MS: u64 = 86_400_000;
 
 /// Whether this is a value that older brokers would not keep to: they delete by age all the same.
 pub fn keeps_all(name: &str, value: &str) -> bool {
@@ -34,6 +37,19 @@ pub struct TopicConfig {
     pub max_message_bytes: usize,
     /// `message.timestamp.type=LogAppendTime`: the broker's clock replaces the producer's.
     pub log_append_time: bool,
+    /// Of a topic whose `cleanup.policy` has `compact`.
+    pub compaction: Option<CompactionSettings>,
+}
+
+/// The keys of compaction.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct CompactionSettings {
+    pub dirty_ratio_min: f64,
+    pub lag_ms_min: u64,
+    /// `None`: unlimited.
+    pub lag_ms_max: Option<u64>,
+    /// `delete.retention.ms`
+    pub tombstone_ms: u64,
 }
 
 /// The values of keys that no topic set, and the bounds that the broker puts on them.
@@ -88,19 +104,15 @@ const WITHOUT_EFFECT: &[&str] = &[
     "compression.gzip.level",
     "compression.lz4.level",
     "compression.zstd.level",
-    "delete.retention.ms",
     "file.delete.delay.ms",
     "flush.messages",
     "flush.ms",
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
     "leader.replication.throttled.replicas",
-    "max.compaction.lag.ms",
     "message.timestamp.after.max.ms",
     "message.timestamp.before.max.ms",
     "message.timestamp.difference.max.ms",
-    "min.cleanable.dirty.ratio",
-    "min.compaction.lag.ms",
     "min.insync.replicas",
     "preallocate",
     "segment.index.bytes",
@@ -142,7 +154,7 @@ fn one_of(text: &str, served: &[&str], later: &[&str]) -> Result<(), String> {
 pub const KEYS: &[Key] = &[
     Key {
         name: "cleanup.policy",
-        documentation: "What happens to old segments: delete, or compact. Nothing is compacted yet: with compact alone everything is kept, with both segments are deleted.",
+        documentation: "delete: old segments go by retention. compact: of each key the newest record stays; below feature level 5 all do. Or both.",
         default: |_| "delete".to_owned(),
         check: |text, _| {
             let served = ["delete", COMPACT, "compact,delete", "delete,compact"];
@@ -178,8 +190,8 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "delete.retention.ms",
-        documentation: "Accepted, and changes nothing while nothing is compacted, as the other keys of compaction.",
-        default: |_| 86_400_000.to_string(),
+        documentation: "How long tombstones and markers of transactions stay after all replicas have compacted up to them, in ms.",
+        default: |_| TOMBSTONE_MS.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
@@ -220,7 +232,7 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "max.compaction.lag.ms",
-        documentation: "As delete.retention.ms.",
+        documentation: "A record of this age, in ms, is compacted however little is dirty; its segment is closed for that.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
@@ -256,8 +268,8 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "min.cleanable.dirty.ratio",
-        documentation: "As delete.retention.ms.",
-        default: |_| "0.5".to_owned(),
+        documentation: "A partition is compacted when more than this share of its closed segments is not compacted yet.",
+        default: |_| DIRTY_RATIO.to_string(),
         check: |text, _| match text.parse::<f64>() {
             Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok(()),
             _ => Err(format!("`{text}` is not a number from 0 to 1")),
@@ -265,7 +277,7 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "min.compaction.lag.ms",
-        documentation: "As delete.retention.ms.",
+        documentation: "Records are not compacted for so long after they were appended, in ms.",
         default: |_| 0.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
@@ -416,7 +428,17 @@ impl TopicConfig {
         };
         let keeps_all = text("cleanup.policy").is_some_and(|policy| policy == COMPACT);
         let size = |name: &str, default: u64| bound(name, Some(default)).unwrap_or(default);
+        let compacts = text("cleanup.policy").is_some_and(|policy| policy.contains(COMPACT));
+        let compaction = compacts.then(|| CompactionSettings {
+            dirty_ratio_min: text("min.cleanable.dirty.ratio")
+                .and_then(|ratio| ratio.parse().ok())
+                .unwrap_or(DIRTY_RATIO),
+            lag_ms_min: size("min.compaction.lag.ms", 0),
+            lag_ms_max: bound("max.compaction.lag.ms", None).filter(|ms| *ms <= MS_MAX as u64),
+            tombstone_ms: size("delete.retention.ms", TOMBSTONE_MS),
+        });
         TopicConfig {
+            compaction,
             segment_bytes: size("segment.bytes", defaults.segment_bytes),
             segment_ms: size("segment.ms", defaults.segment_ms).min(MS_MAX as u64),
             retention_bytes: bound("retention.bytes", defaults.retention_bytes)

@@ -10,6 +10,7 @@ use super::effects::{Effects, Payload};
 use super::tail::{HEAD_MAX, Held};
 use super::{Entry, Log, LogState, Pending};
 use crate::bugs::Bug;
+use crate::compaction::Decision;
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::frame::{self, EntryKind, FRAME_HEADER_LEN, FrameHeader, PAYLOAD_LEN_MAX};
@@ -55,7 +56,7 @@ impl<'a> Draft<'a> {
             kind: EntryKind::Data,
             term,
             now_ms,
-            record_count: header.record_count as u32,
+            record_count: header.last_offset_delta as u32 + 1,
             payload_len: batch.bytes().len(),
             payload_crc: header.crc,
             batch: Some(batch),
@@ -113,9 +114,12 @@ impl Log {
         payload: Bytes,
         now_ms: i64,
     ) -> Result<Appended> {
-        if matches!(kind, EntryKind::Data | EntryKind::LogStart) {
+        if matches!(
+            kind,
+            EntryKind::Data | EntryKind::LogStart | EntryKind::Decision
+        ) {
             return Err(Error::Refused(
-                "data and log start have calls of their own".into(),
+                "data, log start and decisions have calls of their own".into(),
             ));
         }
         self.append_plain(term, kind, payload, now_ms)
@@ -134,6 +138,23 @@ impl Log {
     ) -> Result<Appended> {
         let payload = Bytes::copy_from_slice(&start.to_le_bytes());
         self.append_plain(term, EntryKind::LogStart, payload, now_ms)
+    }
+
+    /// Appends what [`Log::plan_compaction`] has decided. Each replica acts on it once it is committed.
+    ///
+    /// # Errors
+    /// As [`Log::append_batch`]; [`Error::Refused`] for a decision on records that are not committed.
+    pub fn append_decision(
+        self: &Arc<Self>,
+        term: u64,
+        decision: &Decision,
+        now_ms: i64,
+    ) -> Result<Appended> {
+        let payload = decision.encode();
+        if decision.goal.seen > self.high_watermark() || Decision::decode(&payload).is_none() {
+            return Err(Error::Refused(format!("{decision:?} does not fit the log")));
+        }
+        self.append_plain(term, EntryKind::Decision, payload, now_ms)
     }
 
     fn append_plain(
@@ -181,6 +202,7 @@ impl Log {
     ) -> Result<()> {
         let limit = match kind {
             EntryKind::Config => CONFIG_LEN_MAX,
+            EntryKind::Kept => return Err(Error::Refused("a compacted batch is no entry".into())),
             _ => PAYLOAD_LEN_MAX,
         };
         if payload_len > limit {
@@ -299,6 +321,7 @@ impl Log {
             place,
             producer: effects.producer,
             log_start: effects.log_start,
+            decision: effects.decision,
         });
         state.tail = place;
         self.end_offset.store(place.next_offset, Ordering::Release);

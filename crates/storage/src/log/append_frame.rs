@@ -8,6 +8,7 @@ use timberline_record::BatchHeader;
 use super::append::Parts;
 use super::tail::HEAD_MAX;
 use super::{Appended, Log, LogState};
+use crate::compaction::Decision;
 use crate::error::{Error, Result};
 use crate::frame::{EntryKind, FRAME_HEADER_LEN, FrameFault, FrameHeader};
 
@@ -50,11 +51,15 @@ pub(crate) fn check_whole(header: &FrameHeader, payload: &[u8]) -> Result<(), Fr
     header.check_shape()?;
     header.check_payload(payload)?;
     match header.kind {
-        EntryKind::Data => {
+        EntryKind::Data | EntryKind::Kept => {
             let batch = BatchHeader::decode(payload).map_err(|_| FrameFault::BatchHeader)?;
-            let agrees = i64::from(batch.record_count) == i64::from(header.record_count);
+            let agrees = i64::from(batch.last_offset_delta) + 1 == i64::from(header.record_count);
             agrees.then_some(()).ok_or(FrameFault::BatchHeader)
         }
+        EntryKind::Decision => match Decision::decode(payload) {
+            Some(decision) if decision.goal.seen <= header.base_offset => Ok(()),
+            _ => Err(FrameFault::Shape),
+        },
         EntryKind::LogStart if payload.len() != 8 => Err(FrameFault::Shape),
         _ => Ok(()),
     }

@@ -45,6 +45,7 @@ impl Log {
             first: f.first,
             end: f.end(),
             sealed: f.is_sealed(),
+            kept: f.kept,
         });
         let producers = if self.shared.has_bug(Bug::ForgetProducers) {
             Arc::new(vec![0; 4])
@@ -65,6 +66,7 @@ impl Log {
             producers,
             membership: state.memberships.committed.clone(),
             terms: state.terms.clone(),
+            compaction: self.compaction(),
         }
     }
 
@@ -75,7 +77,12 @@ impl Log {
             return Vec::new();
         }
         let log_start = self.log_start();
-        let mut deletable = std::mem::take(&mut state.dead);
+        let is_held =
+            |f: &Arc<Segment>| state.pins.has(f.id) && !self.shared.has_bug(Bug::DeleteReplaced);
+        let (replaced, mut deletable): (Vec<_>, Vec<_>) = std::mem::take(&mut state.dead)
+            .into_iter()
+            .partition(is_held);
+        state.dead = replaced;
         let mut files = self.files.write();
         // The record of an install finds at least one of its files in a table that comes before it.
         let may_go = match state.install {
@@ -96,10 +103,15 @@ impl Log {
             .count();
         let held = |f: &Arc<Segment>| state.pins.hold(f.first.index);
         let mut going = files[..below].iter().take_while(|f| !held(f)).count();
-        let kept: u64 = files[going..below].iter().map(|f| f.end()).sum();
+        let kept: u64 = files[going..below]
+            .iter()
+            .chain(&state.dead)
+            .map(|f| f.end())
+            .sum();
         if kept > self.shared.options.pinned_bytes_max {
             state.pins.release();
             going = below;
+            deletable.append(&mut state.dead);
         }
         deletable.extend(files.drain(..going));
         if let Some(first) = files.first() {

@@ -31,6 +31,9 @@ impl Log {
             if let Some(start) = entry.log_start {
                 log_start = log_start.max(Some(start.min(entry.place.next_offset)));
             }
+            if let Some(decision) = &entry.decision {
+                self.change_compaction(|state| state.commit(entry.place.index, decision));
+            }
             state.committed = entry.place;
             members_change |= state.memberships.commit(state.committed.index);
         }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
 
+use crate::compaction::Decision;
 use crate::frame::{EntryKind, FrameHeader};
 use crate::index::{Aborted, Noted};
 use crate::marker::Written;
@@ -33,6 +34,8 @@ pub(crate) struct Effects {
     pub(crate) producer: Option<ProducerWrite>,
     /// The log start it sets.
     pub(crate) log_start: Option<i64>,
+    /// The compaction it decides on.
+    pub(crate) decision: Option<Box<Decision>>,
     /// The membership it sets. A copy: it outlives the entry, whose bytes may be a slice of something large.
     pub(crate) config: Option<Bytes>,
 }
@@ -53,7 +56,8 @@ impl Effects {
                 effects.log_start = start.map(|b| i64::from_le_bytes(*b));
             }
             EntryKind::Config => effects.config = Some(Bytes::copy_from_slice(payload.front)),
-            EntryKind::Noop | EntryKind::Command => {}
+            EntryKind::Decision => effects.decision = Decision::decode(payload.front).map(Box::new),
+            EntryKind::Noop | EntryKind::Command | EntryKind::Kept => {}
         }
         effects
     }
@@ -63,7 +67,7 @@ impl Noted {
     /// What an index notes of a checked frame at `pos`.
     pub(crate) fn of(header: &FrameHeader, pos: u64, payload: Payload<'_>) -> Noted {
         let batch = match header.kind {
-            EntryKind::Data => BatchHeader::decode(payload.front).ok(),
+            EntryKind::Data | EntryKind::Kept => BatchHeader::decode(payload.front).ok(),
             _ => None,
         };
         let Some(batch) = batch else {
@@ -81,7 +85,7 @@ impl Noted {
         });
         Noted {
             // Nobody looks for a marker by its time.
-            max_timestamp: match batch.is_control() {
+            max_timestamp: match batch.is_control() || batch.record_count == 0 {
                 true => i64::MIN,
                 false => batch.max_timestamp,
             },

@@ -181,6 +181,9 @@ impl Log {
                 None => return Err(Error::IndexOutOfRange { index: from }),
             }
         };
+        if segment.kept.is_some() {
+            return Err(Error::IndexOutOfRange { index: from });
+        }
         if segment.first.index + 1 == from {
             return Ok(Start::At(segment, FIRST_FRAME));
         }
@@ -249,7 +252,10 @@ impl Log {
     fn walk_on(&self, walk: &mut Walk) -> Result<Option<ColdTask>> {
         let segment = walk.segment.clone();
         if walk.pos >= segment.end() {
-            let next = self.file_after(&segment);
+            // Compaction may have taken the entries meanwhile.
+            let next = self.file_after(&segment).filter(|next| {
+                next.kept.is_none() && (next.first.index < walk.next || !segment.is_replaced())
+            });
             walk.segment = next.ok_or(Error::IndexOutOfRange { index: walk.next })?;
             walk.pos = FIRST_FRAME;
             return Ok(None);

@@ -96,6 +96,9 @@ impl Log {
         // The replaced ones count until a checkpoint does without them.
         self.size_bytes.fetch_add(size, Ordering::Relaxed);
         let replaced = std::mem::replace(&mut *self.files.write(), files);
+        replaced.iter().for_each(|file| file.set_replaced());
+        self.install_compaction(row.compaction);
+        state.pins.release();
         state.dead.extend(replaced);
         state.dead.push(holder);
         self.hints.forget_behind(0);

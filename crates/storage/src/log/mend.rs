@@ -98,6 +98,14 @@ impl Log {
         self.files.read().iter().map(|file| file.id).collect()
     }
 
+    /// Whether compaction made a file.
+    pub fn is_kept(&self, id: FileId) -> bool {
+        self.files
+            .read()
+            .iter()
+            .any(|file| file.id == id && file.kept.is_some())
+    }
+
     /// Whether nothing of a file is known to be damaged.
     pub fn is_whole(&self, id: FileId) -> bool {
         let files = self.files.read();
@@ -128,7 +136,8 @@ impl Log {
             }],
             false => self.find_gaps(&segment, &last, each_read)?,
         };
-        if gaps.is_empty() {
+        // Whole frames do not prove that a kept file has the right records: only a repair takes its damage away.
+        if gaps.is_empty() && (segment.kept.is_none() || segment.damage().is_empty()) {
             self.restore_ends(&segment, &last)?;
             segment.set_verified(FIRST_FRAME, last.pos);
             segment.forget_damage();
@@ -148,7 +157,14 @@ impl Log {
         };
         let pos = segment.end();
         let in_it = last.index > segment.first.index && !state.removed;
-        in_it.then_some((segment, LogPosition { pos, ..last }))
+        in_it.then_some((
+            segment,
+            LogPosition {
+                file: id,
+                pos,
+                ..last
+            },
+        ))
     }
 
     fn find_gaps(
@@ -244,6 +260,11 @@ impl Log {
         let Some((segment, _)) = self.extent(gap.file) else {
             return Err(Error::Refused("the file is gone".into()));
         };
+        if segment.kept.is_some() {
+            return Err(Error::Refused(
+                "a compacted file is repaired as a whole".into(),
+            ));
+        }
         let (mut end, mut before) = (gap.pos.0, gap.before);
         for (header, payload) in frames {
             check_whole(header, payload).map_err(|fault| Error::InvalidFrame {
@@ -251,7 +272,11 @@ impl Log {
                 fault,
             })?;
             end += header.frame_len();
-            if !before.is_continued_by(header) || header.index > gap.last || end > gap.pos.1 {
+            if !before.is_continued_by(header)
+                || header.kind == EntryKind::Kept
+                || header.index > gap.last
+                || end > gap.pos.1
+            {
                 return Err(diverged(header, &before));
             }
             before = Last::of(header);
@@ -366,6 +391,7 @@ impl Log {
                 last: *last,
                 producers,
                 index: SparseIndex::clone(&index),
+                kept: segment.kept,
                 membership,
             };
             let bytes = footer.encode();

@@ -29,6 +29,7 @@ impl Midway {
             last: self.end.last,
             producers: self.producers.clone(),
             index: SparseIndex::new(),
+            kept: None,
             membership: self.end.membership.clone(),
         };
         footer.encode()
@@ -61,8 +62,11 @@ impl Log {
         let index = sealed.as_ref().map_or(0, |sealed| sealed.last.index);
         let files = self.files.read();
         let midway = state.midway.as_ref().map(|midway| &midway.end);
-        let midway = midway
-            .filter(|end| end.last.index > index && files.iter().any(|f| f.id == end.last.file));
+        let midway = midway.filter(|end| {
+            end.last.index > index
+                && self.may_end_at(end.last.index)
+                && files.iter().any(|f| f.id == end.last.file)
+        });
         midway.cloned().or(sealed)
     }
 }

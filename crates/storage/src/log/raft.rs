@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Log;
+use super::kept::dense;
 use crate::options::HardState;
 
 /// What is on stable storage.
@@ -75,7 +76,7 @@ impl Log {
 
     pub(super) fn first_index_of(&self, state: &super::LogState) -> u64 {
         let files = self.files.read();
-        let before = files
+        let before = dense(&files)
             .first()
             .map_or(state.committed.index, |f| f.first.index);
         before.max(state.terms.base()) + 1

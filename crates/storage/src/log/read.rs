@@ -5,6 +5,7 @@
 //! error there and kills the process in the map. Damage is remembered and answered with its range.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -14,7 +15,7 @@ use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::footer::Footer;
-use crate::frame::{EntryKind, FRAME_HEADER_LEN, FrameHeader};
+use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::index::{Noted, SparseIndex};
 use crate::scan::FrameScan;
 use crate::segment::{DamagedRange, Segment};
@@ -70,10 +71,16 @@ impl ColdRead {
     /// # Errors
     /// I/O errors. Damage is no error here: the next read answers with it.
     pub fn run(self) -> Result<()> {
-        match self.task {
+        let done = match self.task {
             ColdTask::LoadIndex => self.log.load_index(&self.segment).map(|_| ()),
             ColdTask::RebuildIndex => self.log.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => self.log.verify(&self.segment, pos),
+        };
+        // Its file may be gone: the next read goes to the one in its place.
+        if self.segment.is_replaced() {
+            Ok(())
+        } else {
+            done
         }
     }
 }
@@ -102,7 +109,7 @@ impl Log {
     /// whatever its size. Moves the cursor behind them.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`], [`Error::Damaged`] when the cursor stands on a damaged range, I/O errors.
+    /// [`Error::OffsetOutOfRange`], [`Error::Damaged`] when the cursor stands on a damaged range, [`Error::Uncleaned`], I/O errors.
     pub fn read(self: &Arc<Self>, cursor: &mut Cursor, max_bytes: usize) -> Result<ReadOutcome> {
         self.read_to(cursor, i64::MAX, max_bytes)
     }
@@ -125,6 +132,10 @@ impl Log {
                 log_start,
                 high_watermark,
             });
+        }
+        let below = self.withheld_below.load(Ordering::Acquire);
+        if cursor.offset < below && !self.shared.has_bug(Bug::ServeUncleaned) {
+            return Err(Error::Uncleaned { below });
         }
         let end = end.min(high_watermark);
         let mut batches = Vec::new();
@@ -176,6 +187,11 @@ impl Log {
     /// # Errors
     /// [`Error::Damaged`] where that can't be told, I/O errors.
     pub fn append_time_of(self: &Arc<Self>, offset: i64) -> Result<Option<i64>> {
+        Ok(self.frame_of(offset)?.map(|header| header.append_time_ms))
+    }
+
+    /// The frame of the batch with this offset, or else of the next one. Blocking.
+    pub(super) fn frame_of(self: &Arc<Self>, offset: i64) -> Result<Option<FrameHeader>> {
         let mut cursor = self.cursor(offset.max(self.log_start()));
         loop {
             if cursor.offset >= self.high_watermark() {
@@ -196,8 +212,8 @@ impl Log {
                         let Ok(header) = FrameHeader::decode(&bytes) else {
                             return Err(self.trusted_is_bad(&segment, pos, cursor.offset));
                         };
-                        if header.kind == EntryKind::Data && header.next_offset() > cursor.offset {
-                            return Ok(Some(header.append_time_ms));
+                        if header.kind.has_records() && header.next_offset() > cursor.offset {
+                            return Ok(Some(header));
                         }
                         pos += header.frame_len();
                     }
@@ -209,6 +225,7 @@ impl Log {
 
     /// The trusted position where the cursor's next frame lies.
     fn locate(&self, cursor: &mut Cursor) -> Result<Step> {
+        cursor.at.take_if(|(segment, _)| segment.is_replaced());
         if cursor.at.is_none() {
             match self.find(cursor.offset)? {
                 Step::At(segment, pos) => cursor.at = Some((segment, pos)),
@@ -346,7 +363,7 @@ impl Log {
             if end > trusted {
                 return Err(self.trusted_is_bad(segment, pos, cursor.offset));
             }
-            if header.kind == EntryKind::Data && header.next_offset() > cursor.offset {
+            if header.kind.has_records() && header.next_offset() > cursor.offset {
                 let len = header.payload_len as usize;
                 if header.base_offset >= limit || (len > *room && !batches.is_empty()) {
                     *room = 0;
@@ -469,7 +486,7 @@ impl Log {
     }
 
     /// Reads a whole segment: indexes it, verifies it, notes damage.
-    pub(super) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
+    pub(crate) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         let handle = segment.handle(&self.shared)?;
         let mut end = segment.end();
         let mut scan = FrameScan::new(&*handle.file, segment.name(), end, false);

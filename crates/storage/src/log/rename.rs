@@ -37,6 +37,7 @@ impl Store {
         logs.insert(new, renamed.clone());
         drop(logs);
         renamed.with_state(|state, _| renamed.enqueue(state));
+        self.shared().compactors.notify();
         Ok(renamed)
     }
 }
@@ -74,6 +75,7 @@ impl Log {
             memberships: state.memberships.clone(),
             unproven: None,
             files: self.files.read().clone(),
+            compaction: self.compaction(),
             dead: std::mem::take(&mut state.dead),
             broken: None,
         };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Log;
+use super::kept::dense;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::{EntryKind, FrameFault};
@@ -103,7 +104,7 @@ impl Log {
         if from_index > to_index {
             return Ok(true);
         }
-        let files = self.with_state(|_, files| files.read().clone());
+        let files = self.with_state(|_, files| dense(&files.read()).to_vec());
         let first = files.first().map_or(to_index, |f| f.first.index);
         if from_index <= first {
             return Err(Error::IndexOutOfRange { index: from_index });
@@ -125,8 +126,7 @@ impl Log {
     /// below [`Log::first_index`].
     pub fn first_stored_index(&self) -> u64 {
         self.with_state(|state, files| {
-            files
-                .read()
+            dense(&files.read())
                 .first()
                 .map_or(state.committed.index, |f| f.first.index)
                 + 1

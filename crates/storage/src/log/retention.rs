@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Log, LogState};
 use crate::Ages;
+use crate::compaction::Decision;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::footer::Footer;
@@ -80,6 +81,11 @@ impl Log {
     /// # Errors
     /// None today; a roll costs nothing until the next append.
     pub fn maybe_roll(self: &Arc<Self>, ages: &Ages) -> Result<()> {
+        self.roll_within(ages, u64::MAX)
+    }
+
+    /// The same, and when it has records and is older than this.
+    pub(crate) fn roll_within(self: &Arc<Self>, ages: &Ages, records_ms_max: u64) -> Result<()> {
         let config = self.config();
         let mut state = self.state.lock();
         state.ages = *ages;
@@ -90,7 +96,12 @@ impl Log {
         let kept = config.retention_ms.filter(|_| has_records);
         let max = config
             .segment_ms
-            .min(kept.map_or(u64::MAX, |ms| ms.max(ROLL_MS_MIN)));
+            .min(kept.map_or(u64::MAX, |ms| ms.max(ROLL_MS_MIN)))
+            .min(if has_records {
+                records_ms_max
+            } else {
+                u64::MAX
+            });
         // A time that is still to come tells no age: it begins now.
         state.active_since_ms = state.active_since_ms.map(|since| since.min(ages.now_ms));
         let old = state
@@ -117,6 +128,18 @@ impl Log {
         let end = state.tail.next_offset;
         let start = payload.first_chunk::<8>().map(|b| i64::from_le_bytes(*b));
         let newest = self.files.read().last().map(|f| f.first.next_offset);
+        // Replicas end their files at different places. Each closes the one that has records to be compacted.
+        if kind == EntryKind::Decision
+            && Decision::decode(payload)
+                .zip(newest)
+                .is_some_and(|(decision, first)| first < decision.goal.seen)
+        {
+            return self.start_file(
+                state,
+                len,
+                self.config().segment_bytes.max(FIRST_FRAME + len),
+            );
+        }
         let leaves_nothing = kind == EntryKind::LogStart
             && start.is_some_and(|start| start >= end)
             && newest.is_some_and(|first| first < end);

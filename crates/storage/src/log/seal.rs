@@ -258,6 +258,7 @@ impl SealDue {
             last: self.file.last,
             producers: self.file.producers.clone(),
             index: SparseIndex::clone(&index),
+            kept: None,
             membership: self.file.membership.clone(),
         };
         segment.age.learn(index.max_timestamp);

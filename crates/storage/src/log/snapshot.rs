@@ -14,9 +14,11 @@ use bytes::Bytes;
 
 use super::midway::Midway;
 use super::{Log, LogState};
+use crate::compaction::CompactionState;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::footer::Footer;
+use crate::ids::FileId;
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::segment::Segment;
@@ -52,6 +54,8 @@ pub(crate) struct Sealed {
 struct Hold {
     /// It held more than the bound: its files may be gone.
     released: AtomicBool,
+    /// They stay although compaction replaces them. Sorted.
+    files: Vec<FileId>,
 }
 
 /// The holds on a log's files. All end with the last file, so only where they begin counts.
@@ -61,13 +65,17 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    fn add(&mut self, first_index: u64) -> Option<Arc<Hold>> {
+    fn add(&mut self, held: &[Arc<Segment>]) -> Option<Arc<Hold>> {
+        let first_index = held.first()?.first.index;
         self.holds.retain(|(_, hold)| hold.strong_count() > 0);
         if self.holds.len() >= SNAPSHOTS_MAX {
             return None;
         }
+        let mut files: Vec<_> = held.iter().map(|file| file.id).collect();
+        files.sort_unstable();
         let hold = Arc::new(Hold {
             released: AtomicBool::new(false),
+            files,
         });
         self.holds.push((first_index, Arc::downgrade(&hold)));
         Some(hold)
@@ -77,6 +85,14 @@ impl Pins {
     pub(super) fn hold(&self, first_index: u64) -> bool {
         let mut alive = self.holds.iter().filter(|(_, h)| h.strong_count() > 0);
         alive.any(|(from, _)| *from <= first_index)
+    }
+
+    /// Whether a snapshot is made of this very file.
+    pub(super) fn has(&self, file: FileId) -> bool {
+        let mut alive = self.holds.iter().filter_map(|(_, hold)| hold.upgrade());
+        alive.any(|hold| {
+            !hold.released.load(Ordering::Acquire) && hold.files.binary_search(&file).is_ok()
+        })
     }
 
     /// All that is held is let go.
@@ -106,6 +122,7 @@ struct Pinned {
     files: Vec<Arc<Segment>>,
     ends: Vec<EntryPlace>,
     midway: Option<Midway>,
+    compaction: CompactionState,
     hold: Arc<Hold>,
 }
 
@@ -144,6 +161,11 @@ impl Log {
             .sum()
     }
 
+    /// A snapshot includes the last decision: without it its records could lack those that made others go.
+    pub(super) fn may_end_at(&self, index: u64) -> bool {
+        index >= self.compaction().index
+    }
+
     pub(super) fn newest_sealed(&self, state: &LogState) -> Option<Sealed> {
         let files = self.files.read();
         let committed = &state.committed;
@@ -155,7 +177,10 @@ impl Log {
                 membership: state.memberships.committed.clone(),
             });
         }
-        let known = state.sealed.clone()?;
+        let known = state
+            .sealed
+            .clone()
+            .filter(|known| self.may_end_at(known.last.index))?;
         files
             .iter()
             .any(|f| f.id == known.last.file)
@@ -216,6 +241,7 @@ impl Log {
                 first: EntryPlace::of(&file.first),
                 last: *last,
                 frames_end: file.end(),
+                kept: file.kept,
                 footer_len,
                 footer_crc,
             });
@@ -251,6 +277,7 @@ impl Log {
                 log_start: self.log_start().clamp(first, end),
                 membership_index: membership.index,
                 membership: membership.payload,
+                compaction: pinned.compaction,
                 segments,
             },
             log: self.clone(),
@@ -279,7 +306,10 @@ impl Log {
         let midway_at = midway
             .as_ref()
             .and_then(|m| files.iter().position(|f| f.id == m.end.last.file));
-        let Some(last) = sealed.or(midway_at).filter(|&at| at < ends.len()) else {
+        let Some(last) = sealed
+            .or(midway_at)
+            .filter(|&at| at < ends.len() && files[at].kept.is_none() && self.may_end_at(index))
+        else {
             return Ok(None);
         };
         if let Some(midway) = &midway {
@@ -294,12 +324,13 @@ impl Log {
         if chosen.iter().any(|f| !f.damage().is_empty()) {
             return Ok(None);
         }
-        let Some(hold) = state.pins.add(files[first].first.index) else {
+        let Some(hold) = state.pins.add(&chosen) else {
             return Err(Error::Refused("too many snapshots are held".into()));
         };
         Ok(Some(Pinned {
             files: chosen,
             ends: ends[first..=last].to_vec(),
+            compaction: self.compaction(),
             midway,
             hold,
         }))
@@ -310,6 +341,15 @@ impl Log {
             return Err(Error::Refused("the replica was removed".into()));
         }
         Ok(())
+    }
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        self.hold.released.store(true, Ordering::Release);
+        if self.files.iter().any(|file| file.is_replaced()) {
+            self.log.shared.want_checkpoint();
+        }
     }
 }
 

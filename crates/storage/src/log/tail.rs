@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use crate::compaction::Decision;
 use crate::frame::FRAME_HEADER_LEN;
 use crate::ids::FileId;
 use crate::position::LogPosition;
@@ -31,6 +32,8 @@ pub(crate) struct Entry {
     pub(crate) producer: Option<ProducerWrite>,
     /// The log start it sets.
     pub(crate) log_start: Option<i64>,
+    /// The compaction it decides on.
+    pub(crate) decision: Option<Box<Decision>>,
 }
 
 /// Most bytes in front of a payload: the frame's header and, for data, the batch's stamped one.

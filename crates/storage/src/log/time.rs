@@ -8,9 +8,10 @@ use timberline_record::{Batch, Limits};
 use super::Log;
 use super::effects::Payload;
 use super::frames::FramesOutcome;
+use super::kept::past_exchanges;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
-use crate::frame::{EntryKind, FrameHeader};
+use crate::frame::FrameHeader;
 use crate::index::{IndexEntry, Noted};
 use crate::scan::FrameScan;
 use crate::segment::Segment;
@@ -22,6 +23,10 @@ impl Log {
     /// # Errors
     /// I/O errors, and [`Error::Damaged`] when the batch that would answer can't be read.
     pub fn offset_for_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
+        past_exchanges(|| self.look_for_time(timestamp_ms))
+    }
+
+    fn look_for_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
         let files = self.files.read().clone();
         for segment in &files {
             if segment.is_missing() {
@@ -47,6 +52,10 @@ impl Log {
     /// # Errors
     /// As [`Log::offset_for_time`].
     pub fn newest_time(self: &Arc<Self>) -> Result<Option<(i64, i64)>> {
+        past_exchanges(|| self.look_for_newest_time())
+    }
+
+    fn look_for_newest_time(self: &Arc<Self>) -> Result<Option<(i64, i64)>> {
         let files = self.files.read().clone();
         let mut newest = i64::MIN;
         for segment in files.iter().filter(|segment| !segment.is_missing()) {
@@ -63,7 +72,7 @@ impl Log {
     }
 
     /// The latest term up to this one that has committed entries, and the offset behind its last record. Of a term whose entries are gone it is
-    /// the first offset that is kept: all that was read in it is still true. `None` where an entry went meanwhile. Blocking.
+    /// the first offset of a later term that can be read: all that was read in it is still true. `None` where an entry went meanwhile. Blocking.
     ///
     /// # Errors
     /// As [`Log::frames`].
@@ -71,7 +80,7 @@ impl Log {
         let (first, last) = (self.first_index(), self.commit_index());
         let term_of = |index: u64| self.term_at(index).unwrap_or(0);
         if last < first || term_of(first) > term {
-            return Ok(Some((term, self.log_start())));
+            return Ok(Some((term, self.first_offset_behind(term)?)));
         }
         // Terms never fall: the first entry of a later one.
         let (mut low, mut high) = (first, last + 1);
@@ -96,8 +105,27 @@ impl Log {
         }
     }
 
+    /// Where the first batch of a later term begins. Batches tell their terms also where Raft has no entries any more.
+    fn first_offset_behind(self: &Arc<Self>, term: u64) -> Result<i64> {
+        let (start, mut found) = (self.log_start(), self.high_watermark());
+        let (mut low, mut high) = (start, found);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.frame_of(middle)? {
+                Some(frame) if frame.term <= term => low = frame.next_offset(),
+                Some(frame) => (found, high) = (frame.base_offset, middle),
+                None => high = middle,
+            }
+        }
+        Ok(found.max(start))
+    }
+
     /// The position of an index entry if the log confirms it, otherwise the first one.
-    fn confirmed(&self, segment: &Arc<Segment>, entry: Option<IndexEntry>) -> Result<u64> {
+    pub(crate) fn confirmed(
+        &self,
+        segment: &Arc<Segment>,
+        entry: Option<IndexEntry>,
+    ) -> Result<u64> {
         let Some(entry) = entry else {
             return Ok(FIRST_FRAME);
         };
@@ -140,7 +168,7 @@ impl Log {
                 return Ok(None);
             }
             let noted = Noted::of(&header, pos, Payload::whole(payload));
-            let candidate = header.kind == EntryKind::Data
+            let candidate = header.kind.has_records()
                 && header.next_offset() > self.log_start()
                 && noted.max_timestamp >= timestamp_ms;
             if candidate && let Some(found) = self.first_record(&header, payload, timestamp_ms)? {
@@ -165,7 +193,7 @@ impl Log {
         let batch =
             Batch::parse(Bytes::copy_from_slice(payload)).map_err(|e| unreadable(e.to_string()))?;
         for record in batch
-            .records(&Limits::default())
+            .records(&Limits::stored())
             .map_err(|e| unreadable(e.to_string()))?
         {
             let record = record.map_err(|e| unreadable(e.to_string()))?;

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::append::Draft;
+use super::kept::past_exchanges;
 use super::{Appended, Log, LogState};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
-use crate::index::SparseIndex;
+use crate::index::{Aborted, SparseIndex};
 use crate::marker::{Marker, Written};
 use crate::position::LogPosition;
 use crate::producers::{ProducerView, Producers, TransactionState};
@@ -48,15 +49,18 @@ impl ColdLookup {
     /// # Errors
     /// As [`Log::aborted`], I/O errors.
     pub fn run(self) -> Result<Vec<AbortedTransaction>> {
-        let ColdLookup { log, from, to } = self;
-        // Each index is used as it comes: with few files open the first may be put away before the last is read.
-        let index = |file: &Arc<Segment>| match file.index() {
-            Some(index) => Ok(Some(index)),
-            None => log.load_index(file).map(Some),
-        };
-        log.look_for_aborted(from, to, index)
-            .map(Option::unwrap_or_default)
+        self.log
+            .aborted_blocking(self.from, self.to)
+            .map(for_readers)
     }
+}
+
+fn for_readers(aborted: Vec<Aborted>) -> Vec<AbortedTransaction> {
+    let told = |one: Aborted| AbortedTransaction {
+        producer_id: one.producer_id,
+        first: one.first,
+    };
+    aborted.into_iter().map(told).collect()
 }
 
 /// The stable offset, and that of the last abort, or -1.
@@ -124,7 +128,7 @@ impl Log {
     pub fn aborted(self: &Arc<Self>, from: i64, to: i64) -> Result<AbortedOutcome> {
         let known = self.look_for_aborted(from, to, |file| Ok(file.index()))?;
         Ok(match known {
-            Some(known) => AbortedOutcome::Known(known),
+            Some(known) => AbortedOutcome::Known(for_readers(known)),
             None => AbortedOutcome::Cold(ColdLookup {
                 log: Arc::clone(self),
                 from,
@@ -133,13 +137,23 @@ impl Log {
         })
     }
 
+    /// As [`Log::aborted`], and reads what it must.
+    pub(crate) fn aborted_blocking(&self, from: i64, to: i64) -> Result<Vec<Aborted>> {
+        // Each index is used as it comes: with few files open the first may be put away before the last is read.
+        let index = |file: &Arc<Segment>| match file.index() {
+            Some(index) => Ok(Some(index)),
+            None => self.load_index(file).map(Some),
+        };
+        past_exchanges(|| self.look_for_aborted(from, to, index)).map(Option::unwrap_or_default)
+    }
+
     /// `None`: an index is missing.
     fn look_for_aborted(
         &self,
         from: i64,
         to: i64,
         index: impl Fn(&Arc<Segment>) -> Result<Option<Arc<SparseIndex>>>,
-    ) -> Result<Option<Vec<AbortedTransaction>>> {
+    ) -> Result<Option<Vec<Aborted>>> {
         let last = self.last_abort.load(Ordering::Acquire);
         let files = {
             let files = self.files.read();
@@ -151,22 +165,15 @@ impl Log {
             if file.first.next_offset > last {
                 break;
             }
-            if let Some(damage) = file.damage().into_iter().find(|one| one.offsets.1 > from) {
-                return Err(Error::Damaged {
-                    from: damage.offsets.0,
-                    to: damage.offsets.1,
-                    what: damage.what,
-                });
-            }
+            check_whole_from(&file, from)?;
             let Some(index) = index(&file)? else {
                 return Ok(None);
             };
+            // An index that was made just now may have gone around a marker.
+            check_whole_from(&file, from)?;
             for one in index.aborted().iter().filter(|one| one.marker >= from) {
                 if one.first < to {
-                    found.push(AbortedTransaction {
-                        producer_id: one.producer_id,
-                        first: one.first,
-                    });
+                    found.push(*one);
                 }
                 if one.stable >= to {
                     return Ok(Some(found));
@@ -185,5 +192,16 @@ impl Log {
         let (stable, last_abort) = bounds(producers, &state.committed);
         self.last_abort.store(last_abort, Ordering::Release);
         self.stable.store(stable, Ordering::Release);
+    }
+}
+
+fn check_whole_from(file: &Segment, from: i64) -> Result<()> {
+    match file.damage().into_iter().find(|one| one.offsets.1 > from) {
+        Some(damage) => Err(Error::Damaged {
+            from: damage.offsets.0,
+            to: damage.offsets.1,
+            what: damage.what,
+        }),
+        None => Ok(()),
     }
 }

@@ -31,7 +31,12 @@ struct FoundFile {
 }
 
 impl FoundFile {
-    /// Whether it came with a snapshot, which may be one that was not installed.
+    /// Of a whole file that compaction made: its footer.
+    fn kept(&self) -> Option<&Footer> {
+        self.footer.as_ref().filter(|footer| footer.kept.is_some())
+    }
+
+    /// Whether it came with a snapshot or a compaction, which may be one that never became part of the log.
     fn is_shipped(&self) -> bool {
         self.header.cut.file == FileId::ELSEWHERE
     }
@@ -154,12 +159,12 @@ pub(crate) fn table(
         clean: false,
         replicas: logs
             .values()
-            .filter_map(|files| row(&chain(files)))
+            .filter_map(|files| row(&with_kept(files, chain(files))))
             .collect(),
     })
 }
 
-/// The files that are the log, in order, of all that are there of one replica.
+/// The dense files of the log, in order, of all that are there of one replica.
 fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
     let mut chain: Vec<&FoundFile> = Vec::new();
     for file in files.iter().filter(|file| !file.is_shipped()) {
@@ -180,9 +185,47 @@ fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
     chain
 }
 
+/// Puts kept files before the dense ones, or in the place of the first of them. They join by index and chain. Of several ways the one
+/// counts that reaches furthest back, and then the newest: files that were replaced may still lie there.
+fn with_kept<'a>(files: &'a [FoundFile], dense: Vec<&'a FoundFile>) -> Vec<&'a FoundFile> {
+    let begin = |file: &FoundFile| (file.header.cut.index, file.header.cut.chain);
+    let mut kept: Vec<_> = files
+        .iter()
+        .filter_map(|file| Some((file.kept()?.last, file)))
+        .collect();
+    kept.retain(|(last, file)| file.header.cut.index < last.index);
+    kept.sort_by_key(|(last, file)| (last.index, file.header.id));
+    // By the place where they end: the lowest index that is reached from there, and by which file.
+    let mut ways: BTreeMap<(u64, u64), (u64, &FoundFile)> = BTreeMap::new();
+    let reach = |ways: &BTreeMap<_, (u64, _)>, file| {
+        ways.get(&begin(file)).map_or(begin(file).0, |way| way.0)
+    };
+    for (last, file) in kept {
+        let (end, reached) = ((last.index, last.chain), reach(&ways, file));
+        if ways.get(&end).is_none_or(|known| reached <= known.0) {
+            ways.insert(end, (reached, file));
+        }
+    }
+    let Some(from) = (0..dense.len())
+        .rev()
+        .min_by_key(|&at| reach(&ways, dense[at]))
+    else {
+        return dense;
+    };
+    let before = |file: &&FoundFile| ways.get(&begin(file)).map(|way| way.1);
+    let mut chain: Vec<_> = std::iter::successors(before(&dense[from]), before).collect();
+    chain.reverse();
+    chain.extend(&dense[from..]);
+    chain
+}
+
 /// The files of a snapshot up to one of them: each tells the entry that it continues, and no file.
 fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
-    let shipped = || files.iter().filter(|file| file.is_shipped());
+    let shipped = || {
+        files
+            .iter()
+            .filter(|file| file.is_shipped() && file.kept().is_none())
+    };
     let mut chain = Vec::new();
     let mut next = shipped().find(|file| file.header.id == last);
     while let Some(file) = next {
@@ -207,7 +250,7 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     let mut row = empty_row(first.header.spec);
     let ends = chain.iter().zip(chain.iter().skip(1));
     let ends = ends.map(|(file, next)| match &file.footer {
-        Some(footer) if next.is_shipped() => footer.last.pos,
+        Some(footer) if next.is_shipped() || footer.kept.is_some() => footer.last.pos,
         _ => next.header.cut.pos,
     });
     let ends = ends.chain(chain.last().map(|last| last.len.max(FIRST_FRAME)));
@@ -219,17 +262,21 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
             first: file.header.cut,
             end,
             sealed: file.footer.is_some(),
+            kept: file.kept().and_then(|footer| footer.kept),
         })
         .collect();
     let begins = first.header.cut;
-    if begins.index == 0 {
+    let last_kept = chain.iter().rev().find_map(|file| file.kept());
+    if begins.index == 0 && last_kept.is_none() {
         return Some(row);
     }
     // Members and producers of before stand in the footers only.
     let mut footers = chain.iter().rev().filter_map(|file| file.footer.as_ref());
     let known = footers.find(|footer| footer.membership.index > 0);
     row.log_start = begins.next_offset;
-    row.committed = known.map_or(begins, |footer| footer.last);
+    // Kept files have no entries to walk.
+    let ends = known.into_iter().chain(last_kept).map(|footer| footer.last);
+    row.committed = ends.max_by_key(|last| last.index).unwrap_or(begins);
     row.tail = row.committed;
     row.hard.commit = row.committed.index;
     row.terms = TermRuns::of_places(row.files.iter().map(|file| &file.first), &row.committed);

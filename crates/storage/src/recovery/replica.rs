@@ -133,7 +133,7 @@ impl<'a> Replay<'a> {
                 let later = self.table_is_later;
                 if let Some(story) = self.stories.get_mut(&header.spec.replica)
                     // One that was cut off, or that a snapshot replaced.
-                    && !(later && story.row.files.iter().any(|file| file.id > header.id))
+                    && !(later && story.row.files.iter().any(|file| file.kept.is_none() && file.id > header.id))
                     && self.owners.insert(header.id, header.spec.replica).is_none()
                 {
                     story.new_files.push(header);
@@ -354,6 +354,7 @@ impl<'a> Story<'a> {
                 first: cut,
                 end: u64::MAX,
                 sealed: false,
+                kept: None,
                 header: Some(*header),
             });
         }
@@ -370,14 +371,10 @@ impl<'a> Story<'a> {
                 .and_then(Ranges::end)
                 .unwrap_or(FIRST_FRAME);
             let end = link.end.min(known.max(self.frames_end(link.id)));
-            Arc::new(Segment::found(
-                link.id,
-                link.first,
-                path,
-                end,
-                link.sealed,
-                map_len,
-            ))
+            Arc::new(
+                Segment::found(link.id, link.first, path, end, link.sealed, map_len)
+                    .with_kept(link.kept),
+            )
         };
         links.iter().map(segment).collect()
     }
@@ -485,6 +482,7 @@ impl<'a> Story<'a> {
             producers: producers.clone(),
             producers_committed: producers,
             terms: row.terms,
+            compaction: row.compaction,
             memberships: Memberships::new(membership),
             unproven: row.unproven.then(unproven_before),
             files,
@@ -515,10 +513,14 @@ impl<'a> Story<'a> {
         let mut entries = outcome.entries;
         let mut committed = self.row.committed;
         let mut log_start = self.row.log_start;
+        let mut compaction = self.row.compaction;
         while let Some(entry) = entries.front().filter(|e| e.place.index <= hard.commit) {
             committed = entry.place;
             if let Some(write) = &entry.producer {
                 producers.apply(write);
+            }
+            if let Some(decision) = &entry.decision {
+                compaction.commit(committed.index, decision);
             }
             let start = entry.log_start.unwrap_or(log_start);
             log_start = log_start.max(start.min(committed.next_offset));
@@ -551,6 +553,7 @@ impl<'a> Story<'a> {
             memberships,
             unproven: outcome.unproven.or(self.row.unproven.then(unproven_before)),
             files: segments,
+            compaction,
             dead,
             broken: outcome.broken.or(self.row.broken.then(broken_before)),
         }
@@ -607,5 +610,6 @@ pub(super) fn empty_row(spec: ReplicaSpec) -> TableReplica {
         producers: Arc::new(vec![0; 4]),
         membership: Membership::default(),
         terms: parts.terms,
+        compaction: parts.compaction,
     }
 }

@@ -31,6 +31,7 @@ pub(crate) struct Link {
     /// Where the next file goes on, bytes; `u64::MAX` for the last.
     pub(crate) end: u64,
     pub(crate) sealed: bool,
+    pub(crate) kept: Option<u64>,
     /// Its header, when the journal made it.
     pub(crate) header: Option<FileHeader>,
 }
@@ -42,6 +43,7 @@ impl Link {
             first: file.first,
             end: file.end,
             sealed: file.sealed,
+            kept: file.kept,
             header: None,
         }
     }
@@ -231,6 +233,7 @@ impl Walker<'_> {
             place: self.place,
             producer: effects.producer,
             log_start: effects.log_start,
+            decision: effects.decision,
         });
     }
 
@@ -305,6 +308,7 @@ impl Walker<'_> {
             place,
             producer: None,
             log_start: None,
+            decision: None,
         });
     }
 

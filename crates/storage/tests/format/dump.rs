@@ -75,6 +75,7 @@ impl Tree {
                 let (running, closed) = history::write_transactions();
                 running.store(history::TRANSACTIONS_RUNNING);
                 closed.store(history::TRANSACTIONS_CLOSED);
+                history::write_compacted().store(history::COMPACTED);
             }
         });
         let root = fixtures().join(fixture);

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, BatchOptions, Codec, ProducerStamp, TimestampType};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    Ages, EntryKind, FrameHeader, HardState, Log, LogConfig, Marker, ReplicaId, ReplicaSpec, Store,
-    StoreOptions, chain_seed,
+    Ages, Decision, EntryKind, FrameHeader, Goal, HardState, Log, LogConfig, Marker, ReplicaId,
+    ReplicaSpec, Store, StoreOptions, chain_seed,
 };
 use uuid::Uuid;
 
@@ -25,6 +25,8 @@ pub(crate) const RENAMED: &str = "v2/renamed";
 /// Fixtures with transactions: killed, and stopped cleanly.
 pub(crate) const TRANSACTIONS_RUNNING: &str = "v3/running";
 pub(crate) const TRANSACTIONS_CLOSED: &str = "v3/closed";
+/// Fixture with a kept file, and a decision that is still to be carried out.
+pub(crate) const COMPACTED: &str = "v4/closed";
 /// End of the name of the file that holds the install's row.
 pub(crate) const INSTALL_ROW: &str = ".ins";
 /// The same moments as version 1 left them, without replica 5: to be read for ever, written no more.
@@ -354,4 +356,45 @@ pub(crate) fn write_transactions() -> (Tree, Tree) {
     store.close().unwrap();
     drop(log);
     (running, Tree::take(&fault, Path::new(DIR)))
+}
+
+/// Replica 8: offsets 0 to 2 in term 3 and 3 in term 4 have one key, 4 to 9 have no record. The first decision ends at 3, the second at 10.
+pub(crate) fn write_compacted() -> Tree {
+    let fault = FaultDisk::new(1);
+    let store = Store::open(Arc::new(fault.clone()), Path::new(DIR), options())
+        .unwrap()
+        .store;
+    let log = store.create_replica(spec(8), config()).unwrap();
+    let decide = |seen| {
+        log.commit_to(log.last_index());
+        let decision = Decision {
+            goal: Goal {
+                seen,
+                ..Goal::default()
+            },
+            ..Decision::default()
+        };
+        log.commit_to(log.append_decision(4, &decision, 7_005).unwrap().index);
+        settle(&store);
+        while let Some(seal) = store.begin_seal() {
+            store.run_seal(seal).unwrap();
+        }
+    };
+    vote(&log, 4, 2);
+    log.append(3, EntryKind::Config, FIRST_MEMBERS.into(), 7_000)
+        .unwrap();
+    log.append_batch(3, &produced("oldest", 1_001, 0), 7_001)
+        .unwrap();
+    log.append_batch(3, &batch(&["older", "old"], 1_002, None), 7_002)
+        .unwrap();
+    log.append_batch(4, &batch(&["newest"], 1_003, None), 7_003)
+        .unwrap();
+    decide(3);
+    let mut pass = log.begin_pass().unwrap();
+    while pass.step().unwrap().is_some() {}
+    log.append_batch(4, &Batch::empty(4, 5, -1), 7_005).unwrap();
+    decide(10);
+    store.checkpoint_now(false).unwrap();
+    store.close().unwrap();
+    Tree::take(&fault, Path::new(DIR))
 }

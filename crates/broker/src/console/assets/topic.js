@@ -20,21 +20,26 @@ function cell(topic, row, column, context) {
     replica.damaged !== undefined && h("span", { class: "badge bad" }, "damaged"));
 }
 
+const isCompacted = (data) => data.partitions.some((row) => row.dirty_bytes !== null);
+
 function matrix(data, context) {
   const last = data.from + data.partitions.length;
+  const compacted = isCompacted(data);
   const page = (from, text) => h("button", { onclick: () => context.set({ from: from || "" }) }, text);
   return h("section", null,
     h("h2", null, "Partitions"),
     h("div", { class: "wide" }, h("table", { class: "stack matrix" },
       h("thead", null, h("tr", null, h("th", { scope: "col" }, ""), data.brokers.map((one) =>
         h("th", { scope: "col" }, h("a", { href: context.href("brokers", String(one.id)) }, `broker ${one.id}`), h("span", { class: "quiet" }, ` ${rack(one.rack)}`), !one.live && h("b", { class: "bad" }, " ×"))),
-      ["records", "offsets", "size", "term"].map((name) => h("th", { scope: "col" }, name)))),
+      (compacted ? ["offsets", "size", "dirty", "saved", "term"] : ["records", "offsets", "size", "term"]).map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((row) => h("tr", { key: row.partition },
         h("th", { scope: "row" }, row.partition),
         data.brokers.map((column) => cell(data.name, row, column, context)),
-        h("td", { "data-label": "records" }, row.end === null ? "–" : count(row.end - row.start)),
+        !compacted && h("td", { "data-label": "records" }, row.end === null ? "–" : count(row.end - row.start)),
         h("td", { "data-label": "offsets" }, row.end === null ? "–" : `${count(row.start)} to ${count(row.end)}`),
         h("td", { "data-label": "size" }, bytes(row.bytes)),
+        compacted && h("td", { "data-label": "dirty" }, bytes(row.dirty_bytes)),
+        compacted && h("td", { "data-label": "saved" }, bytes(row.saved_bytes)),
         h("td", { "data-label": "term" }, count(row.term))))))),
     data.partitions_count > data.partitions.length && h("p", { class: "strip" },
       h("span", { class: "quiet" }, `${data.from} to ${last - 1} of ${many(data.partitions_count, "partition")}`),
@@ -56,7 +61,7 @@ export function render(data, context) {
     h("h1", null, data.name, data.internal && h("span", { class: "badge quiet" }, "internal")),
     h("dl", { class: "facts" },
       h("div", null, h("dt", null, "partitions"), h("dd", null, count(data.partitions_count))),
-      h("div", null, h("dt", null, "records"), h("dd", null, count(data.records))),
+      h("div", null, h("dt", null, isCompacted(data) ? "offsets" : "records"), h("dd", null, count(data.records))),
       h("div", null, h("dt", null, "records / s"), h("dd", null, rate(data.rate))),
       h("div", null, h("dt", null, "id"), h("dd", { class: "id" }, data.id))),
     chart("Records a second", data.rate_chart, rate, data.sample_ms),

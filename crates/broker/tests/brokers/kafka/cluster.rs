@@ -369,7 +369,7 @@ async fn replicas_that_were_taken_away_are_in_no_list_and_nobody_is_sent_there()
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {
-        let cluster = Cluster::start(3).await;
+        let cluster = Cluster::start_with(3, |config| config.cluster.founding_level = 1).await;
         let leader = topic(&cluster, "t").await;
         let level = async || cluster.at(1).sees().await.cluster.unwrap().feature_level;
         assert_eq!(level().await, 1);

@@ -20,7 +20,7 @@ use timberline_state::metadata::table::id_bytes;
 /// Bytes of one answer.
 const PIECE_BYTES: usize = 1 << 20;
 /// How long an answer may take: it may have to wait for `cluster.transfer_rate`.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// What came with one answer.
 pub(super) struct Came {
@@ -78,7 +78,7 @@ impl<'a> Asked<'a> {
             let answer = pb::FramesResponse::decode(answer)
                 .map_err(|error| malformed(&error.to_string()))?;
             if answer.first_index > from {
-                let why = "what is missing was trimmed, or is said by a later image";
+                let why = "what is missing was trimmed or compacted, or is said by a later image";
                 return Err(ApiError::new(Reason::OffsetOutOfRange, why));
             }
             let ended = answer.data.is_empty();
@@ -102,7 +102,7 @@ impl<'a> Asked<'a> {
 }
 
 /// The first frame, if all of it is there. What it holds is checked by the log that takes it.
-fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Bytes)>, ApiError> {
+pub(super) fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Bytes)>, ApiError> {
     if data.len() < FRAME_HEADER_LEN {
         return Ok(None);
     }
@@ -158,27 +158,33 @@ fn read(
             ..pb::FramesResponse::default()
         });
     }
-    let mut data = BytesMut::new();
+    let mut data = Bytes::new();
     let to = wanted.to.min(last_index);
-    let skip = usize::try_from(wanted.skip).unwrap_or(usize::MAX);
     while wanted.from <= to && data.is_empty() {
         match log.frames(wanted.from, to, PIECE_BYTES)? {
             FramesOutcome::Cold(cold) => cold.run()?,
             FramesOutcome::Frames(frames) => {
-                for (header, payload) in frames {
-                    data.put_slice(&header.encode());
-                    data.put_slice(&payload);
-                }
-                data.advance(skip.min(data.len()));
-                data.truncate(PIECE_BYTES);
+                data = piece_of(&frames, wanted.skip);
                 break;
             }
         }
     }
     Ok(pb::FramesResponse {
-        data: data.freeze(),
+        data,
         commit_index,
         last_index,
         first_index: 0,
     })
+}
+
+/// One answer's worth of these frames, behind the bytes that the asker has.
+pub(super) fn piece_of(frames: &[(FrameHeader, Bytes)], skip: u64) -> Bytes {
+    let mut data = BytesMut::new();
+    for (header, payload) in frames {
+        data.put_slice(&header.encode());
+        data.put_slice(payload);
+    }
+    data.advance(skip.min(data.len() as u64) as usize);
+    data.truncate(PIECE_BYTES);
+    data.freeze()
 }

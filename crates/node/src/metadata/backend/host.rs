@@ -106,6 +106,7 @@ impl Backend {
         let mut config = TopicConfig::resolve(&topic.config, &self.defaults);
         if self.committed.lacks_entries.load(Ordering::Relaxed) {
             (config.retention_ms, config.retention_bytes) = (None, None);
+            config.compaction = None;
         }
         config
     }

@@ -130,6 +130,7 @@ pub(super) async fn replicas(
             size_bytes: log.size_bytes(),
             segments: log.segments() as i32,
             quarantined: log.quarantined().len() as i32,
+            compaction: session.core().compaction_status(&topic, &partition),
         }
     });
     Ok(pb::ConsoleReplicasResponse {

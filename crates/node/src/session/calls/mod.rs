@@ -1,12 +1,13 @@
 //! Every question with one answer, in one table: its name, what its caller must be allowed, its messages, and what answers it.
 //!
-//! - `topics`, `offsets`, `produce_once`, `fetch_once`: topics and their records. `partitions`: where replicas and leaderships are.
+//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`: topics and their records. `partitions`: where replicas and leaderships are.
 //!   `brokers`, `operations`, `events`: brokers, and what happens to them. `describe`: how the cluster is shown. `groups`: consumer
 //!   groups. `transactions`: what is committed together. `access`: users and their rights. `console`: what the consoles of other brokers ask.
 
 pub(super) mod access;
 mod brokers;
 mod console;
+mod copy;
 pub(super) mod describe;
 mod events;
 mod fetch_once;
@@ -105,6 +106,7 @@ calls! {
     // Records.
     "InitProducer" change IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, produce_once::init;
     "ProduceOnce" ask Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;
+    "AppendCopy" ask Write Named(q.topic.as_ref()), v1::AppendCopyRequest => v1::AppendCopyResponse, copy::append;
     "FetchOnce" ask Read Named(q.topic.as_ref()), v1::FetchOnceRequest => v1::FetchOnceResponse, fetch_once::fetch_once;
     "ListOffsets" ask Describe Visible, v1::ListOffsetsRequest => v1::ListOffsetsResponse, offsets::list;
     // The cluster.

@@ -73,6 +73,11 @@ pub(super) async fn produce_once(
         ));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
+    if core.compaction_policy(&topic.config.load()).is_some()
+        && request.records.iter().any(|record| record.key.is_none())
+    {
+        return Err(refusals::without_key());
+    }
     let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
     let mut by_partition: BTreeMap<i32, Vec<(usize, ProduceRecord)>> = BTreeMap::new();

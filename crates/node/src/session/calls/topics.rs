@@ -191,7 +191,7 @@ pub(super) async fn describe(
         .ok_or_else(|| plan::unknown_topic(topic.id))?;
     Ok(v1::DescribeTopicResponse {
         topic: Some(describe_topic(core, &topic)),
-        partitions: partition_states(&handle),
+        partitions: partition_states(core, &handle),
         config: config_entries(core, &topic),
     })
 }
@@ -320,7 +320,7 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
     }
 }
 
-fn partition_states(handle: &TopicHandle) -> Vec<PartitionState> {
+fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
     let states = handle.hosted().into_iter().map(|partition| {
         let log = &partition.log;
         let quarantined = log.quarantined().into_iter().map(|range| OffsetRange {
@@ -335,6 +335,7 @@ fn partition_states(handle: &TopicHandle) -> Vec<PartitionState> {
             segments: log.segments() as i32,
             leader_epoch: partition.leader_epoch(),
             quarantined: quarantined.collect(),
+            compaction: core.compaction_status(handle, &partition),
         }
     });
     states.collect()

@@ -23,6 +23,8 @@ use crate::topic::{config, name};
 pub const CUT_LEVEL: u32 = 3;
 /// From this feature level on there may be transactions, whose ends older brokers do not know.
 pub const TRANSACTIONS_LEVEL: u32 = 4;
+/// The feature level from which on topics are compacted, and offsets may be without a record. Only a command raises a cluster to it.
+pub const COMPACTION_LEVEL: u32 = 5;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
 pub use brokers::{

@@ -1,0 +1,197 @@
+//! The rounds of compaction: replicas ask each other how far they are, leaders decide, and all compare their digests.
+//!
+//! A round comes with each look at retention, on metadata that were just confirmed. Nobody is asked about a partition whose replicas
+//! have all reached its last decision and were compared. What is decided, and the work itself, are `timberline_storage`'s.
+
+pub(crate) mod reports;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use futures::future::join_all;
+use timberline_consensus::{ConfigEntry, Member};
+use timberline_proto::v1;
+use timberline_state::metadata::plan::COMPACTION_LEVEL;
+use timberline_state::topic::config::TopicConfig;
+use timberline_storage::{CompactionPolicy, CompactionReport, OtherReplica, Reached, ReplicaId};
+
+use crate::core::Core;
+use crate::partition::{Partition, TopicHandle};
+use crate::shard::Work;
+
+/// What other replicas said in this round, by replica.
+type Reports = HashMap<u64, CompactionReport>;
+
+impl Core {
+    /// How a topic is compacted; `None` if it is not, or the cluster's feature level is too low.
+    pub(crate) fn compaction_policy(&self, config: &TopicConfig) -> Option<CompactionPolicy> {
+        let settings = config.compaction?;
+        (self.metadata.table().feature_level() >= COMPACTION_LEVEL).then_some(CompactionPolicy {
+            dirty_ratio_min: settings.dirty_ratio_min,
+            lag_ms_min: settings.lag_ms_min,
+            lag_ms_max: settings.lag_ms_max,
+            tombstone_ms: settings.tombstone_ms,
+        })
+    }
+
+    /// What people are shown of a replica here, if its topic is compacted.
+    pub(crate) fn compaction_status(
+        &self,
+        topic: &TopicHandle,
+        partition: &Partition,
+    ) -> Option<v1::CompactionStatus> {
+        self.compaction_policy(&topic.config.load())?;
+        let state = partition.log.compaction();
+        Some(v1::CompactionStatus {
+            compacted_offset: state.reached.goal.seen,
+            dirty_bytes: partition.log.dirty_bytes() as i64,
+            saved_bytes: state.saved_bytes as i64,
+            pending: state.is_due(),
+        })
+    }
+}
+
+/// A replica here of a topic that is compacted.
+struct CompactedReplica {
+    topic: Arc<TopicHandle>,
+    partition: Arc<Partition>,
+    /// The other members of its group, those that are just being added included.
+    others: Vec<Member>,
+}
+
+/// What is remembered from round to round.
+#[derive(Default)]
+pub(crate) struct Rounds {
+    /// By replica here: the result that needs no more comparing.
+    compared: HashMap<ReplicaId, Reached>,
+}
+
+impl Rounds {
+    /// One round.
+    pub(crate) async fn run(&mut self, core: &Arc<Core>) {
+        let replicas = compacted(core);
+        let before = std::mem::take(&mut self.compared);
+        if replicas.is_empty() {
+            return;
+        }
+        let is_compared = |one: &CompactedReplica, reached: &Reached| {
+            reached.digest.is_none() || before.get(&one.partition.replica) == Some(reached)
+        };
+        let mut wanted: BTreeMap<i32, Vec<u64>> = BTreeMap::new();
+        for one in &replicas {
+            let state = one.partition.log.compaction();
+            let waits = one.partition.lead().here
+                && state.decision.cleaned.offset < state.decision.goal.seen;
+            for other in one
+                .others
+                .iter()
+                .filter(|_| waits || !is_compared(one, &state.reached))
+            {
+                wanted.entry(other.broker).or_default().push(other.node);
+            }
+        }
+        let asked = wanted
+            .iter()
+            .map(|(broker, replicas)| reports::ask(core, *broker, replicas));
+        let reports: Reports = join_all(asked).await.into_iter().flatten().collect();
+        for one in &replicas {
+            let own = one.partition.log.compaction_report();
+            if is_compared(one, &own.state.reached) || one.compare(core, &own, &reports) {
+                self.compared
+                    .insert(one.partition.replica, own.state.reached);
+            }
+        }
+        let core = Arc::clone(core);
+        let decide = move || replicas.iter().for_each(|one| one.decide(&core, &reports));
+        // It fails only while the broker stops.
+        let _ = tokio::task::spawn_blocking(decide).await;
+    }
+}
+
+fn compacted(core: &Core) -> Vec<CompactedReplica> {
+    let mut topics = core.directory.topics();
+    topics.retain(|topic| core.compaction_policy(&topic.config.load()).is_some());
+    let replicas = topics.iter().flat_map(|topic| {
+        topic.hosted().into_iter().filter_map(|partition| {
+            let members = ConfigEntry::decode(&partition.log.last_membership().1).ok()?;
+            let mut others = members.result.members();
+            others.retain(|member| member.node != partition.replica.0);
+            Some(CompactedReplica {
+                topic: Arc::clone(topic),
+                partition,
+                others,
+            })
+        })
+    });
+    replicas.collect()
+}
+
+impl CompactedReplica {
+    /// Holds its digest against the others'. One that differs from a majority counts as damaged. False: some are still to be heard.
+    fn compare(&self, core: &Core, own: &CompactionReport, reports: &Reports) -> bool {
+        let is_as_far =
+            |other: &&CompactionReport| other.state.reached.goal.covers(&own.state.reached.goal);
+        let heard = self
+            .others
+            .iter()
+            .filter_map(|other| reports.get(&other.node))
+            .filter(is_as_far);
+        let differing = heard
+            .clone()
+            .filter(|other| own.agrees_with(other) == Some(false));
+        let is_outvoted = differing.clone().any(|one| {
+            let alike = heard
+                .clone()
+                .filter(|other| one.agrees_with(other) == Some(true));
+            alike.count() * 2 > self.others.len() + 1
+        });
+        let is_final = is_outvoted || heard.count() == self.others.len();
+        if is_final && differing.count() > 0 {
+            tracing::error!(topic = %self.topic.name, partition = self.partition.number, repairs_itself = is_outvoted, "replicas have different records after compaction");
+            core.metrics.compaction_mismatches.inc();
+        }
+        if is_outvoted {
+            self.partition.log.distrust_kept();
+            core.damage.meet(self.partition.replica);
+        }
+        is_final
+    }
+
+    /// Proposes the decision that is due, where it leads. Blocking.
+    fn decide(&self, core: &Core, reports: &Reports) {
+        let (partition, lead) = (&self.partition, self.partition.lead());
+        let policy = core.compaction_policy(&self.topic.config.load());
+        let Some(policy) = policy.filter(|_| lead.here && lead.settled) else {
+            return;
+        };
+        let connected = core.cluster.connected_brokers();
+        let followers = partition
+            .progress()
+            .map(|progress| progress.followers)
+            .unwrap_or_default();
+        let other = |member: &Member| {
+            let follower = followers.iter().find(|one| one.broker == member.broker);
+            OtherReplica {
+                matched: connected
+                    .contains(&member.broker)
+                    .then(|| follower.map_or(0, |one| one.matched)),
+                report: reports.get(&member.node).copied(),
+            }
+        };
+        let others: Vec<_> = self.others.iter().map(other).collect();
+        if let Some(decision) = partition
+            .log
+            .plan_compaction(&policy, &core.clock.ages(), &others)
+        {
+            let (replica, term) = (partition.replica, lead.term);
+            core.shards.submit(
+                replica,
+                Work::Compact {
+                    replica,
+                    term,
+                    decision,
+                },
+            );
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! How far replicas have compacted, from one broker to another.
+
+use std::time::Duration;
+
+use prost::Message;
+use timberline_proto::internal as pb;
+use timberline_storage::{CompactionReport, CompactionState, ReplicaId};
+
+use crate::core::Core;
+use crate::peer::question;
+
+/// The question's name.
+pub(crate) const REPORTS: &str = "internal.CompactionReports";
+
+/// Replicas of one question: the answer must fit into a call.
+const REPLICAS_MAX: usize = 4096;
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+/// What a broker says of these replicas, as far as it answers.
+pub(super) async fn ask(
+    core: &Core,
+    broker: i32,
+    replicas: &[u64],
+) -> Vec<(u64, CompactionReport)> {
+    let mut reports = Vec::new();
+    let Some(peers) = core.cluster.peers() else {
+        return reports;
+    };
+    for some in replicas.chunks(REPLICAS_MAX) {
+        let request = pb::CompactionReportsRequest {
+            replicas: some.to_vec(),
+        };
+        let answer = peers.ask_within(
+            broker,
+            question(REPORTS, request.encode_to_vec().into()),
+            ANSWER_WITHIN,
+        );
+        let Ok(Ok(answer)) = answer.await.map(pb::CompactionReportsResponse::decode) else {
+            break;
+        };
+        reports
+            .extend(some.iter().filter_map(|replica| {
+                Some((*replica, report_from(answer.reports.get(replica)?)?))
+            }));
+    }
+    reports
+}
+
+/// Answers another broker.
+pub(crate) fn answer(
+    core: &Core,
+    wanted: &pb::CompactionReportsRequest,
+) -> pb::CompactionReportsResponse {
+    let report = |replica: &u64| {
+        let log = core.store.log(ReplicaId(*replica))?;
+        Some((*replica, report_to(&log.compaction_report())))
+    };
+    pb::CompactionReportsResponse {
+        reports: wanted
+            .replicas
+            .iter()
+            .take(REPLICAS_MAX)
+            .filter_map(report)
+            .collect(),
+    }
+}
+
+pub(crate) fn report_to(report: &CompactionReport) -> pb::CompactionReport {
+    pb::CompactionReport {
+        state: report.state.encode(),
+        cleaned: report.cleaned,
+        commit_index: report.commit_index,
+        log_start: report.log_start,
+    }
+}
+
+pub(crate) fn report_from(report: &pb::CompactionReport) -> Option<CompactionReport> {
+    Some(CompactionReport {
+        state: CompactionState::decode(&report.state)?,
+        cleaned: report.cleaned,
+        commit_index: report.commit_index,
+        log_start: report.log_start,
+    })
+}

@@ -1,0 +1,132 @@
+//! Batches by offset from one broker to another: for damage in the part of a log that is compacted, where entries are gone.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
+use timberline_state::metadata::table::id_bytes;
+use timberline_storage::{CompactionReport, FrameHeader, Log};
+use uuid::Uuid;
+
+use super::frames::{ANSWER_WITHIN, piece_of, take_frame};
+use super::{blocking, place_of, still_damaged};
+use crate::cluster::compaction::reports::{report_from, report_to};
+use crate::core::Core;
+use crate::peer::question;
+use crate::refusals;
+
+/// The question's name.
+pub(crate) const BATCHES: &str = "internal.RepairBatches";
+
+/// Replaces damaged files that begin below an offset; returns the bytes that came. Each piece comes from the first broker that can give it.
+pub(super) async fn repair(
+    core: &Core,
+    log: &Arc<Log>,
+    below: i64,
+    others: &[i32],
+) -> Result<u64, ApiError> {
+    let damaged = Arc::clone(log);
+    let Some(mut repair) = blocking(move || Ok(damaged.begin_repair(below))).await? else {
+        return Ok(0);
+    };
+    let (mut bytes, mut refusals_in_row) = (0, 0);
+    let mut brokers = others.iter().cycle().peekable();
+    while let (Some(wanted), Some(&&broker)) = (repair.wanted(), brokers.peek()) {
+        let from = wanted.start;
+        let taken = match ask(core, broker, log, wanted).await {
+            Ok((source, frames)) => {
+                bytes += frames
+                    .iter()
+                    .map(|(header, _)| header.frame_len())
+                    .sum::<u64>();
+                let taken;
+                (taken, repair) =
+                    blocking(move || Ok((repair.take(&source, &frames), repair))).await?;
+                taken.map_err(|error| still_damaged(&error.to_string()))
+            }
+            Err(error) => Err(error),
+        };
+        let Err(error) = taken else {
+            refusals_in_row = 0;
+            continue;
+        };
+        refusals_in_row += 1;
+        let failed_here = repair.wanted().is_some_and(|again| again.start < from);
+        if failed_here || refusals_in_row == others.len() {
+            return Err(error);
+        }
+        brokers.next();
+    }
+    Ok(bytes)
+}
+
+/// At least one batch, if there is one.
+async fn ask(
+    core: &Core,
+    broker: i32,
+    log: &Log,
+    offsets: Range<i64>,
+) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>), ApiError> {
+    let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
+    let peers = core.cluster.peers().ok_or_else(refusals::gone)?;
+    let (topic, partition) = place_of(log);
+    let (mut part, mut frames) = (BytesMut::new(), Vec::new());
+    loop {
+        let request = pb::RepairBatchesRequest {
+            topic_id: id_bytes(topic),
+            partition,
+            from_offset: offsets.start,
+            to_offset: offsets.end,
+            skip: part.len() as u64,
+        };
+        let answer = peers.ask_within(
+            broker,
+            question(BATCHES, request.encode_to_vec().into()),
+            ANSWER_WITHIN,
+        );
+        let answer = pb::RepairBatchesResponse::decode(answer.await?)
+            .map_err(|error| malformed(&error.to_string()))?;
+        let source = answer
+            .report
+            .as_ref()
+            .and_then(report_from)
+            .ok_or_else(|| malformed("an answer without a report"))?;
+        if answer.data.is_empty() && !part.is_empty() {
+            return Err(still_damaged("a batch was compacted while it was sent"));
+        }
+        part.extend_from_slice(&answer.data);
+        while let Some(frame) = take_frame(&mut part)? {
+            frames.push(frame);
+        }
+        if answer.data.is_empty() || !frames.is_empty() {
+            return Ok((source, frames));
+        }
+    }
+}
+
+/// Answers a broker that repairs its replica.
+///
+/// # Errors
+/// `NOT_LEADER` or `NO_LEADER` where the replica is not here; those of reading.
+pub(crate) async fn answer(
+    core: &Core,
+    wanted: pb::RepairBatchesRequest,
+) -> Result<pb::RepairBatchesResponse, ApiError> {
+    let topic = Uuid::from_slice(&wanted.topic_id)
+        .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+    let hosted = core.cluster.hosted(topic, wanted.partition);
+    let hosted = hosted.ok_or_else(|| core.cluster.not_leader(topic, wanted.partition, None))?;
+    blocking(move || {
+        let (report, frames) = hosted
+            .log
+            .batches_for_repair(wanted.from_offset..wanted.to_offset)?;
+        Ok(pb::RepairBatchesResponse {
+            data: piece_of(&frames, wanted.skip),
+            report: Some(report_to(&report)),
+        })
+    })
+    .await
+}

@@ -1,0 +1,31 @@
+//! Compaction, over all replicas here.
+
+use timberline_storage::StoreStats;
+
+use super::text::Text;
+use crate::core::Core;
+use crate::metrics::catalog::{
+    COMPACTION_BYTES, COMPACTION_DIRTY, COMPACTION_FAILURES, COMPACTION_PASSES, COMPACTION_PENDING,
+    COMPACTION_SAVED,
+};
+
+pub(super) fn write(core: &Core, stats: &StoreStats, text: &mut Text) {
+    let (mut dirty, mut saved, mut pending) = (0, 0, 0);
+    for topic in core.directory.topics() {
+        for status in topic
+            .hosted()
+            .iter()
+            .filter_map(|partition| core.compaction_status(&topic, partition))
+        {
+            dirty += status.dirty_bytes;
+            saved += status.saved_bytes;
+            pending += u64::from(status.pending);
+        }
+    }
+    text.one(&COMPACTION_DIRTY, dirty);
+    text.one(&COMPACTION_SAVED, saved);
+    text.one(&COMPACTION_PENDING, pending);
+    text.one(&COMPACTION_BYTES, stats.compaction_bytes);
+    text.one(&COMPACTION_PASSES, stats.compaction_passes);
+    text.one(&COMPACTION_FAILURES, stats.compaction_failures);
+}

@@ -1,0 +1,72 @@
+//! Batches of another log, appended at the offsets that they have there.
+
+use prost::Message;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::{AppendCopyRequest, AppendCopyResponse};
+use timberline_state::metadata::plan::COMPACTION_LEVEL;
+use tokio::sync::oneshot;
+
+use crate::refusals;
+use crate::session::{AnswerTo, Flow, Operation, Sending, Session};
+
+/// Batches in one call.
+const BATCHES_MAX: usize = 4096;
+
+pub(super) async fn append(
+    session: &Session,
+    request: AppendCopyRequest,
+) -> Result<AppendCopyResponse, ApiError> {
+    let core = session.core();
+    session.settle(Flow::Produce, "").await;
+    session.pace(Flow::Produce, "", request.encoded_len());
+    if !(1..=BATCHES_MAX).contains(&request.batches.len()) {
+        return Err(ApiError::invalid(
+            "batches",
+            format!("a call carries 1 to {BATCHES_MAX} batches"),
+        ));
+    }
+    let is_allowed = || core.metadata.table().feature_level() >= COMPACTION_LEVEL;
+    if !is_allowed() {
+        session.certain().await?;
+    }
+    if !is_allowed() {
+        let why = format!(
+            "offsets can be kept from feature level {COMPACTION_LEVEL} on: see `timberline cluster level`"
+        );
+        return Err(ApiError::new(Reason::NotSupported, why));
+    }
+    let topic = session.topic(Operation::Write, request.topic.as_ref())?;
+    let partition = core.led(&topic, request.partition)?;
+    let check = |batch| core.check_batch(&topic.config.load(), batch, Sending::AtItsOffset);
+    let batches = request
+        .batches
+        .into_iter()
+        .map(check)
+        .collect::<Result<Vec<_>, _>>()?;
+    if !batches.is_sorted_by(|one, next| one.header().next_offset() == next.header().base_offset) {
+        return Err(ApiError::invalid(
+            "batches",
+            "each batch begins where the one before it ends",
+        ));
+    }
+    let (mut outcomes, mut end_offset) = (Vec::new(), 0);
+    for batch in batches {
+        let (sender, outcome) = oneshot::channel();
+        end_offset = batch.header().next_offset();
+        core.submit(
+            core.tracing.arrived(),
+            &topic,
+            &partition,
+            (batch, Sending::AtItsOffset),
+            AnswerTo::Call(sender),
+        )?;
+        outcomes.push(outcome);
+    }
+    for outcome in outcomes {
+        outcome
+            .await
+            .map_err(|_| refusals::gone())?
+            .map_err(|error| *error)?;
+    }
+    Ok(AppendCopyResponse { end_offset })
+}

@@ -1,0 +1,107 @@
+//! A file of the log, read in pieces with every check. What fails one is noted as damage.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::file_header::FIRST_FRAME;
+use crate::frame::FrameHeader;
+use crate::log::Log;
+use crate::log::kept::Stretch;
+use crate::scan::FrameScan;
+use crate::segment::Handle;
+
+pub(super) struct Input {
+    pub(super) file: Stretch,
+    /// It stays readable when retention deletes it.
+    handle: Arc<Handle>,
+    pos: u64,
+    /// Index, next offset and chain that the next frame continues; not known in the middle of a file.
+    before: Option<(u64, i64, u64)>,
+}
+
+impl Input {
+    pub(super) fn open(log: &Log, file: Stretch) -> Result<Input> {
+        let first = file.segment.first;
+        Ok(Input {
+            handle: file.segment.handle(&log.shared)?,
+            file,
+            pos: FIRST_FRAME,
+            before: Some((first.index, first.next_offset, first.chain)),
+        })
+    }
+
+    /// Begins at the batch with this offset, or shortly before it.
+    pub(super) fn open_at(log: &Log, file: Stretch, offset: i64) -> Result<Input> {
+        let mut input = Input::open(log, file)?;
+        let segment = &input.file.segment;
+        if offset > segment.first.next_offset {
+            let index = segment
+                .index()
+                .map_or_else(|| log.load_index(segment), Ok)?;
+            input.pos = log
+                .confirmed(segment, index.by_offset(offset))?
+                .min(input.file.last.pos);
+            input.before.take_if(|_| input.pos > FIRST_FRAME);
+        }
+        Ok(input)
+    }
+
+    pub(super) fn is_at_end(&self) -> bool {
+        self.pos >= self.file.last.pos
+    }
+
+    /// Whether all batches below this offset were read.
+    pub(super) fn has_passed(&self, offset: i64) -> bool {
+        self.before.is_some_and(|(_, next, _)| next >= offset)
+    }
+
+    /// Calls `each` with the frames of about a MiB; returns their bytes.
+    pub(super) fn read(
+        &mut self,
+        log: &Log,
+        mut each: impl FnMut(&FrameHeader, &[u8]) -> Result<()>,
+    ) -> Result<u64> {
+        let (segment, from) = (&self.file.segment, self.pos);
+        let mut scan = FrameScan::new(
+            &*self.handle.file,
+            segment.name(),
+            self.file.last.pos,
+            false,
+        );
+        while !self.is_at_end() && (self.pos == from || scan.has_frame(self.pos)) {
+            let follows = |(header, _): &(FrameHeader, &[u8])| {
+                self.before.is_none_or(|(index, offset, chain)| {
+                    header.check_follows(index, offset, chain).is_ok()
+                })
+            };
+            let Some((header, payload)) = scan.frame(self.pos)?.ok().filter(follows) else {
+                return Err(self.damaged(log));
+            };
+            each(&header, payload)?;
+            self.before = Some((header.index, header.next_offset(), header.chain));
+            self.pos += header.frame_len();
+        }
+        let last_chain = segment.kept.unwrap_or(self.file.last.chain);
+        if self.is_at_end() && self.before.is_some_and(|(_, _, chain)| chain != last_chain) {
+            segment.add_damage(
+                self.file
+                    .as_damage("it does not end with the frame that the table names"),
+            );
+            return Err(self.damaged(log));
+        }
+        Ok(self.pos - from)
+    }
+
+    fn damaged(&self, log: &Log) -> Error {
+        let segment = &self.file.segment;
+        log.rebuild_index(segment)
+            .err()
+            .unwrap_or_else(|| Error::Damaged {
+                from: self
+                    .before
+                    .map_or(segment.first.next_offset, |(_, next, _)| next),
+                to: self.file.last.next_offset,
+                what: format!("{} at {}", segment.name(), self.pos),
+            })
+    }
+}

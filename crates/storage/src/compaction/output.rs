@@ -1,0 +1,215 @@
+//! A kept file on its way to the disk. No table names it, so a start deletes it; dropped unfinished, it leaves nothing.
+//!
+//! Header and footer are written when the frames are synced: a file that has both is whole, which counts where the tables are lost.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use timberline_record::BatchHeader;
+
+use crate::bugs::Bug;
+use crate::disk::DiskFile;
+use crate::error::{Error, Result};
+use crate::file_header::{FIRST_FRAME, FileHeader};
+use crate::footer::Footer;
+use crate::frame::{EntryKind, FrameHeader};
+use crate::ids::FileId;
+use crate::index::{Noted, SparseIndex};
+use crate::install::{SYNC_EVERY, create, remove};
+use crate::log::Log;
+use crate::log::effects::{Effects, Payload};
+use crate::log::kept::{Claim, Stretch};
+use crate::membership::Membership;
+use crate::position::LogPosition;
+use crate::producers::Producers;
+use crate::segment::{Segment, full_or};
+
+/// Free space that is left to producers, bytes; a segment's size where that is less.
+const LEFT_FREE: u64 = 32 << 20;
+
+pub(super) struct Output {
+    log: Arc<Log>,
+    id: FileId,
+    path: PathBuf,
+    file: Arc<dyn DiskFile>,
+    /// The log's place before the first file that it replaces, and behind the last one.
+    pub(super) first: LogPosition,
+    last: LogPosition,
+    /// Bytes of those files.
+    pub(super) replaced_bytes: u64,
+    /// As of the last entry that was read. Nothing rests on it unless both tables are lost.
+    state: (Producers, Membership),
+    /// Number and chain of its own last frame.
+    frame: (u64, u64),
+    index: SparseIndex,
+    written: u64,
+    buffer: Vec<u8>,
+    is_live: bool,
+}
+
+impl Output {
+    /// A file that begins where this one does.
+    pub(super) fn create(log: &Arc<Log>, begins_as: &Segment) -> Result<Output> {
+        let id = log.shared.allocate_file();
+        let path = log.shared.segment_path(log.spec(), id);
+        let first = LogPosition {
+            file: FileId::ELSEWHERE,
+            pos: 0,
+            ..begins_as.first
+        };
+        Ok(Output {
+            file: create(&log.shared, &path)?,
+            log: log.clone(),
+            id,
+            path,
+            first,
+            last: first,
+            replaced_bytes: 0,
+            state: log
+                .file_before(first.index)
+                .and_then(|before| state_in(log, &before))
+                .unwrap_or_default(),
+            frame: (first.index, first.chain),
+            index: SparseIndex::new(),
+            written: FIRST_FRAME,
+            buffer: Vec::new(),
+            is_live: false,
+        })
+    }
+
+    /// Position behind its last frame.
+    pub(super) fn end(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    /// Appends what is left of the batch in the frame `was`; returns the bytes that it takes.
+    pub(super) fn push(&mut self, was: &FrameHeader, batch: &[u8]) -> Result<u64> {
+        let inner =
+            BatchHeader::decode(batch).map_err(|error| Error::Refused(error.to_string()))?;
+        let (pos, (number, chain)) = (self.end(), self.frame);
+        let mut header = FrameHeader {
+            kind: EntryKind::Kept,
+            payload_len: batch.len() as u32,
+            payload_crc: inner.crc,
+            index: number + 1,
+            ..*was
+        };
+        header.chain = header.chain_after(chain);
+        self.frame = (header.index, header.chain);
+        let noted = Noted::of(&header, pos, Payload::whole(batch));
+        self.index
+            .push(header.index, header.base_offset, pos, chain, noted);
+        self.buffer.extend_from_slice(&header.encode());
+        self.buffer.extend_from_slice(batch);
+        self.buffer.resize(self.buffer.len().next_multiple_of(8), 0);
+        if self.buffer.len() as u64 >= SYNC_EVERY {
+            self.flush()?;
+        }
+        Ok(header.frame_len())
+    }
+
+    /// It has all that is left of this file.
+    pub(super) fn replaces(&mut self, file: &Stretch) {
+        self.last = file.last;
+        self.replaced_bytes += file.segment.end();
+        if let Some(state) = state_in(&self.log, &file.segment) {
+            self.state = state;
+        }
+    }
+
+    /// Follows an entry of a file that it replaces: one that was sealed after a restart tells neither producers nor members.
+    pub(super) fn note(&mut self, header: &FrameHeader, payload: &[u8]) {
+        let effects = Effects::of(header, Payload::whole(payload));
+        if let Some(write) = &effects.producer {
+            self.state.0.apply(write);
+        }
+        if let Some(payload) = effects.config {
+            self.state.1 = Membership {
+                index: header.index,
+                payload,
+            };
+        }
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        let shared = &self.log.shared;
+        let wanted = self.buffer.len() as u64 + self.log.config().segment_bytes.min(LEFT_FREE);
+        if shared
+            .disk
+            .free_bytes(&shared.dir)
+            .is_ok_and(|free| free < wanted)
+        {
+            return Err(Error::StorageFull { wanted });
+        }
+        self.write(self.written, &self.buffer)?;
+        self.written = self.end();
+        self.buffer.clear();
+        self.sync()
+    }
+
+    fn write(&self, pos: u64, bytes: &[u8]) -> Result<()> {
+        self.log.shared.check_poison()?;
+        let io = Error::io(format!("writing {}", self.path.display()));
+        self.file
+            .write_at(pos, &[bytes])
+            .map_err(|error| full_or(error, bytes.len() as u64, io))
+    }
+
+    fn sync(&self) -> Result<()> {
+        if self.log.shared.has_bug(Bug::ExchangeUnsynced) {
+            return Ok(());
+        }
+        let io = Error::io(format!("syncing {}", self.path.display()));
+        self.log.shared.fatal(self.file.sync().map_err(io))
+    }
+
+    /// Makes it durable, and puts it in the place of the files that it replaces.
+    pub(super) fn finish(mut self, claim: &Claim) -> Result<()> {
+        self.flush()?;
+        let (end, (producers, membership)) = (self.end(), std::mem::take(&mut self.state));
+        let footer = Footer {
+            first: self.first,
+            last: LogPosition {
+                file: self.id,
+                pos: end,
+                ..self.last
+            },
+            producers,
+            index: std::mem::take(&mut self.index),
+            membership,
+            kept: Some(self.frame.1),
+        };
+        let header = FileHeader {
+            id: self.id,
+            spec: *self.log.spec(),
+            cut: self.first,
+        };
+        self.write(end, &footer.encode())?;
+        self.write(0, &header.encode())?;
+        self.sync()?;
+        let shared = &self.log.shared;
+        if let Some(dir) = self.path.parent() {
+            shared.fatal(shared.dirs.sync(shared, dir))?;
+        }
+        let segment = Segment::found(self.id, self.first, self.path.clone(), end, true, end)
+            .with_kept(footer.kept);
+        segment.set_verified(FIRST_FRAME, end);
+        segment.age.learn(footer.index.max_timestamp);
+        self.is_live = claim.exchange(segment, self.last.index)?;
+        Ok(())
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if !self.is_live {
+            remove(&self.log.shared, &self.path);
+        }
+    }
+}
+
+/// Producers and members as of a file's end, if its footer tells them.
+fn state_in(log: &Log, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
+    let footer = Footer::read(&*file.handle(&log.shared).ok()?.file, &file.name()).ok()??;
+    (footer.membership.index > 0).then_some((footer.producers, footer.membership))
+}

@@ -1,0 +1,150 @@
+//! What stays of a batch. No I/O.
+//!
+//! Below [`Goal::seen`] go: records of aborted transactions, and records whose key comes again. Below [`Goal::forget`] go, too:
+//! records with a key and no value, and markers. Records without a key stay. A batch without records goes, but for the one that
+//! reaches `seen`: it takes readers there.
+
+use std::collections::BTreeMap;
+
+use timberline_record::{Batch, BatchHeader, RecordRef, Result, Retained, Unpacked};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+use super::Goal;
+use super::keys::KeyMap;
+use crate::bugs::{Bug, planted};
+use crate::index::Aborted;
+use crate::options::StoreOptions;
+
+/// Aborted transactions: the first offset of each, by producer and marker.
+#[derive(Default)]
+pub(super) struct AbortedRanges(BTreeMap<(i64, i64), i64>);
+
+impl AbortedRanges {
+    pub(super) fn of(aborted: &[Aborted]) -> AbortedRanges {
+        AbortedRanges(
+            aborted
+                .iter()
+                .map(|one| ((one.producer_id, one.marker), one.first))
+                .collect(),
+        )
+    }
+
+    fn has(&self, batch: &BatchHeader) -> bool {
+        let (producer, offset) = (batch.producer_id, batch.base_offset);
+        let next = self
+            .0
+            .range((producer, offset)..=(producer, i64::MAX))
+            .next();
+        batch.is_transactional()
+            && !batch.is_control()
+            && next.is_some_and(|(_, first)| *first <= offset)
+    }
+}
+
+/// What is known of the records that stay.
+#[derive(Clone, Copy)]
+pub(super) struct Tally {
+    /// A sum of hashes, so that it does not depend on where files end.
+    pub(super) digest: u128,
+    pub(super) first_tombstone: i64,
+}
+
+/// One pass's rule.
+pub(super) struct Rule {
+    /// The decision's; it ends earlier once the keys do not fit.
+    pub(super) goal: Goal,
+    /// Of the file that is being read.
+    pub(super) aborted: AbortedRanges,
+    pub(super) tally: Tally,
+    /// Keys below this offset have had their effect.
+    from: i64,
+    keys: KeyMap,
+}
+
+impl Rule {
+    pub(super) fn new(from: i64, goal: Goal, memory_bytes: u64, seed: u64) -> Rule {
+        Rule {
+            goal,
+            aborted: AbortedRanges::default(),
+            tally: Tally {
+                digest: 0,
+                first_tombstone: i64::MAX,
+            },
+            from,
+            keys: KeyMap::new((goal.seen - from).max(0) as u64, memory_bytes, seed),
+        }
+    }
+
+    /// Notes the keys of a batch.
+    pub(super) fn learn(&mut self, batch: &[u8], options: &StoreOptions) -> Result<()> {
+        let header = BatchHeader::decode(batch)?;
+        let is_outside = header.next_offset() <= self.from || header.base_offset >= self.goal.seen;
+        let is_marker = header.is_control() && !planted(options, Bug::MarkerIsKey);
+        let is_aborted = self.aborted.has(&header) && !planted(options, Bug::SeeAborted);
+        if is_outside || is_marker || is_aborted {
+            return Ok(());
+        }
+        Unpacked::of(batch)?.for_each(|record| {
+            if let Some(key) = record.key
+                && (self.from..self.goal.seen).contains(&record.offset)
+                && !self.keys.insert(key, record.offset)
+                && !planted(options, Bug::MapTellsResult)
+            {
+                self.goal.seen = record.offset;
+                self.goal.forget = self.goal.forget.min(record.offset);
+            }
+        })
+    }
+
+    /// What is left of a batch, once all keys are noted.
+    pub(super) fn apply(&mut self, batch: &[u8], options: &StoreOptions) -> Result<Retained> {
+        let header = BatchHeader::decode(batch)?;
+        if header.base_offset >= self.goal.seen {
+            return Ok(Retained::All);
+        }
+        let left = match self.aborted.has(&header) && !planted(options, Bug::KeepAborted) {
+            true => Retained::Nothing,
+            false => Unpacked::of(batch)?.retain(|record| self.stays(&header, record, options))?,
+        };
+        let is_last =
+            header.next_offset() >= self.goal.seen && !planted(options, Bug::DropLastBatch);
+        Ok(match left {
+            Retained::Nothing if is_last && header.record_count == 0 => Retained::All,
+            Retained::Nothing if is_last => Retained::Some(Batch::empty(
+                header.base_offset,
+                header.last_offset_delta,
+                header.leader_epoch,
+            )),
+            left => left,
+        })
+    }
+
+    fn stays(
+        &mut self,
+        batch: &BatchHeader,
+        record: &RecordRef<'_>,
+        options: &StoreOptions,
+    ) -> bool {
+        if record.offset >= self.goal.seen {
+            return true;
+        }
+        let key = record.key.filter(|_| !batch.is_control());
+        let newest = key.and_then(|key| self.keys.newest(key));
+        if newest.is_some_and(|newest| newest > record.offset || planted(options, Bug::DropNewest))
+        {
+            return false;
+        }
+        if batch.is_control() || key.is_some() && !record.has_value {
+            if record.offset < self.goal.forget {
+                return false;
+            }
+            self.tally.first_tombstone = self.tally.first_tombstone.min(record.offset);
+        }
+        if record.offset >= self.goal.start {
+            let seed = record.offset ^ batch.base_timestamp.rotate_left(32);
+            let hash = xxh3_128_with_seed(record.bytes, seed as u64);
+            self.tally.digest = self.tally.digest.wrapping_add(hash);
+        }
+        true
+    }
+}

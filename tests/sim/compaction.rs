@@ -1,0 +1,241 @@
+//! Compaction in whole clusters: leaders plan on what they hear of the others, replicas make passes step by step with room for a few
+//! keys, and readers that build a table move between replicas. All else goes on meanwhile: elections, crashes, snapshots, new members,
+//! trims. Transactions, damage and older copies of a directory are in `tests/crash`, which also finds the other planted mistakes.
+
+use std::collections::BTreeMap;
+
+use std::sync::Arc;
+
+use harness::compacted::TableReader;
+use timberline_consensus::{Member, NodeId};
+use timberline_storage::bugs::Bug;
+use timberline_storage::{Ages, CompactionPolicy, Error, Log, OtherReplica, ReplicaId};
+
+use crate::checker::{Check, ensure};
+use crate::world::{self, Planted, Settings, World};
+
+/// Keys of a partition.
+pub(crate) const KEYS: u64 = 24;
+/// How long a reader may take, ms.
+const READ_MS_MAX: u64 = 2_000;
+const POLICY: CompactionPolicy = CompactionPolicy {
+    dirty_ratio_min: 0.3,
+    lag_ms_min: 0,
+    lag_ms_max: Some(5_000),
+    // The brokers' clocks differ.
+    tombstone_ms: READ_MS_MAX + 100,
+};
+/// Histories of a plain test run.
+const SEEDS: u64 = 20;
+
+/// The reader of each group, and what a history met.
+#[derive(Default)]
+pub(crate) struct Compaction {
+    readers: BTreeMap<usize, TableReader>,
+    pub(crate) met: BTreeMap<&'static str, u64>,
+}
+
+impl Compaction {
+    fn count(&mut self, what: &'static str, times: u64) {
+        *self.met.entry(what).or_default() += times;
+    }
+}
+
+impl World {
+    fn log_of(&self, member: Member) -> Option<Arc<Log>> {
+        let running = self.brokers[member.broker as usize].running.as_ref()?;
+        running.group(member.node).map(|group| group.log().clone())
+    }
+
+    /// A broker's round, and some steps of its passes.
+    pub(crate) fn compact(&mut self, broker: usize) -> Check {
+        let running = self.brokers[broker]
+            .running
+            .as_ref()
+            .filter(|_| self.settings.compaction);
+        for node in running.map(|running| running.nodes()).unwrap_or_default() {
+            if !self.calm && self.rng.chance(30) {
+                self.decide(broker, node)?;
+            }
+            let steps = if self.calm {
+                500
+            } else {
+                self.rng.pick(&[0, 3, 30])
+            };
+            self.make_passes(broker, node, steps)?;
+        }
+        Ok(())
+    }
+
+    fn decide(&mut self, broker: usize, node: NodeId) -> Check {
+        // Whoever is taken for away may need a snapshot then.
+        let waits = self.rng.chance(70);
+        let group = self.brokers[broker]
+            .running
+            .as_ref()
+            .and_then(|running| running.group(node));
+        let Some(group) = group.filter(|group| group.is_caught_up()) else {
+            return Ok(());
+        };
+        let peers = group.peers();
+        let other = |member: Member| OtherReplica {
+            matched: peers
+                .iter()
+                .find(|peer| peer.node == member.node && peer.active && waits)
+                .map(|peer| peer.matched),
+            report: self.log_of(member).map(|log| log.compaction_report()),
+        };
+        let others: Vec<_> = group
+            .membership()
+            .members()
+            .into_iter()
+            .filter(|one| one.node != node)
+            .map(other)
+            .collect();
+        let term = group.term();
+        if let Some(decision) =
+            group
+                .log()
+                .plan_compaction(&POLICY, &Ages::at(self.clock(broker)), &others)
+        {
+            self.compaction.count("decisions", 1);
+            self.trace.note(self.now, ("decides", node), || {
+                format!("  n{node} decides {decision:?}")
+            });
+            self.drive(broker, node, |shard, outside| {
+                shard.compact(ReplicaId(node), term, decision, outside)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn make_passes(&mut self, broker: usize, node: NodeId, steps: u64) -> Check {
+        let at = &mut self.brokers[broker];
+        let Some(running) = &mut at.running else {
+            return Ok(());
+        };
+        for _ in 0..steps {
+            let begun = || running.store.log(ReplicaId(node))?.begin_pass();
+            let Some(mut pass) = running.passes.remove(&node).or_else(begun) else {
+                break;
+            };
+            match pass.step() {
+                Ok(Some(_)) => _ = running.passes.insert(node, pass),
+                Ok(None) => self.compaction.count("passes", 1),
+                Err(Error::Released { .. }) => {}
+                Err(error) => {
+                    ensure!(at.may_fail(&error), "n{node}: compacting: {error}");
+                    self.compaction.count("passes that broke off", 1);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The group's reader goes on at this replica.
+    pub(crate) fn read_table(&mut self, group: usize, broker: usize, log: &Arc<Log>) -> Check {
+        let reader = self
+            .compaction
+            .readers
+            .remove(&group)
+            .filter(|reader| self.now - reader.began_ms < READ_MS_MAX);
+        let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
+        let Some(model) = &self.checker.history(group).compacted else {
+            return Ok(());
+        };
+        let node = log.spec().replica;
+        match reader.read(log, model, self.rng.pick(&[1, 2_000, 40_000])) {
+            Ok(Err(why)) => return Err(format!("n{node}: {why}")),
+            Ok(Ok(true)) => self.compaction.count("tables that were read", 1),
+            Ok(Ok(false)) | Err(Error::Uncleaned { .. }) => {
+                _ = self.compaction.readers.insert(group, reader)
+            }
+            Err(Error::OffsetOutOfRange { .. }) => {}
+            Err(error) => ensure!(
+                self.brokers[broker].may_fail(&error),
+                "n{node}: reading: {error}"
+            ),
+        }
+        self.look(broker)
+    }
+
+    /// At rest each member has exactly what stays, and their digests say so.
+    pub(crate) fn check_compacted(&mut self, group: usize) -> Check {
+        let members = self.groups[group].members.1.members();
+        let logs: Vec<_> = members
+            .into_iter()
+            .filter_map(|member| self.log_of(member))
+            .collect();
+        let Some(model) = &self.checker.history(group).compacted else {
+            return Ok(());
+        };
+        self.compaction.count(
+            "groups that dropped tombstones",
+            u64::from(model.goal.forget > 0),
+        );
+        for (log, next) in logs.iter().zip(logs.iter().cycle().skip(1)) {
+            let node = log.spec().replica;
+            let gone = model
+                .check_at_rest(log)
+                .map_err(|why| format!("n{node} at rest: {why}"))?;
+            let agrees = log
+                .compaction_report()
+                .agrees_with(&next.compaction_report());
+            ensure!(agrees != Some(false), "n{node}: its digest differs");
+            self.compaction.count("records that went", gone);
+            self.compaction
+                .count("digests that were compared", u64::from(agrees.is_some()));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn histories() {
+    let settings = Settings {
+        compaction: true,
+        ..Settings::default()
+    };
+    if let Some(seed) = crate::env("SIM_SEED") {
+        return crate::run_one(seed, settings);
+    }
+    let from = crate::env("SIM_FROM").unwrap_or(0);
+    let seeds = from..from + crate::env("SIM_SEEDS").unwrap_or(SEEDS);
+    let (mut all, mut failures) = (Compaction::default(), Vec::new());
+    for (seed, outcome) in crate::on_all_threads(seeds, |seed| (seed, world::run(seed, &settings)))
+    {
+        outcome
+            .compaction
+            .into_iter()
+            .for_each(|(what, times)| all.count(what, times));
+        all.count("snapshots", outcome.stats.snapshots_installed);
+        failures.extend(
+            outcome
+                .failure
+                .map(|why| format!("seed {seed}: {why:.600}")),
+        );
+    }
+    eprintln!("{:#?}", all.met);
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert_eq!(
+        all.met.values().filter(|times| **times > 0).count(),
+        8,
+        "something was never met"
+    );
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    for bug in [Bug::DropNewest, Bug::MapTellsResult, Bug::ExchangeUnsynced] {
+        let settings = Settings {
+            compaction: true,
+            planted: Some(Planted::Storage(bug)),
+            ..Settings::default()
+        };
+        assert!(
+            (0..SEEDS).any(|seed| world::run(seed, &settings).failure.is_some()),
+            "{bug:?} is not found"
+        );
+    }
+}

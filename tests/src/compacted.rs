@@ -1,0 +1,287 @@
+//! A model of a compacted partition that forgets nothing and shares no code with the product's compaction, and a reader that builds a
+//! table of its keys. The simulator and the crash tests hold logs against it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_record::{Batch, BatchBuilder, Limits, Record};
+use timberline_storage::{
+    AbortedOutcome, Decision, EntryKind, Error, FrameHeader, Goal, Log, ReadOutcome,
+    leave_out_aborted,
+};
+
+use crate::rng::Rng;
+
+/// The key of a marker that commits.
+const COMMIT: [u8; 4] = [0, 0, 0, 1];
+
+/// Adds a record: most have one of so many keys, two of which are those of markers; some have no value, or no key.
+pub fn append_keyed(
+    builder: &mut BatchBuilder,
+    rng: &mut Rng,
+    keys: u64,
+    value: &[u8],
+    now_ms: i64,
+) {
+    let key = (rng.below(keys) as u32).to_be_bytes();
+    let (key, value) = (
+        rng.chance(97).then_some(&key[..]),
+        rng.chance(75).then_some(value),
+    );
+    builder
+        .append(now_ms, key, value, &[])
+        .expect("a few small records fit a batch");
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Status {
+    Committed,
+    /// In the open transaction of this producer.
+    Open(i64),
+    Aborted,
+    Marker,
+}
+
+/// All that was ever committed to a partition.
+#[derive(Debug, Default)]
+pub struct Model {
+    /// By offset.
+    records: Vec<(Record, Status)>,
+    /// Offsets of each key.
+    offsets: BTreeMap<Bytes, Vec<i64>>,
+    /// Of all decisions together.
+    pub goal: Goal,
+}
+
+fn records_of(batch: &Bytes) -> Result<(Batch, Vec<Record>), String> {
+    let read = || {
+        let batch = Batch::parse(batch.clone())?;
+        batch.verify_crc()?;
+        let records = batch
+            .records(&Limits::stored())?
+            .collect::<Result<_, _>>()?;
+        Ok((batch, records))
+    };
+    read().map_err(|error: timberline_record::Error| error.to_string())
+}
+
+impl Model {
+    /// The next entry is committed.
+    pub fn commit(&mut self, header: &FrameHeader, payload: &[u8]) -> Result<(), String> {
+        if header.kind == EntryKind::Decision {
+            let goal = Decision::decode(payload)
+                .ok_or("a decision can't be read")?
+                .goal;
+            self.goal.seen = self.goal.seen.max(goal.seen);
+            self.goal.forget = self.goal.forget.max(goal.forget);
+        }
+        if header.kind != EntryKind::Data {
+            return Ok(());
+        }
+        let (batch, records) = records_of(&Bytes::copy_from_slice(payload))?;
+        let open = Status::Open(batch.header().producer_id);
+        for record in records {
+            let mut status = if batch.header().is_transactional() {
+                open
+            } else {
+                Status::Committed
+            };
+            if batch.header().is_control() {
+                let end = if record.key.as_deref() == Some(&COMMIT) {
+                    Status::Committed
+                } else {
+                    Status::Aborted
+                };
+                self.records
+                    .iter_mut()
+                    .filter(|one| one.1 == open)
+                    .for_each(|one| one.1 = end);
+                status = Status::Marker;
+            }
+            if let Some(key) = &record.key {
+                self.offsets
+                    .entry(key.clone())
+                    .or_default()
+                    .push(record.offset);
+            }
+            self.records.push((record, status));
+        }
+        Ok(())
+    }
+
+    /// Whether the decisions so far let this record go.
+    fn goes(&self, offset: i64) -> bool {
+        let (record, status) = &self.records[offset as usize];
+        let replaces = |other: &i64| {
+            (offset + 1..self.goal.seen).contains(other)
+                && self.records[*other as usize].1 == Status::Committed
+        };
+        match (status, &record.key) {
+            (Status::Aborted, _) => offset < self.goal.seen,
+            (Status::Marker, _) => offset < self.goal.forget,
+            (Status::Open(_), _) | (_, None) => false,
+            (Status::Committed, Some(key)) => {
+                record.value.is_none() && offset < self.goal.forget
+                    || self.offsets[key].iter().rev().any(replaces)
+            }
+        }
+    }
+
+    /// A reader at `from` was given these batches: each record is as it was written, and a decision explains each one that is missing.
+    /// Returns the offsets of the records.
+    pub fn check_read(&self, mut from: i64, batches: &[Bytes]) -> Result<Vec<i64>, String> {
+        let mut found = Vec::new();
+        for batch in batches {
+            let (batch, records) = records_of(batch)?;
+            let end = batch.header().next_offset();
+            if end <= from || end > self.records.len() as i64 {
+                return Err(format!(
+                    "a reader at {from} is given a batch that ends at {end}"
+                ));
+            }
+            for offset in from..end {
+                match records.iter().find(|record| record.offset == offset) {
+                    Some(record) if *record == self.records[offset as usize].0 => {
+                        found.push(offset)
+                    }
+                    Some(_) => {
+                        return Err(format!(
+                            "offset {offset} has another record than was written"
+                        ));
+                    }
+                    None if self.goes(offset) => {}
+                    None => {
+                        return Err(format!(
+                            "offset {offset} is missing, and stays by {:?}",
+                            self.goal
+                        ));
+                    }
+                }
+            }
+            from = end;
+        }
+        Ok(found)
+    }
+
+    /// A log that has done all that was decided has exactly the records that stay. Returns how many went.
+    pub fn check_at_rest(&self, log: &Arc<Log>) -> Result<u64, String> {
+        let (mut cursor, mut gone) = (log.cursor(log.log_start()), 0);
+        while cursor.offset() < self.records.len() as i64 {
+            let from = cursor.offset();
+            let batches = log
+                .read_blocking(&mut cursor, 64 << 10)
+                .map_err(|error| error.to_string())?;
+            if batches.is_empty() {
+                return Err(format!("nothing takes a reader on from offset {from}"));
+            }
+            let found = self.check_read(from, &batches)?;
+            if let Some(offset) = found.iter().find(|offset| self.goes(**offset)) {
+                return Err(format!(
+                    "offset {offset} is there, and goes by {:?}",
+                    self.goal
+                ));
+            }
+            gone += (cursor.offset() - from) as u64 - found.len() as u64;
+        }
+        Ok(gone)
+    }
+}
+
+/// Reads committed records from the log start on, each time at any replica, and keeps the newest offset of each key that has a value.
+#[derive(Debug)]
+pub struct TableReader {
+    /// When it began.
+    pub began_ms: u64,
+    start: i64,
+    offset: i64,
+    table: BTreeMap<Bytes, i64>,
+}
+
+fn put(table: &mut BTreeMap<Bytes, i64>, record: &Record) {
+    match (&record.key, &record.value) {
+        (Some(key), Some(_)) => table.insert(key.clone(), record.offset),
+        (Some(key), None) => table.remove(key),
+        (None, _) => None,
+    };
+}
+
+impl TableReader {
+    /// One that begins at this offset.
+    pub fn new(start: i64, began_ms: u64) -> TableReader {
+        TableReader {
+            began_ms,
+            start,
+            offset: start,
+            table: BTreeMap::new(),
+        }
+    }
+
+    /// Reads on. True: it is at the end, and its table is right. The inner error says what is wrong.
+    ///
+    /// # Errors
+    /// Those of the log.
+    pub fn read(
+        &mut self,
+        log: &Arc<Log>,
+        model: &Model,
+        max_bytes: usize,
+    ) -> Result<Result<bool, String>, Error> {
+        let (from, stable) = (self.offset, log.stable_offset());
+        if from >= stable {
+            return Ok(self.check(model));
+        }
+        let mut cursor = log.cursor(from);
+        let batches = loop {
+            match log.read_to(&mut cursor, stable, max_bytes)? {
+                ReadOutcome::Batches(batches) => break batches,
+                ReadOutcome::Cold(cold) => cold.run()?,
+            }
+        };
+        if batches.is_empty() {
+            return Ok(Err(format!(
+                "nothing takes a reader on from offset {from} to {stable}"
+            )));
+        }
+        let aborted = match log.aborted(from, cursor.offset())? {
+            AbortedOutcome::Known(aborted) => aborted,
+            AbortedOutcome::Cold(lookup) => lookup.run()?,
+        };
+        let mut committed = batches.clone();
+        leave_out_aborted(aborted, &mut committed);
+        self.offset = cursor.offset();
+        Ok(model.check_read(from, &batches).and_then(|_| {
+            for batch in &committed {
+                let (batch, records) = records_of(batch)?;
+                let wanted = records
+                    .iter()
+                    .filter(|record| record.offset >= from && !batch.header().is_control());
+                wanted.for_each(|record| put(&mut self.table, record));
+            }
+            self.check(model)
+                .map(|is_checked| is_checked && self.offset >= stable)
+        }))
+    }
+
+    /// False: it is too early to say, since values that it has missed are replaced by later ones.
+    fn check(&self, model: &Model) -> Result<bool, String> {
+        if self.offset < model.goal.seen {
+            return Ok(false);
+        }
+        let mut wanted = BTreeMap::new();
+        let read = model.records[self.start as usize..self.offset as usize].iter();
+        read.filter(|one| one.1 == Status::Committed)
+            .for_each(|one| put(&mut wanted, &one.0));
+        let mut keys = wanted.keys().chain(self.table.keys());
+        match keys.find(|key| wanted.get(*key) != self.table.get(*key)) {
+            None => Ok(true),
+            Some(key) => Err(format!(
+                "a reader of {}..{} has {key:?} from offset {:?}, its value is at {:?}",
+                self.start,
+                self.offset,
+                self.table.get(key),
+                wanted.get(key)
+            )),
+        }
+    }
+}
