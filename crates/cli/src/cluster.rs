@@ -1,5 +1,7 @@
 //! `timberline cluster`: who is in it, and whether all is well.
 
+mod level;
+
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
@@ -25,6 +27,7 @@ enum ClusterCommand {
     Health(HealthArgs),
     Brokers(BrokersArgs),
     Racks(RacksArgs),
+    Level(level::LevelArgs),
     ForceRecover(last_resort::ClusterArgs),
 }
 
@@ -71,6 +74,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Health(args) => health(&args.common).await,
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
+        ClusterCommand::Level(args) => level::run(args).await,
         ClusterCommand::ForceRecover(args) => last_resort::cluster(&args),
     }
 }

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
-    ConfigChange, ConfigEntry, ConfigSource, NewTopic, PartitionInfo, PartitionState,
-    TopicDescription, TopicInfo, TrimTarget,
+    CompactionStatus, ConfigChange, ConfigEntry, ConfigSource, NewTopic, PartitionInfo,
+    PartitionState, TopicDescription, TopicInfo, TrimTarget,
 };
 
 use crate::complete::topics;
@@ -244,10 +244,12 @@ fn topic_value(topic: &TopicInfo) -> Value {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let topic = admin.describe_topic(&args.topic).await?;
-    print(args.common.output, &description_value(&topic), || {
-        description_table(&topic, args.common.output.is_wide())
-    })
+    let (topic, compaction) = admin.describe_compaction(&args.topic).await?;
+    print(
+        args.common.output,
+        &description_value(&topic, &compaction),
+        || description_table(&topic, &compaction, args.common.output.is_wide()),
+    )
 }
 
 /// All partitions with their states; there is none of a partition whose leader told nothing.
@@ -260,7 +262,7 @@ fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &Par
     infos.map(|info| (state(info.partition), info)).collect()
 }
 
-fn description_value(topic: &TopicDescription) -> Value {
+fn description_value(topic: &TopicDescription, compaction: &[CompactionStatus]) -> Value {
     let partitions: Vec<_> = partitions_of(topic)
         .into_iter()
         .map(|(state, info)| {
@@ -270,7 +272,7 @@ fn description_value(topic: &TopicDescription) -> Value {
                     .map(|range| json!({"from": range.from, "to": range.to}))
                     .collect()
             };
-            json!({
+            let mut value = json!({
                 "partition": info.partition,
                 "leader": info.leader_id,
                 "leader_epoch": state.map_or(info.leader_epoch, |state| state.leader_epoch),
@@ -281,7 +283,19 @@ fn description_value(topic: &TopicDescription) -> Value {
                 "size_bytes": state.map(|state| state.size_bytes),
                 "segments": state.map(|state| state.segments),
                 "quarantined": state.map(quarantined),
-            })
+            });
+            if let Some(status) = compaction
+                .iter()
+                .find(|status| status.partition == info.partition)
+            {
+                value["compaction"] = json!({
+                    "compacted_offset": status.compacted_offset,
+                    "dirty_bytes": status.dirty_bytes,
+                    "saved_bytes": status.saved_bytes,
+                    "pending": status.pending,
+                });
+            }
+            value
         })
         .collect();
     json!({
@@ -294,7 +308,11 @@ fn description_value(topic: &TopicDescription) -> Value {
     })
 }
 
-fn description_table(topic: &TopicDescription, wide: bool) -> String {
+fn description_table(
+    topic: &TopicDescription,
+    compaction: &[CompactionStatus],
+    wide: bool,
+) -> String {
     let partitions = partitions_of(topic);
     let told = || partitions.iter().filter_map(|(state, _)| *state);
     let size: i64 = told().map(|state| state.size_bytes).sum();
@@ -306,13 +324,24 @@ fn description_table(topic: &TopicDescription, wide: bool) -> String {
         0 => text,
         some => format!("{text} without {}", count(some, "partition")),
     };
-    let head = facts(&[
+    let mut head = vec![
         ("topic", topic.topic.name.clone()),
         ("id", topic.topic.topic_id.to_string()),
         ("replicas", topic.topic.replication_factor.to_string()),
-        ("records", sum(records.to_string())),
+        (
+            if compaction.is_empty() {
+                "records"
+            } else {
+                "offsets"
+            },
+            sum(records.to_string()),
+        ),
         ("size", sum(show_size(size))),
-    ]);
+    ];
+    if !compaction.is_empty() {
+        head.push(("compaction", compaction_text(compaction, size)));
+    }
+    let head = facts(&head);
     let rows = partitions
         .iter()
         .map(|(state, info)| {
@@ -357,6 +386,21 @@ fn description_table(topic: &TopicDescription, wide: bool) -> String {
         text.push_str(&config_table(&set, wide));
     }
     text
+}
+
+fn compaction_text(partitions: &[CompactionStatus], size: i64) -> String {
+    let dirty: i64 = partitions.iter().map(|status| status.dirty_bytes).sum();
+    let saved: i64 = partitions.iter().map(|status| status.saved_bytes).sum();
+    let percent = (dirty * 100 / size.max(1)).min(100);
+    let text = format!(
+        "{} dirty ({percent} %), {} saved",
+        show_size(dirty),
+        show_size(saved)
+    );
+    match partitions.iter().filter(|status| status.pending).count() {
+        0 => text,
+        pending => format!("{text}, under way in {}", count(pending, "partition")),
+    }
 }
 
 async fn config(args: ConfigArgs) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use tokio::time::Instant;
 
+use crate::admin_logs::CompactionStatus;
 use crate::backoff::Backoff;
 use crate::client::{Call, Client, by_name};
 use crate::connection::Connection;
@@ -256,6 +257,18 @@ impl Admin {
     /// # Errors
     /// `UNKNOWN_TOPIC`.
     pub fn describe_topic<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<TopicDescription>> {
+        Box::pin(async move { Ok(self.describe_compaction(topic).await?.0) })
+    }
+
+    /// As [`describe_topic`](Self::describe_topic), with the compaction of each partition that has a state. That list is empty for a topic
+    /// that is not compacted.
+    ///
+    /// # Errors
+    /// `UNKNOWN_TOPIC`.
+    pub fn describe_compaction<'a>(
+        &'a self,
+        topic: &'a str,
+    ) -> BoxFuture<'a, Result<(TopicDescription, Vec<CompactionStatus>)>> {
         Box::pin(async move {
             let request = v1::DescribeTopicRequest {
                 topic: Some(by_name(topic)),
@@ -282,14 +295,16 @@ impl Admin {
                     info.is_some_and(|info| info.leader_id == Some(broker))
                 };
                 let states = described.partitions.into_iter().filter(led);
-                partitions.extend(states.map(PartitionState::from));
+                partitions.extend(states);
             }
             partitions.sort_by_key(|state| state.partition);
-            Ok(TopicDescription {
+            let compaction = partitions.iter().filter_map(CompactionStatus::of).collect();
+            let description = TopicDescription {
                 topic: info,
-                partitions,
+                partitions: partitions.into_iter().map(PartitionState::from).collect(),
                 config: answer.config.into_iter().map(ConfigEntry::from).collect(),
-            })
+            };
+            Ok((description, compaction))
         })
     }
 

@@ -423,7 +423,7 @@ impl Client {
         }
     }
 
-    async fn ask_within<T, F>(
+    pub(crate) async fn ask_within<T, F>(
         &self,
         patience: Duration,
         address: &str,

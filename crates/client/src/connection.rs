@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use timberline_proto::v1::access_service_client::AccessServiceClient;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
 use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
+use timberline_proto::v1::copy_service_client::CopyServiceClient;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
@@ -192,6 +193,10 @@ impl Connection {
     pub(crate) fn access(&self) -> AccessServiceClient<Connection> {
         AccessServiceClient::with_origin(self.clone(), self.origin.clone())
             .max_decoding_message_size(self.max_message_bytes)
+    }
+
+    pub(crate) fn copy(&self) -> CopyServiceClient<Connection> {
+        CopyServiceClient::with_origin(self.clone(), self.origin.clone())
     }
 
     pub(crate) fn admin(&self) -> AdminServiceClient<Connection> {

@@ -32,6 +32,7 @@ mod admin;
 mod admin_access;
 mod admin_cluster;
 mod admin_groups;
+mod admin_logs;
 mod admin_transactions;
 mod backoff;
 mod client;
@@ -55,6 +56,7 @@ pub use admin_groups::{
     GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
     TopicSelection,
 };
+pub use admin_logs::{COMPACTION_LEVEL, CompactionStatus};
 pub use admin_transactions::{TransactionList, TransactionPhase, TransactionSummary};
 pub use client::Client;
 pub use consumer::{BatchRecord, ConsumedRecord, Consumer, Outage, Position, RecordBatch};

@@ -130,7 +130,8 @@ impl RecordBatch {
         self.batch.header().is_control()
     }
 
-    /// The records, read in place; a compressed batch is decompressed once per call. There are none in a batch that ends a transaction.
+    /// The records, read in place; a compressed batch is decompressed once per call. There are none in a batch that ends a transaction,
+    /// nor in one that only takes its reader over offsets without records.
     ///
     /// # Errors
     /// An item is [`Error::CorruptBatch`] when the batch can't be decompressed or the structure is wrong there; it

@@ -366,8 +366,7 @@ impl Reader {
                     };
                     let slot = &mut self.slots[at];
                     let header = batch.header();
-                    if header.record_count == 0 || header.next_offset() <= slot.position {
-                        slot.position = slot.position.max(header.next_offset());
+                    if header.next_offset() <= slot.position {
                         slot.settle();
                         continue;
                     }

@@ -1,0 +1,147 @@
+//! `timberline cluster level`: what a higher feature level changes, and raising it.
+
+use clap::Args;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::json;
+use timberline_client::{Admin, COMPACTION_LEVEL, Error, Reason};
+
+use crate::confirm::confirm;
+use crate::connect::AdminArgs;
+use crate::failure::Failure;
+use crate::output::{columns, facts, print};
+
+/// What each level brings. All but the last are raised by their first use.
+const LEVELS: [(u32, &str); 4] = [
+    (
+        2,
+        "users, rules of access, limits; classic groups outlive their coordinator",
+    ),
+    (3, "the metadata log is cut"),
+    (4, "transactions"),
+    (COMPACTION_LEVEL, "compaction; mirrors keep offsets"),
+];
+const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
+/// Topics whose settings are asked for at a time.
+const AT_ONCE: usize = 16;
+
+/// Show what a higher feature level changes and for which topics, or raise it.
+///
+/// A level never falls, and brokers that do not support it can't join any more. New clusters begin at the newest.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 5"
+)]
+pub(super) struct LevelArgs {
+    /// Raise it to this level. All brokers must support it.
+    #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEWEST)))]
+    raise: Option<u32>,
+    /// Do not ask for the level.
+    #[arg(short, long, requires = "raise")]
+    yes: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// A topic that asks for compaction, and does not get it yet.
+struct Affected {
+    name: String,
+    policy: String,
+}
+
+impl Affected {
+    /// The command after which it keeps what it keeps without compaction.
+    fn to_keep(&self) -> String {
+        let for_ever = if self.policy == "compact" {
+            " --set retention.ms=-1 --set retention.bytes=-1"
+        } else {
+            ""
+        };
+        format!(
+            "timberline topic config {} --set cleanup.policy=delete{for_ever}",
+            self.name
+        )
+    }
+}
+
+pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
+    let admin = args.common.admin().await?;
+    let before = admin.cluster_info().await?.cluster.feature_level;
+    let target = args.raise.unwrap_or(NEWEST);
+    let ahead: Vec<_> = LEVELS
+        .into_iter()
+        .filter(|(level, _)| before < *level && *level <= target)
+        .collect();
+    let affected = match ahead.iter().any(|(level, _)| *level == COMPACTION_LEVEL) {
+        true => affected(&admin).await?,
+        false => Vec::new(),
+    };
+    let mut level = before;
+    if args.raise.is_some_and(|target| target != before) {
+        if !args.yes && target > before {
+            eprintln!("{}", changes(&ahead, &affected));
+            confirm("level", &target.to_string(), "raise it for good")?;
+        }
+        level = admin.set_feature_level(target).await?;
+    }
+    let topics = affected.iter().map(
+        |one| json!({"name": one.name, "cleanup_policy": one.policy, "to_keep": one.to_keep()}),
+    );
+    let value = json!({
+        "feature_level": level,
+        "newest": NEWEST.max(level),
+        "changes": ahead.iter().map(|(level, brings)| json!({"level": level, "brings": brings})).collect::<Vec<_>>(),
+        "affected_topics": topics.collect::<Vec<_>>(),
+    });
+    print(args.common.output, &value, || {
+        let head = facts(&[
+            ("feature level", level.to_string()),
+            ("newest", NEWEST.max(level).to_string()),
+        ]);
+        match args.raise.is_some() || ahead.is_empty() {
+            true => head,
+            false => format!(
+                "{head}\n{}\nRaise it with `timberline cluster level --raise {NEWEST}`.\n",
+                changes(&ahead, &affected)
+            ),
+        }
+    })
+}
+
+async fn affected(admin: &Admin) -> Result<Vec<Affected>, Error> {
+    let asked = stream::iter(admin.list_topics(false).await?).map(|topic| async move {
+        let entries = match admin.describe_config(&topic.name).await {
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => Vec::new(),
+            entries => entries?,
+        };
+        let policy = entries
+            .into_iter()
+            .find(|one| one.key == "cleanup.policy" && one.value.contains("compact"));
+        Ok::<_, Error>(policy.map(|policy| Affected {
+            name: topic.name,
+            policy: policy.value,
+        }))
+    });
+    let all: Vec<_> = asked.buffered(AT_ONCE).try_collect().await?;
+    Ok(all.into_iter().flatten().collect())
+}
+
+fn changes(ahead: &[(u32, &str)], affected: &[Affected]) -> String {
+    let rows = ahead
+        .iter()
+        .map(|(level, brings)| vec![level.to_string(), (*brings).to_owned()]);
+    let mut text = columns(&["LEVEL", "BRINGS"], &[], rows.collect());
+    if affected.is_empty() {
+        return text + "\nNo topic that you may see loses records by it.\n";
+    }
+    text += &format!(
+        "\nFrom level {COMPACTION_LEVEL} on, these topics lose all but the newest record of each key, and refuse records without a key:\n\n"
+    );
+    let rows = affected
+        .iter()
+        .map(|one| vec![one.name.clone(), one.policy.clone()]);
+    text += &columns(&["TOPIC", "CLEANUP.POLICY"], &[], rows.collect());
+    text += "\nTo keep a topic as it is, change it first:\n\n";
+    affected
+        .iter()
+        .fold(text, |text, one| format!("{text}  {}\n", one.to_keep()))
+}

@@ -1,0 +1,96 @@
+//! Logs in which offsets may have no record: compacted ones, and copies that keep their offsets.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1;
+use tokio::time::Instant;
+
+use crate::admin::Admin;
+use crate::backoff::Backoff;
+use crate::client::by_name;
+use crate::connection::Connection;
+use crate::error::Result;
+
+/// The feature level from which on topics are compacted, and copies can keep their offsets.
+pub const COMPACTION_LEVEL: u32 = 5;
+
+/// How far a partition is compacted, at its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactionStatus {
+    /// The partition's number.
+    pub partition: i32,
+    /// Below this offset each key has one record at most.
+    pub compacted_offset: i64,
+    /// Bytes from there on.
+    pub dirty_bytes: i64,
+    /// By how much compaction has made the partition smaller, in all.
+    pub saved_bytes: i64,
+    /// A compaction is decided and not finished.
+    pub pending: bool,
+}
+
+impl CompactionStatus {
+    pub(crate) fn of(state: &v1::PartitionState) -> Option<CompactionStatus> {
+        state.compaction.map(|status| CompactionStatus {
+            partition: state.partition,
+            compacted_offset: status.compacted_offset,
+            dirty_bytes: status.dirty_bytes,
+            saved_bytes: status.saved_bytes,
+            pending: status.pending,
+        })
+    }
+}
+
+impl Admin {
+    /// Appends encoded record batches at the offsets that they name, and returns the offset behind them. The first begins at the end of
+    /// the log, each other one where the one before it ends. Offsets may be without a record.
+    ///
+    /// # Errors
+    /// `OFFSET_MISMATCH`: the log ends elsewhere, perhaps because an earlier try has written some of them. `NOT_SUPPORTED` below
+    /// [`COMPACTION_LEVEL`]. Those of a producer's batch.
+    pub fn append_copy<'a>(
+        &'a self,
+        topic: &'a str,
+        partition: i32,
+        batches: &'a [Bytes],
+    ) -> BoxFuture<'a, Result<i64>> {
+        Box::pin(async move {
+            let options = self.client.options();
+            let deadline = Instant::now() + options.request_timeout;
+            let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
+            let ask = |connection: Connection| async move {
+                let request = v1::AppendCopyRequest {
+                    topic: Some(by_name(topic)),
+                    partition,
+                    batches: batches.to_vec(),
+                };
+                connection.copy().append_copy(request).await
+            };
+            let mut view = self.client.topic_with(topic, partition).await?;
+            loop {
+                let answer = match view.leaders.get(partition as usize).cloned().flatten() {
+                    Some(address) => {
+                        self.client
+                            .ask_within(options.request_timeout, &address, ask)
+                            .await
+                    }
+                    None => Err(ApiError::new(
+                        Reason::NoLeader,
+                        format!("{topic}/{partition} has no leader"),
+                    )
+                    .into()),
+                };
+                let pause = backoff.next_pause();
+                match answer {
+                    Err(error) if error.is_retriable() && Instant::now() + pause < deadline => {
+                        tokio::time::sleep(pause).await
+                    }
+                    answer => return answer.map(|answer| answer.end_offset),
+                }
+                view = self.client.fetch_topic(topic).await?;
+            }
+        })
+    }
+}
