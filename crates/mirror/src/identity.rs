@@ -46,8 +46,10 @@ impl Mirror {
             let place = (Arc::clone(topic), partition, source);
             let found = self.source.record(leader, place).await?;
             // Compaction may have taken it.
-            let Some(found) = found else { continue };
-            is_same = Some(wanted == Some((found.key, found.value)));
+            let (Some(found), Some(wanted)) = (found, wanted) else {
+                continue;
+            };
+            is_same = Some(wanted == (found.key, found.value));
             if is_same == Some(true) {
                 break;
             }
@@ -61,7 +63,7 @@ impl Mirror {
     }
 }
 
-/// Key and value of the record here at this offset.
+/// Key and value of the record here at this offset, if there is one.
 async fn read(
     client: &Client,
     topic: &str,
@@ -71,8 +73,13 @@ async fn read(
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     let from = Position::Offset(offset);
     consumer.assign(topic, partition, from).await?;
-    match timeout(RECORD_WITHIN, consumer.recv()).await {
+    match timeout(RECORD_WITHIN, consumer.recv_batch()).await {
         Err(_) => Ok(None),
-        Ok(record) => Ok(Some(record.map(|one| (one.key, one.value))?)),
+        Ok(batch) => {
+            let first = batch?.records().next().transpose()?;
+            Ok(first
+                .filter(|one| one.offset == offset)
+                .map(|one| (one.key, one.value)))
+        }
     }
 }

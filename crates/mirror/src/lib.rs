@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use timberline_client::{Client, Producer, ProducerOptions};
+use timberline_client::{COMPACTION_LEVEL, Client, Producer, ProducerOptions};
 use timberline_kafka::Code;
 use tokio::time::Instant;
 
@@ -114,6 +114,8 @@ pub struct Mirror {
     /// Whether offsets are other ones here, and that was said.
     has_moved: bool,
     is_advised: bool,
+    /// Copies that begin keep their offsets: the cluster here has the feature level for it.
+    keeps_offsets: bool,
     notes: Vec<String>,
     /// What could not be copied in the last round, and what was said of it.
     refused: BTreeSet<String>,
@@ -148,7 +150,8 @@ impl Mirror {
     ) -> Result<Mirror, Error> {
         let mut source = Source::new(options.from.clone(), options.access.clone());
         let cluster = source.view().await?.cluster;
-        if client.cluster().await?.cluster_id == cluster {
+        let here = client.cluster().await?;
+        if here.cluster_id == cluster {
             return Err(Error::Itself);
         }
         let producing = ProducerOptions::default()
@@ -174,6 +177,7 @@ impl Mirror {
             differences: settings::Differences::default(),
             has_moved: false,
             is_advised: false,
+            keeps_offsets: here.feature_level >= COMPACTION_LEVEL,
             notes: Vec::new(),
             refused: BTreeSet::new(),
             told: BTreeSet::new(),

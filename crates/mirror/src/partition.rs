@@ -1,13 +1,19 @@
 //! A partition and its copy: what was sent, and whether it arrived where it should.
+//!
+//! Here records go through a producer and are numbered anew; `at_offsets` is the way on which they keep their offsets.
+
+mod at_offsets;
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use timberline_client::{
     Admin, Client, ConfigChange, Delivery, Error as ClientError, OffsetCommit, Producer,
-    ProducerRecord, Reason, RecordMetadata,
+    ProducerRecord, Reason,
 };
 use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits, Record};
@@ -79,6 +85,8 @@ pub(crate) struct Partition {
     /// Offset behind the last record at the source, once that is known.
     end: Option<i64>,
     written: Option<Written>,
+    /// The log here is to begin at this offset, as it does there.
+    log_start_due: Option<i64>,
     /// The topic's `max.message.bytes`.
     bytes_max: usize,
     /// Records on their way: the last of each batch of the source.
@@ -97,7 +105,8 @@ pub(crate) struct Partition {
 struct Sent {
     /// The offset that it must get.
     here: i64,
-    delivery: Delivery,
+    /// Tells the one that it got.
+    delivery: Pin<Box<dyn Future<Output = Result<i64, ClientError>> + Send + Sync>>,
     /// Of it and those before it.
     bytes: usize,
 }
@@ -117,6 +126,7 @@ impl Partition {
             missed: 0,
             left_out: 0,
             end: None,
+            log_start_due: None,
             written,
             bytes_max,
             sent: VecDeque::new(),
@@ -195,6 +205,19 @@ impl Partition {
         target: &Target<'_>,
     ) -> Result<(), Error> {
         let end = [data.last_stable_offset, data.high_watermark];
+        let end = end.into_iter().find(|end| *end >= 0);
+        if self.positions.keeps_offsets {
+            // No mirror has written what the source never had.
+            if self
+                .written
+                .as_ref()
+                .is_some_and(|written| (0..written.end()).contains(&data.high_watermark))
+            {
+                self.not_a_copy();
+            }
+            self.end = end;
+            return self.take_at_offsets(committed(data), target).await;
+        }
         for part in committed(data) {
             let next = part.next_offset;
             let records = match part.records {
@@ -218,7 +241,7 @@ impl Partition {
             self.positions.passed(next);
             self.check_sent();
         }
-        self.end = end.into_iter().find(|end| *end >= 0);
+        self.end = end;
         Ok(())
     }
 
@@ -282,7 +305,7 @@ impl Partition {
         let bytes = std::mem::take(bytes);
         self.sent.extend(last.map(|(here, delivery)| Sent {
             here,
-            delivery,
+            delivery: Box::pin(delivery.map(|done| done.map(|at| at.offset))),
             bytes,
         }));
     }
@@ -306,22 +329,9 @@ impl Partition {
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(false);
         }
-        // Nobody answers a call that is larger than brokers take at all.
-        let packed = match packed_len(&record) {
-            Ok(packed) => packed,
-            Err(why) => {
-                let why = format!("the record at offset {source} there is not copied: {why}");
-                return self.leave_out(source + 1, 1, &why, target).await;
-            }
-        };
-        if packed > self.bytes_max {
-            let possible = self.raise(source, packed, target).await?;
-            if possible < packed {
-                let why = format!(
-                    "the record at offset {source} there is not copied: it takes {packed} bytes, and {MESSAGE_BYTES} is at most {possible} here (limits.message_bytes_max of the brokers)"
-                );
-                return self.leave_out(source + 1, 1, &why, target).await;
-            }
+        if let Some(why) = self.make_room_for(&record, target).await? {
+            let why = format!("the record at offset {source} there is not copied: {why}");
+            return self.leave_out(source + 1, 1, &why, target).await;
         }
         for _ in 0..RESEND_MAX {
             let error = match target.producer.send(self.record(record.clone())).await {
@@ -332,7 +342,7 @@ impl Partition {
                         self.copied += 1;
                         self.positions.copied(source);
                         match done {
-                            Ok(done) => self.judge(done, here),
+                            Ok(done) => self.judge(done.map(|at| at.offset), here),
                             Err(_) => {
                                 let mut bytes = size;
                                 self.push_sent(Some((here, delivery)), &mut bytes);
@@ -351,6 +361,24 @@ impl Partition {
             tokio::time::sleep(RESEND_PAUSE).await;
         }
         Ok(false)
+    }
+
+    /// Has the topic take a large record, or says why it can't.
+    async fn make_room_for(
+        &mut self,
+        record: &Record,
+        target: &Target<'_>,
+    ) -> Result<Option<String>, Error> {
+        // Nobody answers a call that is larger than brokers take at all.
+        let packed = match packed_len(record) {
+            Ok(packed) if packed <= self.bytes_max => return Ok(None),
+            Ok(packed) => packed,
+            Err(why) => return Ok(Some(why.to_string())),
+        };
+        let possible = self.raise(record.offset, packed, target).await?;
+        Ok((possible < packed).then(|| {
+            format!("it takes {packed} bytes, and {MESSAGE_BYTES} is at most {possible} here (limits.message_bytes_max of the brokers)")
+        }))
     }
 
     /// Has the topic take a record of this size, and gives the largest that it may take.
@@ -472,8 +500,8 @@ impl Partition {
 
     /// Looks at those that have arrived.
     pub(crate) fn check_sent(&mut self) {
-        while let Some(sent) = self.sent.front() {
-            let Some(done) = sent.delivery.try_result() else {
+        while let Some(sent) = self.sent.front_mut() {
+            let Some(done) = sent.delivery.as_mut().now_or_never() else {
                 break;
             };
             let here = sent.here;
@@ -483,12 +511,16 @@ impl Partition {
     }
 
     /// Looks at what became of a record that must get this offset.
-    fn judge(&mut self, done: Result<RecordMetadata, ClientError>, here: i64) {
+    fn judge(&mut self, done: Result<i64, ClientError>, here: i64) {
         match done {
-            Ok(at) if at.offset == here => {}
-            Ok(at) if at.offset > here => self.not_a_copy(),
+            Ok(at) if at == here => {}
+            Ok(at) if at > here => self.not_a_copy(),
             // One before it was not written, and is behind the last checkpoint.
             Ok(_) => self.halt(Halt::Again("a record was not written".to_owned())),
+            // Whose records those are shows when it is taken up again.
+            Err(error) if error.reason() == Some(Reason::OffsetMismatch) => {
+                self.halt(Halt::Again(error.to_string()))
+            }
             Err(error) if error.reason().is_some_and(|one| !one.is_retriable()) => {
                 self.halt(Halt::ForGood(format!("records are refused here: {error}")));
             }
@@ -537,6 +569,9 @@ impl Partition {
             self.note(&format!(
                 "offsets {next} to {last} were deleted there before they were copied"
             ));
+        } else if self.positions.keeps_offsets {
+            let copied_from = self.written.as_ref().and_then(Written::next_record);
+            self.log_start_due = Some(copied_from.map_or(log_start, |from| from.min(log_start)));
         }
         self.positions.passed(log_start);
     }

@@ -12,7 +12,7 @@ use crate::source::{Topic, View};
 use crate::{Error, Mirror};
 
 /// For whoever keeps offsets elsewhere.
-const ADVICE: &str = "Consumer groups are converted. Jobs that keep offsets themselves (in checkpoints of Flink or Spark, or in a database) must begin anew at a time, or at the position of a group: records keep their timestamps";
+const ADVICE: &str = "Consumer groups are converted. Jobs that keep offsets themselves (in checkpoints of Flink or Spark, or in a database) must begin anew at a time, or at the position of a group: records keep their timestamps. From feature level 5 on, new copies keep their offsets: see `timberline cluster level`";
 /// Partitions whose first offsets are named, of each topic.
 const NAMED_MAX: usize = 5;
 /// Kafka has it as soon as somebody has used transactions.
@@ -67,6 +67,7 @@ impl Mirror {
     async fn compare_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<(), Error> {
         let admin = self.client.admin();
         let there = self.source.settings(name).await?;
+        self.note_compaction(name, &there);
         let count = topic.leaders.len() as i32;
         let found = match admin.describe_topic(name).await {
             Ok(here) => {
@@ -148,10 +149,16 @@ impl Mirror {
         Ok(count)
     }
 
+    /// Names a topic that is compacted only there. The same feature level brings compaction and kept offsets.
+    pub(crate) fn note_compaction(&mut self, name: &Arc<str>, there: &[settings::Setting]) {
+        let found = settings::not_compacted(there).filter(|_| !self.keeps_offsets);
+        self.differences.add(name, found.into_iter().collect());
+    }
+
     /// Names a topic whose first records have other offsets here.
     pub(crate) fn note_offsets(&mut self, name: &Arc<str>, firsts: &[(i32, i64)]) {
         let moved: Vec<_> = firsts.iter().filter(|(_, first)| *first > 0).collect();
-        if moved.is_empty() {
+        if moved.is_empty() || self.keeps_offsets {
             return;
         }
         let named = moved.iter().take(NAMED_MAX);
@@ -172,7 +179,7 @@ impl Mirror {
 
     /// What to do about offsets that differ, once.
     pub(crate) fn offsets_advice(&mut self, view: &View) -> Option<String> {
-        let has_gaps = view.topics.contains_key(TRANSACTIONS);
+        let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.keeps_offsets;
         let why = match (self.has_moved, has_gaps) {
             (false, false) => return None,
             (_, true) => "offsets are lower here behind records of transactions and other gaps. ",

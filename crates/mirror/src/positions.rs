@@ -1,10 +1,12 @@
-//! Which offset at the source is which offset here. They differ where the source has none: behind deleted records, markers of
+//! Which offset at the source is which offset here. In a copy that does not keep offsets they differ where the source has none: behind deleted records, markers of
 //! transactions, and what compaction took.
 
 /// Runs that are remembered. Text of as many fits into a commit.
 const RUNS_MAX: usize = 90;
 /// What the topic's id begins with in text. Mirrors before it had one wrote none.
 const ID: &str = "id:";
+/// Says in text that offsets are kept.
+const KEEPS: &str = "keeps-offsets";
 
 /// Offsets that follow each other on both sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub(crate) struct Positions {
     pub(crate) here: i64,
     /// The topic's id at the source; 0: it has none, or it is not known.
     pub(crate) topic_id: u128,
+    /// Each record has the same offset on both sides.
+    pub(crate) keeps_offsets: bool,
 }
 
 impl Positions {
@@ -34,6 +38,15 @@ impl Positions {
             source: 0,
             here,
             topic_id,
+            keeps_offsets: false,
+        }
+    }
+
+    /// The same for an empty partition, in which records keep their offsets.
+    pub(crate) fn keeping_offsets(topic_id: u128) -> Positions {
+        Positions {
+            keeps_offsets: true,
+            ..Positions::begin(topic_id, 0)
         }
     }
 
@@ -50,8 +63,15 @@ impl Positions {
 
     /// The record at this offset got the next one here.
     pub(crate) fn copied(&mut self, source: i64) {
+        if self.keeps_offsets {
+            // The first and the newest record tell whether it is the same topic.
+            self.runs.truncate(1);
+            self.here = source;
+        }
         let last = self.runs.last();
-        if last.is_none_or(|run| source - run.source != self.here - run.here || !run.is_whole) {
+        if self.keeps_offsets
+            || last.is_none_or(|run| source - run.source != self.here - run.here || !run.is_whole)
+        {
             self.runs.push(Run {
                 source,
                 here: self.here,
@@ -86,6 +106,9 @@ impl Positions {
 
     /// Where somebody goes on here who would read this offset next at the source: at that record, or at an earlier one.
     pub(crate) fn here_of(&self, source: i64) -> i64 {
+        if self.keeps_offsets {
+            return source.min(self.here);
+        }
         if source >= self.source {
             return self.here;
         }
@@ -110,6 +133,7 @@ impl Positions {
         if self.topic_id != 0 {
             parts.push(format!("{ID}{:x}", self.topic_id));
         }
+        parts.extend(self.keeps_offsets.then(|| KEEPS.to_owned()));
         parts.extend(self.runs.iter().map(run));
         parts.join(" ")
     }
@@ -120,6 +144,7 @@ impl Positions {
         let next = parts.next();
         let id = parts.next_if(|part| part.starts_with(ID));
         let topic_id = id.map_or(Some(0), |id| u128::from_str_radix(&id[ID.len()..], 16).ok())?;
+        let keeps_offsets = parts.next_if_eq(&KEEPS).is_some();
         let mut runs = next.into_iter().chain(parts).map(|part| {
             let at = part.find(['=', '~'])?;
             Some(Run {
@@ -133,6 +158,7 @@ impl Positions {
             runs: runs.collect::<Option<_>>()?,
             source: next.source,
             here: next.here,
+            keeps_offsets,
             topic_id,
         })
     }

@@ -48,14 +48,6 @@ impl Setting {
         DECISIVE.contains(&self.key.as_str()) || self.origin != Origin::Nobody && !asks_nothing
     }
 
-    /// What is different here although the value may be set.
-    fn objection(&self) -> Option<String> {
-        let Setting { key, value, .. } = self;
-        let is_compacted = key == CLEANUP && value.contains(COMPACT);
-        is_compacted
-            .then(|| format!("{key}={value}: nothing is compacted here, all records of a key stay"))
-    }
-
     /// Whether setting it would change what is copied.
     fn is_harmful(&self) -> bool {
         self.key == TIMESTAMPS && self.value == BROKERS_TIME
@@ -112,7 +104,7 @@ pub(crate) async fn plan(
     let counting = there.iter().filter(|one| one.counts());
     let (harmful, kept): (Vec<_>, Vec<_>) = counting.partition(|one| one.is_harmful());
     let mut notes: Vec<String> = harmful.iter().map(|one| one.refused(HARMFUL)).collect();
-    notes.extend(kept.iter().filter_map(|one| one.objection()));
+
     let bare = NewTopic::new(name, partitions);
     let add = |topic: NewTopic, one: &&Setting| topic.config(&one.key, &one.value);
     let topic = kept.iter().fold(bare.clone(), add);
@@ -201,12 +193,22 @@ pub(crate) async fn change(
         }
         let change = ConfigChange::set(&one.key, &one.value);
         match admin.alter_config(name, &[change], false).await {
-            Ok(_) => notes.extend(one.objection()),
+            Ok(_) => {}
             Err(error) if error.is_retriable() => return Err(error),
             Err(error) => notes.push(one.refused(&told(&error))),
         }
     }
     Ok(notes)
+}
+
+/// What is said of a topic that is compacted there, while the feature level here is too low for that.
+pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
+    let Setting { key, value, .. } = there
+        .iter()
+        .find(|one| one.key == CLEANUP && one.value.contains(COMPACT))?;
+    Some(format!(
+        "{key}={value}: nothing is compacted here yet, see `timberline cluster level`"
+    ))
 }
 
 /// What differs between a topic there and its copy.
@@ -215,7 +217,7 @@ pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String
         let entry = here.iter().find(|entry| entry.key == one.key);
         let Setting { key, value, .. } = one;
         match entry {
-            Some(entry) if one.is_same(&entry.value) => one.objection(),
+            Some(entry) if one.is_same(&entry.value) => None,
             Some(entry) => Some(format!("{key} is {value} there and {} here", entry.value)),
             None => Some(format!("{key} is {value} there and not set here")),
         }

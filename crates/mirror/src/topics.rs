@@ -195,6 +195,7 @@ impl Mirror {
                     let there = self.source.settings(name).await?;
                     let differences = settings::differences(&there, &here.config);
                     self.differences.add(name, differences);
+                    self.note_compaction(name, &there);
                     self.settings.insert(Arc::clone(name), there);
                 }
                 Ok(here)
@@ -208,6 +209,7 @@ impl Mirror {
                     .map(|(number, range)| (number, range.start))
                     .collect();
                 self.note_offsets(name, &firsts);
+                self.note_compaction(name, &there);
                 self.settings.insert(Arc::clone(name), there);
                 Ok(admin.describe_topic(name).await?)
             }
@@ -243,6 +245,7 @@ impl Mirror {
             let end = state.high_watermark;
             let mut positions = match known {
                 Some(positions) => positions,
+                None if end == 0 && self.keeps_offsets => Positions::keeping_offsets(topic_id),
                 None if end == 0 => Positions::begin(topic_id, 0),
                 None => {
                     let why = format!("{name}/{} is not copied: {NOT_A_COPY}", state.partition);
@@ -277,11 +280,15 @@ impl Mirror {
                 positions = Positions::begin(topic_id, end);
             }
             positions.topic_id = topic_id;
+            if positions.keeps_offsets && end < positions.here {
+                // The partition here has lost its end.
+                (positions.source, positions.here) = (end, end);
+            }
             let written = match end > positions.here {
                 true => {
-                    let (from, log_start) = (positions.here, state.log_start_offset);
-                    let written = Written::new(from, log_start, has_times);
-                    let read = read(&self.client, name, state.partition, end, written).await?;
+                    let written = Written::new(positions.here, end, has_times);
+                    let from = positions.here.max(state.log_start_offset);
+                    let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {
                         continue;
                     }
@@ -343,24 +350,33 @@ impl Mirror {
     }
 }
 
-/// The records here up to this offset; `None`: the partition has lost its leader meanwhile.
+/// The records here from this offset on; `None`: the partition has lost its leader meanwhile.
 async fn read(
     client: &Client,
     topic: &str,
     partition: i32,
-    end: i64,
+    mut from: i64,
     mut written: Written,
 ) -> Result<Option<Written>, Error> {
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
-    let from = Position::Offset(written.first());
-    consumer.assign(topic, partition, from).await?;
-    while written.end() < end {
-        let Ok(record) = timeout(RECORD_WITHIN, consumer.recv()).await else {
+    consumer
+        .assign(topic, partition, Position::Offset(from))
+        .await?;
+    while from < written.end() {
+        let Ok(batch) = timeout(RECORD_WITHIN, consumer.recv_batch()).await else {
             return Ok(None);
         };
-        let record = record?;
-        let (key, value) = (record.key.as_ref(), record.value.as_ref());
-        written.add(key, value, record.timestamp_ms);
+        let batch = batch?;
+        for record in batch.records() {
+            let record = record?;
+            written.add(
+                record.offset,
+                record.key.as_ref(),
+                record.value.as_ref(),
+                record.timestamp_ms,
+            );
+        }
+        from = batch.next_offset();
     }
     Ok(Some(written))
 }

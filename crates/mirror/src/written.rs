@@ -10,61 +10,74 @@ use timberline_record::Record;
 pub(crate) struct Written {
     /// Offset here of the next one.
     next: i64,
-    /// Those before the others that retention has deleted here since.
-    deleted: i64,
-    /// Digest and timestamp of the others.
-    records: VecDeque<(u64, i64)>,
+    /// Offset behind all of them.
+    end: i64,
+    /// Offset, digest and timestamp of those that neither retention nor compaction has taken since.
+    records: VecDeque<(i64, u64, i64)>,
     /// Whether records here have the timestamps that they had.
     with_times: bool,
 }
 
 impl Written {
-    /// Behind the checkpoint `next`; the log here begins with `log_start`.
-    pub(crate) fn new(next: i64, log_start: i64, with_times: bool) -> Written {
+    /// From the checkpoint `next` to the `end` of the log here.
+    pub(crate) fn new(next: i64, end: i64, with_times: bool) -> Written {
         Written {
             next,
-            deleted: (log_start - next).max(0),
+            end,
             records: VecDeque::new(),
             with_times,
         }
     }
 
-    /// Offset of the first one that can be read.
-    pub(crate) fn first(&self) -> i64 {
-        self.next + self.deleted
+    pub(crate) fn add(
+        &mut self,
+        offset: i64,
+        key: Option<&Bytes>,
+        value: Option<&Bytes>,
+        time: i64,
+    ) {
+        self.records.push_back((offset, digest(key, value), time));
     }
 
-    pub(crate) fn add(&mut self, key: Option<&Bytes>, value: Option<&Bytes>, time: i64) {
-        self.records.push_back((digest(key, value), time));
+    /// Offset of the next one that is still here.
+    pub(crate) fn next_record(&self) -> Option<i64> {
+        self.records.front().map(|(offset, ..)| *offset)
+    }
+
+    /// Tells whether one of them is this record.
+    fn is_copy_of(&self, record: &Record) -> impl Fn(&(i64, u64, i64)) -> bool + use<> {
+        let wanted = digest(record.key.as_ref(), record.value.as_ref());
+        // A record without a time got one here.
+        let wanted_time = Some(record.timestamp).filter(|time| self.with_times && *time >= 0);
+        move |(_, digest, time)| {
+            *digest == wanted && wanted_time.is_none_or(|wanted| wanted == *time)
+        }
     }
 
     /// The offset that a record has here. Those before it are gone at the source.
     pub(crate) fn take(&mut self, record: &Record) -> Option<i64> {
-        let wanted = digest(record.key.as_ref(), record.value.as_ref());
-        // A record without a time got one here.
-        let has_time = self.with_times && record.timestamp >= 0;
-        let is_it = |(digest, time): &(u64, i64)| {
-            *digest == wanted && (!has_time || *time == record.timestamp)
-        };
-        let passed = match self.records.iter().position(is_it) {
-            Some(at) => {
-                self.records.drain(..=at);
-                std::mem::take(&mut self.deleted) + at as i64 + 1
-            }
+        match self.records.iter().position(self.is_copy_of(record)) {
+            Some(at) => (self.next, ..) = self.records.drain(..=at).next_back()?,
             // It came before one that is still here.
-            None if self.deleted > 0 && !self.records.is_empty() => {
-                self.deleted -= 1;
-                1
-            }
+            None if self.next < self.next_record()? => {}
             None => return None,
-        };
-        self.next += passed;
+        }
+        self.next += 1;
         Some(self.next - 1)
+    }
+
+    /// Whether another record stands here at the offset of this one. Asked in order of offsets.
+    pub(crate) fn has_other_than(&mut self, record: &Record) -> bool {
+        let passed = self
+            .records
+            .partition_point(|(offset, ..)| *offset <= record.offset);
+        let last = self.records.drain(..passed).next_back();
+        last.is_some_and(|here| here.0 == record.offset && !self.is_copy_of(record)(&here))
     }
 
     /// Offset behind all of them.
     pub(crate) fn end(&self) -> i64 {
-        self.first() + self.records.len() as i64
+        self.end
     }
 }
 
@@ -89,10 +102,10 @@ mod tests {
     }
 
     fn written(log_start: i64, values: &[&str]) -> Written {
-        let mut written = Written::new(10, log_start, true);
-        for value in values {
+        let mut written = Written::new(10, 14, true);
+        for (offset, value) in (log_start.max(10)..).zip(values) {
             let value = Bytes::copy_from_slice(value.as_bytes());
-            written.add(None, Some(&value), 5);
+            written.add(offset, None, Some(&value), 5);
         }
         written
     }
@@ -109,9 +122,22 @@ mod tests {
     }
 
     #[test]
+    fn at_its_offset_a_record_is_the_same_or_gone() {
+        let mut written = written(12, &["c", "d"]);
+        let at = [(11, "b"), (12, "c"), (13, "x")].map(|(offset, value)| Record {
+            offset,
+            ..record(value, 5)
+        });
+        assert_eq!(
+            at.map(|record| written.has_other_than(&record)),
+            [false, false, true]
+        );
+    }
+
+    #[test]
     fn what_was_deleted_here_is_not_copied_again() {
         let mut written = written(12, &["c", "d"]);
-        assert_eq!((written.first(), written.end()), (12, 14));
+        assert_eq!((written.next_record(), written.end()), (Some(12), 14));
         let taken = ["a", "b", "c", "d", "e"].map(|value| written.take(&record(value, 5)));
         assert_eq!(taken, [Some(10), Some(11), Some(12), Some(13), None]);
     }

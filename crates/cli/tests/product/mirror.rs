@@ -19,7 +19,7 @@ fn source() -> (Broker, String) {
 }
 
 /// With more flags of `server`.
-fn source_with(flags: &[&str]) -> (Broker, String) {
+pub(crate) fn source_with(flags: &[&str]) -> (Broker, String) {
     let address = BrokerAddresses::free().unwrap().kafka.unwrap().to_string();
     let broker = Broker::start_with(&[&["--kafka-listen", &address], flags].concat());
     (broker, address)
@@ -61,7 +61,16 @@ fn all(broker: &Broker, topic: &str) -> Vec<String> {
 
 #[test]
 fn a_mirror_that_is_killed_copies_each_record_once() {
-    let ((there, address), here) = (source(), Broker::start());
+    copy_with_kills(Broker::start());
+}
+
+#[test]
+fn so_does_one_that_numbers_records_anew() {
+    copy_with_kills(Broker::start_with(&["--set", "cluster.founding_level=4"]));
+}
+
+fn copy_with_kills(here: Broker) {
+    let (there, address) = source();
     there
         .run(&["topic", "create", "t", "--partitions", "3"])
         .ok();
@@ -242,7 +251,7 @@ fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
         assert_eq!(all(&here, "__users-own"), all(&there, "__users-own"));
         let lengths = ["consume", "large", "-e", "-f", "%o %V\n"];
         let lengths = here.run(&lengths).ok().out;
-        let expected = format!("0 2\n1 {}\n2 2\n3 2\n", (3 << 20) + 1);
+        let expected = format!("0 2\n1 {}\n2 2\n4 2\n", (3 << 20) + 1);
         assert_eq!(lengths, expected);
         assert_eq!(value(&here, "large", "retention.ms"), "-1");
         assert_eq!(value(&here, "large", "max.message.bytes"), "16777216");

@@ -21,7 +21,7 @@ use crate::settings::{Origin, Setting};
 
 pub(crate) use connection::Connection;
 pub use login::{Access, Login};
-pub(crate) use records::committed;
+pub(crate) use records::{Part, committed};
 
 /// Versions that are understood here. Kafka has spoken the lowest of each since 2.1.
 mod version {

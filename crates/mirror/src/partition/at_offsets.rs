@@ -1,0 +1,306 @@
+//! A copy whose records keep their offsets. What one fetch brought goes as batches that cover each offset, with a record or without.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_client::{Admin, Error as ClientError, Reason, TrimTarget};
+use timberline_record::{Batch, BatchBuilder, BatchOptions, Limits, Record};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::{
+    ARRIVE_WITHIN, BUFFER_BYTES, CODEC, Halt, Partition, RESEND_MAX, RESEND_PAUSE, Sent, Target,
+    size_of,
+};
+use crate::Error;
+use crate::source::Part;
+use crate::written::Written;
+
+/// Bytes of a batch, unless one record has more or the topic takes less.
+const BATCH_BYTES: usize = 256 << 10;
+/// Of one call, unless one batch has more.
+const CALL_BYTES: usize = 1 << 20;
+const CALL_BATCHES_MAX: usize = 1024;
+/// Offsets of one batch.
+const OFFSETS_MAX: i64 = i32::MAX as i64;
+/// A larger step than this between two offsets is not believed: it takes a batch for each [`OFFSETS_MAX`].
+const GAP_MAX: i64 = 1 << 48;
+
+/// Bytes on their way, of all partitions.
+static ROOM: Semaphore = Semaphore::const_new(BUFFER_BYTES);
+
+/// Batches that follow each other without a gap.
+struct Batches {
+    done: Vec<Bytes>,
+    /// The offset behind them.
+    end: i64,
+    /// The one that begins there.
+    open: Option<BatchBuilder>,
+}
+
+impl Batches {
+    fn add(&mut self, record: &Record, bytes_max: usize) -> timberline_record::Result<()> {
+        if let Some(open) = &mut self.open
+            && open.encoded_len() + size_of(record) <= bytes_max.min(BATCH_BYTES)
+            && open.append_at(record.offset - self.end, record).is_ok()
+        {
+            return Ok(());
+        }
+        self.close_at(record.offset)?;
+        let mut open = BatchBuilder::with_options(BatchOptions {
+            codec: CODEC,
+            limits: Limits::stored(),
+            ..BatchOptions::default()
+        });
+        open.append_record(record)?;
+        self.open = Some(open);
+        Ok(())
+    }
+
+    /// Covers all offsets below this one.
+    fn close_at(&mut self, offset: i64) -> timberline_record::Result<()> {
+        if let Some(mut open) = self.open.take() {
+            open.cover((offset - self.end).min(OFFSETS_MAX) as i32);
+            let batch = open.build(None)?;
+            let header = batch.header().stamped(self.end, -1);
+            self.push(batch.with_header(header)?);
+        }
+        while self.end < offset {
+            self.push(Batch::empty(
+                self.end,
+                (offset - self.end).min(OFFSETS_MAX) as i32 - 1,
+                -1,
+            ));
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, batch: Batch) {
+        self.end = batch.header().next_offset();
+        self.done.push(batch.into_bytes());
+    }
+}
+
+impl Partition {
+    /// Copies what a fetch brought, when what the one before brought has arrived. Otherwise it comes again.
+    pub(super) async fn take_at_offsets(
+        &mut self,
+        parts: Vec<Part>,
+        target: &Target<'_>,
+    ) -> Result<(), Error> {
+        let end = self
+            .written
+            .as_ref()
+            .map_or(self.positions.here, Written::end);
+        let next = parts
+            .iter()
+            .map(|part| part.next_offset)
+            .fold(self.positions.source, i64::max);
+        if next - end > GAP_MAX {
+            self.halt(Halt::ForGood(format!(
+                "its offsets jump from {end} to {next} there"
+            )));
+        }
+        if next > self.positions.here {
+            self.arrive(Instant::now() + ARRIVE_WITHIN).await;
+        }
+        if !self.sent.is_empty() || self.halted.is_some() {
+            return Ok(());
+        }
+        let mut batches = Batches {
+            done: Vec::new(),
+            end,
+            open: None,
+        };
+        for part in parts {
+            let from = self.positions.source.max(part.first_offset);
+            match part.records {
+                Ok(records) => {
+                    for record in records.iter().filter(|record| record.offset >= from) {
+                        // What was collected is not sent then, and must be in no checkpoint.
+                        let added = self.add(record, &mut batches, target).await;
+                        added.inspect_err(|error| self.halt(Halt::Again(error.to_string())))?;
+                    }
+                }
+                Err(why) if from < part.next_offset => {
+                    self.left_out += (part.next_offset - from) as u64;
+                    self.note(&format!(
+                        "offsets {from} to {} can't be read there: {why}",
+                        part.next_offset - 1
+                    ));
+                }
+                Err(_) => {}
+            }
+            self.positions.passed(part.next_offset);
+        }
+        if let Err(error) = batches.close_at(next) {
+            self.halt(Halt::Again(error.to_string()));
+        }
+        self.positions.here = next;
+        self.written.take_if(|written| written.end() <= next);
+        if self.halted.is_none() {
+            self.send_batches(batches, target).await;
+        }
+        Ok(())
+    }
+
+    async fn add(
+        &mut self,
+        record: &Record,
+        batches: &mut Batches,
+        target: &Target<'_>,
+    ) -> Result<(), Error> {
+        if let Some(written) = self
+            .written
+            .as_mut()
+            .filter(|written| record.offset < written.end())
+        {
+            if written.has_other_than(record) {
+                self.not_a_copy();
+            }
+            self.positions.copied(record.offset);
+            return Ok(());
+        }
+        let refused = match size_of(record) > self.bytes_max {
+            true => self.make_room_for(record, target).await?,
+            false => None,
+        };
+        match refused.or_else(|| {
+            batches
+                .add(record, self.bytes_max)
+                .err()
+                .map(|why| why.to_string())
+        }) {
+            None => {
+                self.copied += 1;
+                self.positions.copied(record.offset);
+            }
+            Some(why) => {
+                self.left_out += 1;
+                self.note(&format!(
+                    "the record at offset {} there is not copied: {why}",
+                    record.offset
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_batches(&mut self, batches: Batches, target: &Target<'_>) {
+        let log_start = self.log_start_due.take();
+        if batches.done.is_empty() && log_start.is_none() {
+            return;
+        }
+        let bytes = batches
+            .done
+            .iter()
+            .map(Bytes::len)
+            .sum::<usize>()
+            .min(BUFFER_BYTES);
+        let room = ROOM.acquire_many(bytes as u32).await;
+        let (admin, topic, partition) =
+            (target.admin.clone(), Arc::clone(&self.topic), self.number);
+        let last = batches.end - 1;
+        let sending = tokio::spawn(async move {
+            append(&admin, &topic, partition, &batches.done).await?;
+            drop(room);
+            if log_start.is_some() {
+                let trim = [TrimTarget {
+                    partition,
+                    before_offset: log_start,
+                }];
+                // Readers get the same records without it.
+                if let Err(error) = admin.trim(&topic, &trim, false).await {
+                    tracing::warn!(%topic, partition, %error, "the log start stays 0 here");
+                }
+            }
+            Ok(last)
+        });
+        let delivery = Box::pin(async { sending.await.unwrap_or(Err(ClientError::Closed)) });
+        // The next fetch is made meanwhile, whatever the size of this one.
+        self.sent.push_back(Sent {
+            here: last,
+            delivery,
+            bytes: 0,
+        });
+    }
+}
+
+async fn append(
+    admin: &Admin,
+    topic: &str,
+    partition: i32,
+    mut batches: &[Bytes],
+) -> Result<(), ClientError> {
+    let mut resent = 0;
+    while !batches.is_empty() {
+        let mut bytes = 0;
+        let fitting = batches.iter().take(CALL_BATCHES_MAX).take_while(|batch| {
+            bytes += batch.len();
+            bytes <= CALL_BYTES
+        });
+        let (call, rest) = batches.split_at(fitting.count().max(1));
+        match admin.append_copy(topic, partition, call).await {
+            Ok(_) => batches = rest,
+            // Brokers hear of a new topic, or of a higher limit, one after the other.
+            Err(error)
+                if resent < RESEND_MAX
+                    && matches!(
+                        error.reason(),
+                        Some(Reason::RecordTooLarge | Reason::UnknownTopic)
+                    ) =>
+            {
+                resent += 1;
+                tokio::time::sleep(RESEND_PAUSE).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_cover_every_offset_and_records_keep_theirs() {
+        let offsets = [7, 8, 20, 21, 22, 23, 5_000_000_000, 5_000_000_002];
+        let mut batches = Batches {
+            done: Vec::new(),
+            end: 3,
+            open: None,
+        };
+        for offset in offsets {
+            let value = Some(Bytes::from(vec![1; 100]));
+            batches
+                .add(
+                    &Record {
+                        offset,
+                        timestamp: 5,
+                        key: None,
+                        value,
+                        headers: Vec::new(),
+                    },
+                    500,
+                )
+                .unwrap();
+        }
+        batches.close_at(5_000_000_010).unwrap();
+        let (mut end, mut found) = (3, Vec::new());
+        for batch in batches.done {
+            assert!(batch.len() <= 500);
+            let batch = Batch::parse(batch).unwrap();
+            batch.inspect_sparse(&Limits::default()).unwrap();
+            assert_eq!(batch.header().base_offset, end);
+            end = batch.header().next_offset();
+            found.extend(
+                batch
+                    .records(&Limits::default())
+                    .unwrap()
+                    .map(|record| record.unwrap().offset),
+            );
+        }
+        assert_eq!((end, &found[..]), (5_000_000_010, &offsets[..]));
+    }
+}
