@@ -8,6 +8,7 @@
 //! CRASH_SEED=17 cargo test -p timberline-tests --test crash -- --nocapture seeds     one seed, its trace printed
 //! ```
 
+mod compaction;
 mod damage;
 mod full;
 mod installs;

@@ -14,6 +14,7 @@ mod bad_input;
 mod chaos;
 mod clock;
 mod cluster;
+mod compaction;
 mod consume;
 mod debug;
 mod deploy;

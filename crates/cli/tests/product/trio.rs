@@ -52,7 +52,7 @@ impl Trio {
     pub(crate) fn restart(&mut self, id: u16, environment: &[(String, String)]) {
         let log = self.dir.path().join(format!("{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
-        let data = self.dir.path().join(id.to_string());
+        let data = self.data_dir(id);
         let mut command = binary();
         command
             .arg("server")
@@ -102,6 +102,10 @@ impl Trio {
             health(&mut command);
             (run(command, b"").code == 0).then_some(())
         });
+    }
+
+    pub(crate) fn data_dir(&self, id: u16) -> std::path::PathBuf {
+        self.dir.path().join(id.to_string())
     }
 
     /// What a broker has said.

@@ -1,0 +1,654 @@
+//! One seed's history.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use harness::compacted::{Model, TableReader, append_keyed};
+use harness::rng::Rng;
+use timberline_record::{BatchBuilder, BatchOptions, Codec, ProducerStamp};
+use timberline_storage::bugs::Bug;
+use timberline_storage::disk::FaultDisk;
+use timberline_storage::{
+    Ages, Appended, CompactionPolicy, EntryKind, Error, FrameHeader, FramesOutcome,
+    JOURNAL_BYTES_MIN, LogConfig, Marker, OtherReplica, StoreOptions, verify_directory,
+};
+use uuid::Uuid;
+
+use super::replica::{DIR, Replica};
+
+/// Each takes a millisecond.
+const STEPS: u64 = 2_500;
+const REPLICAS: usize = 3;
+const READERS: usize = 6;
+/// Rounds in which everything comes to rest.
+const REST_ROUNDS: usize = 30;
+/// How many different things histories count.
+pub(super) const KINDS_MET: usize = 12;
+
+enum Failure {
+    /// It may be excused by what was done to the disk.
+    Storage(Error),
+    Violation(String),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Storage(error)
+    }
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Failure {
+        Failure::Violation(why)
+    }
+}
+
+type Step = Result<(), Failure>;
+type Action = fn(&mut History, usize) -> Step;
+
+/// Actions of less weight are faults.
+const RARE: u64 = 10;
+/// What may happen at a replica, and how often.
+const ACTIONS: [(&str, u64, Action); 17] = [
+    ("write", 170, History::write),
+    ("end a transaction", 30, History::end_transaction),
+    ("follow", 150, History::follow),
+    ("flush", 100, |all, at| Ok(all.replicas[at].flush()?)),
+    ("seal", 80, |all, at| Ok(all.replicas[at].seal()?)),
+    ("checkpoint", 100, |all, at| {
+        Ok(all.replicas[at].step_checkpoint()?)
+    }),
+    ("decide", 60, History::decide),
+    ("compact", 120, History::compact),
+    ("read", 200, History::read),
+    ("snapshot", 60, History::snapshot),
+    ("repair", 60, History::repair),
+    ("trim", 2, History::trim),
+    ("crash soon", 8, History::crash_soon),
+    ("fill", 6, History::fill),
+    ("rot", 3, History::rot),
+    ("lose tables", 2, History::lose_tables),
+    ("copy or go back", 3, History::copy_or_go_back),
+];
+
+struct History {
+    rng: Rng,
+    now: u64,
+    keys: u64,
+    trims: bool,
+    policy: CompactionPolicy,
+    replicas: Vec<Replica>,
+    /// All that is committed, from index 1.
+    entries: Vec<(FrameHeader, Bytes)>,
+    model: Model,
+    readers: [Option<TableReader>; READERS],
+    /// Only this replica is ever damaged, and whether it was: the others can repair it.
+    rotting: (usize, bool),
+    older_copy: Option<(usize, FaultDisk)>,
+    /// The entry that each replica needs before readers come to it.
+    serves_from: [u64; REPLICAS],
+    met: BTreeMap<&'static str, u64>,
+}
+
+/// Runs a seed; returns what it met.
+pub(super) fn run(
+    seed: u64,
+    bug: Option<Bug>,
+    is_traced: bool,
+) -> Result<BTreeMap<&'static str, u64>, String> {
+    let mut history = History::new(seed, bug).map_err(|error| error.to_string())?;
+    history.act(0, |all, at| {
+        let founded = all.replicas[at]
+            .log
+            .append(1, EntryKind::Config, "members".into(), 0)?;
+        all.commit(at, founded)
+    })?;
+    // Each history leaves some faults out: tombstones go only while all replicas get on.
+    let weights = ACTIONS.map(|(_, weight, _)| {
+        if weight < RARE && history.rng.chance(40) {
+            0
+        } else {
+            weight
+        }
+    });
+    for now in 1..STEPS {
+        history.now = now;
+        let (at, (name, _, action)) = (
+            history.any_replica(),
+            ACTIONS[history.rng.weighted(&weights)],
+        );
+        if is_traced {
+            let log = &history.replicas[at].log;
+            eprintln!(
+                "{now}: r{at} {name}: {:?} in {:?}",
+                log.compaction_report(),
+                log.file_ids()
+            );
+        }
+        history
+            .act(at, action)
+            .map_err(|why| format!("step {now}, r{at}, {name}: {why}"))?;
+    }
+    history
+        .come_to_rest()
+        .map_err(|why| format!("at rest: {why}"))
+}
+
+impl History {
+    fn new(seed: u64, bug: Option<Bug>) -> Result<History, Error> {
+        let mut rng = Rng::new(seed);
+        let replica = |_| {
+            let options = StoreOptions {
+                journal_bytes: JOURNAL_BYTES_MIN,
+                directory_id: Some(Uuid::from_u128(1)),
+                sync_threads: 1,
+                open_files_max: rng.pick(&[2, 1_000]),
+                compaction_memory_bytes: rng.pick(&[200, 600, 1 << 20]),
+                bug,
+                ..StoreOptions::default()
+            };
+            let config = LogConfig {
+                segment_bytes: rng.pick(&[1_500, 3_000, 8_000]),
+                retention_ms: None,
+                ..LogConfig::default()
+            };
+            Replica::open(FaultDisk::new(rng.next()), options, config)
+        };
+        Ok(History {
+            replicas: (0..REPLICAS).map(replica).collect::<Result<_, _>>()?,
+            now: 0,
+            keys: rng.pick(&[4, 30, 100]),
+            trims: rng.chance(20),
+            policy: CompactionPolicy {
+                dirty_ratio_min: rng.pick(&[0.0, 0.3]),
+                lag_ms_min: rng.pick(&[0, 0, 50]),
+                lag_ms_max: None,
+                tombstone_ms: rng.pick(&[100, 200, 600]),
+            },
+            entries: Vec::new(),
+            model: Model::default(),
+            readers: Default::default(),
+            rotting: (0, false),
+            older_copy: None,
+            serves_from: [0; REPLICAS],
+            met: BTreeMap::new(),
+            rng,
+        })
+    }
+
+    fn any_replica(&mut self) -> usize {
+        self.rng.below(REPLICAS as u64) as usize
+    }
+
+    fn count(&mut self, what: &'static str) {
+        *self.met.entry(what).or_default() += 1;
+    }
+
+    /// Does something at a replica, and starts those again whose disks have stopped.
+    fn act(&mut self, at: usize, action: Action) -> Result<(), String> {
+        let done = action(self, at);
+        let has_stopped =
+            |one: &Replica| one.disk.crashed() || one.is_full && one.store.poisoned().is_some();
+        match done {
+            Ok(()) => {}
+            Err(Failure::Violation(why)) => return Err(why),
+            Err(_) if self.replicas.iter().any(has_stopped) => {}
+            Err(Failure::Storage(Error::StorageFull { .. })) if self.replicas[at].is_full => {
+                self.count("full disks")
+            }
+            Err(Failure::Storage(Error::Damaged { .. })) if self.rotting == (at, true) => {
+                self.count("damage")
+            }
+            Err(Failure::Storage(error)) => return Err(error.to_string()),
+        }
+        while let Some(at) = self.replicas.iter().position(has_stopped) {
+            self.count("crashes");
+            self.restart(at, |_| {})
+                .map_err(|error| format!("recovery of r{at}: {error}"))?;
+        }
+        Ok(())
+    }
+
+    fn restart(&mut self, at: usize, meanwhile: impl FnOnce(&mut FaultDisk)) -> Result<(), Error> {
+        let old = self.replicas.remove(at);
+        let (mut disk, options, config) = (
+            old.disk.clone(),
+            old.options.clone(),
+            LogConfig::clone(&old.log.config()),
+        );
+        // A process that dies cleans nothing up.
+        disk.crash_after(0);
+        drop(old);
+        if self.rng.chance(70) {
+            disk.power_loss()
+        } else {
+            disk.kill()
+        }
+        meanwhile(&mut disk);
+        self.replicas
+            .insert(at, Replica::open(disk, options, config)?);
+        Ok(())
+    }
+
+    /// Whether it has all entries. Then it may append; its disk does not stop before the others know the entry.
+    fn leads(&mut self, at: usize) -> Result<bool, Failure> {
+        if self.rng.chance(50) {
+            self.follow(at)?;
+        }
+        let leads = self.replicas[at].log.commit_index() == self.entries.len() as u64;
+        if leads {
+            self.replicas[at].disk.crash_after(u64::MAX);
+        }
+        Ok(leads)
+    }
+
+    fn term(&self) -> u64 {
+        1 + self.now / 300
+    }
+
+    fn commit(&mut self, at: usize, appended: Appended) -> Step {
+        let log = &self.replicas[at].log;
+        let FramesOutcome::Frames(frames) = log.frames(appended.index, appended.index, 1)? else {
+            return Err("what was written just now is cold".to_owned().into());
+        };
+        for (header, payload) in frames {
+            self.model.commit(&header, &payload)?;
+            self.entries
+                .push((header, Bytes::copy_from_slice(&payload)));
+        }
+        log.commit_to(appended.index);
+        Ok(())
+    }
+
+    fn write(&mut self, at: usize) -> Step {
+        if !self.leads(at)? {
+            return Ok(());
+        }
+        let (transactional, now_ms) = (self.rng.chance(20), self.now as i64);
+        let codec = self
+            .rng
+            .pick(&[Codec::None, Codec::None, Codec::Lz4, Codec::Snappy]);
+        let mut builder = BatchBuilder::with_options(BatchOptions {
+            transactional,
+            codec,
+            ..BatchOptions::default()
+        });
+        for _ in 0..self.rng.within(1, 4) {
+            append_keyed(
+                &mut builder,
+                &mut self.rng,
+                self.keys,
+                &now_ms.to_be_bytes().repeat(12),
+                now_ms,
+            );
+        }
+        let stamp = ProducerStamp {
+            id: self.rng.below(2) as i64,
+            epoch: 0,
+            base_sequence: 0,
+        };
+        let batch = builder
+            .build(transactional.then_some(stamp))
+            .map_err(|error| error.to_string())?;
+        let appended = self.replicas[at]
+            .log
+            .append_batch(self.term(), &batch, now_ms)?;
+        self.commit(at, appended)
+    }
+
+    fn end_transaction(&mut self, at: usize) -> Step {
+        if !self.leads(at)? {
+            return Ok(());
+        }
+        let marker = Marker {
+            producer_id: self.rng.below(2) as i64,
+            epoch: 0,
+            number: self.now as i32,
+            commits: self.rng.chance(50),
+        };
+        let appended =
+            self.replicas[at]
+                .log
+                .append_marker(self.term(), &marker, self.now as i64)?;
+        self.commit(at, appended)
+    }
+
+    fn trim(&mut self, at: usize) -> Step {
+        if !self.trims || !self.leads(at)? {
+            return Ok(());
+        }
+        let log = &self.replicas[at].log;
+        let start = self.rng.below(log.stable_offset() as u64 + 1) as i64;
+        let appended = log.append_log_start(self.term(), start, self.now as i64)?;
+        self.commit(at, appended)
+    }
+
+    fn follow(&mut self, at: usize) -> Step {
+        let log = &self.replicas[at].log;
+        // The last one is away at times, and needs snapshots.
+        let is_away = at + 1 == REPLICAS && self.now % 1_000 > 650;
+        for (header, payload) in self
+            .entries
+            .iter()
+            .skip(log.last_index() as usize)
+            .filter(|_| !is_away)
+        {
+            log.append_frame(header, payload.clone())?;
+        }
+        log.commit_to(log.last_index());
+        Ok(())
+    }
+
+    fn decide(&mut self, at: usize) -> Step {
+        if !self.leads(at)? {
+            return Ok(());
+        }
+        let reports = self.replicas.iter().map(|one| one.log.compaction_report());
+        let others = reports
+            .clone()
+            .enumerate()
+            .filter(|(other, _)| *other != at);
+        let others: Vec<_> = others
+            .map(|(_, report)| OtherReplica {
+                matched: None,
+                report: Some(report),
+            })
+            .collect();
+        let log = &self.replicas[at].log;
+        let Some(decision) = log.plan_compaction(&self.policy, &Ages::at(self.now as i64), &others)
+        else {
+            return Ok(());
+        };
+        let (cleaned, least) = (
+            decision.cleaned.offset,
+            reports.map(|one| one.state.reached.goal.seen).min(),
+        );
+        if cleaned > log.compaction().decision.cleaned.offset && Some(cleaned) > least {
+            return Err(format!(
+                "all are said to have cleaned up to {cleaned}, one is at {least:?}"
+            )
+            .into());
+        }
+        let appended = log.append_decision(self.term(), &decision, self.now as i64)?;
+        self.commit(at, appended)
+    }
+
+    fn compact(&mut self, at: usize) -> Step {
+        if self.now < STEPS && self.replicas[at].pass.is_some() && self.rng.chance(5) {
+            self.crash_soon(at)?;
+        }
+        match self.replicas[at].compact(if self.now < STEPS {
+            self.rng.pick(&[2, 10, 100])
+        } else {
+            10_000
+        }) {
+            Ok(true) => self.count("passes"),
+            Ok(false) | Err(Error::Released { .. }) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
+        let (own, other) = (
+            &self.replicas[at].log,
+            &self.replicas[(at + 1) % REPLICAS].log,
+        );
+        match own
+            .compaction_report()
+            .agrees_with(&other.compaction_report())
+        {
+            Some(false) => return Err(format!("digests differ: {:?}", own.compaction()).into()),
+            Some(true) => self.count("equal digests"),
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, at: usize) -> Step {
+        let (log, which) = (
+            self.replicas[at].log.clone(),
+            self.rng.below(READERS as u64) as usize,
+        );
+        // In the product only replicas serve that are in sync. Others may here, but for an older copy.
+        if log.commit_index() < self.serves_from[at] {
+            return Ok(());
+        }
+        let reader = self.readers[which]
+            .take()
+            .filter(|one| self.now - one.began_ms < self.policy.tombstone_ms);
+        let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
+        // Half of them read something, sleep, and hurry at the last moment.
+        let (times, max_bytes) = match self.now - reader.began_ms {
+            0 => (self.rng.within(1, 8), 2_000),
+            age_ms if age_ms * 3 > self.policy.tombstone_ms * 2 => (100, 1 << 20),
+            _ => (which as u64 % 2, self.rng.pick(&[1, 3_000])),
+        };
+        for _ in 0..times {
+            match reader.read(&log, &self.model, max_bytes) {
+                Ok(Ok(false)) => continue,
+                Ok(Ok(true)) if reader.began_ms == self.now => break,
+                Ok(Ok(true)) => self.count("tables that were read"),
+                Ok(Err(why)) => return Err(why.into()),
+                Err(Error::Uncleaned { .. }) => self.count("reads that were refused"),
+                Err(Error::OffsetOutOfRange { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+            return Ok(());
+        }
+        self.readers[which] = Some(reader);
+        Ok(())
+    }
+
+    /// Installs the snapshot that another replica holds, or has that one take it.
+    fn snapshot(&mut self, at: usize) -> Step {
+        let from = self.any_replica();
+        let source = &mut self.replicas[from];
+        if from == at || self.rotting == (from, true) {
+            return Ok(());
+        }
+        let Some(snapshot) = source.snapshot.take() else {
+            if self.rng.chance(30) {
+                source.log.close_active(source.log.commit_index())?;
+                source.flush().and_then(|()| source.seal())?;
+            }
+            source.snapshot = source
+                .log
+                .boundary()
+                .map_or(Ok(None), |boundary| source.log.snapshot(boundary.index))?;
+            return Ok(());
+        };
+        // Its files are there, whatever was compacted since.
+        snapshot.verify(0)?;
+        if snapshot.manifest().last().index > self.replicas[at].log.commit_index() {
+            self.replicas[at].install(&snapshot)?;
+            self.count("snapshots");
+        }
+        Ok(())
+    }
+
+    /// Some pieces of a repair, from any other replica.
+    fn repair(&mut self, at: usize) -> Step {
+        let source = self.replicas[(at + self.rng.within(1, 2) as usize) % REPLICAS]
+            .log
+            .clone();
+        let replica = &mut self.replicas[at];
+        let Some(mut repair) = replica
+            .repair
+            .take()
+            .or_else(|| replica.log.begin_repair(i64::MAX))
+        else {
+            return Ok(());
+        };
+        for _ in 0..self.rng.within(1, 20) {
+            let Some(wanted) = repair.wanted() else {
+                self.count("repairs");
+                return Ok(());
+            };
+            let (report, frames) = source.batches_for_repair(wanted)?;
+            match repair.take(&report, &frames) {
+                Err(Error::Refused(_) | Error::Released { .. }) => return Ok(()),
+                taken => taken?,
+            }
+        }
+        replica.repair = Some(repair);
+        Ok(())
+    }
+
+    fn crash_soon(&mut self, at: usize) -> Step {
+        self.replicas[at].disk.crash_after(self.rng.below(20));
+        Ok(())
+    }
+
+    /// Leaves the disk little space, or all of them as much as they want.
+    fn fill(&mut self, at: usize) -> Step {
+        let fills = self.now < STEPS && self.rng.chance(20);
+        for (which, replica) in self.replicas.iter_mut().enumerate() {
+            replica.is_full = fills && which == at;
+            let used: u64 = replica
+                .disk
+                .files()
+                .iter()
+                .map(|(_, len)| len.next_multiple_of(4096))
+                .sum();
+            replica
+                .disk
+                .set_capacity(replica.is_full.then(|| used + self.rng.below(30_000)));
+        }
+        Ok(())
+    }
+
+    /// A kept file is damaged, or gone, at the next start; or its replica finds that others have other records.
+    fn rot(&mut self, _: usize) -> Step {
+        let at = self.rotting.0;
+        let replica = &self.replicas[at];
+        let mut kept = replica.log.file_ids();
+        kept.retain(|file| replica.log.is_kept(*file));
+        if kept.is_empty() {
+            return Ok(());
+        }
+        self.rotting.1 = true;
+        if self.rng.chance(20) {
+            replica.log.distrust_kept();
+            return Ok(());
+        }
+        let name = format!("{:016x}.seg", self.rng.pick(&kept).0);
+        let file = replica
+            .disk
+            .files()
+            .into_iter()
+            .find(|(path, _)| path.to_string_lossy().ends_with(&name));
+        let (is_gone, any) = (self.rng.chance(20), self.rng.next());
+        self.restart(at, |disk| {
+            // It may be gone already.
+            let _ = file.map(|(path, len)| match is_gone {
+                true => disk.delete_outside(&path),
+                false => disk.rot(&path, any % len.div_ceil(512).max(1), any),
+            });
+        })?;
+        Ok(())
+    }
+
+    fn lose_tables(&mut self, at: usize) -> Step {
+        // Without tables a damaged file is a second fault, and the log start is not known.
+        let both = self.rotting != (at, true) && !self.trims;
+        // Nor can a torn end be told from damage.
+        let both = both && self.leads(at)?;
+        if both {
+            let last = self.replicas[at].log.append(
+                self.term(),
+                EntryKind::Noop,
+                Bytes::new(),
+                self.now as i64,
+            )?;
+            self.commit(at, last)?;
+            (0..3).try_for_each(|_| self.replicas[at].step_checkpoint())?;
+        }
+        let names = self.rng.pick(&[
+            &["table.0"][..],
+            &["table.1"],
+            &["table.0", "table.1"][..1 + usize::from(both)],
+        ]);
+        self.count("lost tables");
+        Ok(self.restart(at, |disk| {
+            names.iter().for_each(|name| {
+                disk.delete_outside(&Path::new(DIR).join(name))
+                    .expect("a start makes both tables")
+            });
+        })?)
+    }
+
+    fn copy_or_go_back(&mut self, at: usize) -> Step {
+        match self.older_copy.take() {
+            Some((at, copy)) => {
+                self.count("older copies");
+                self.restart(at, |disk| *disk = copy)?;
+                self.serves_from[at] = self.entries.len() as u64;
+                // Readers begin there before it has compacted.
+                self.readers = Default::default();
+                self.follow(at)?;
+                (0..READERS).try_for_each(|_| self.read(at))?;
+            }
+            None => {
+                let (mut copy, seed) = (None, self.rng.next());
+                self.restart(at, |disk| copy = Some((at, disk.fork(seed))))?;
+                self.older_copy = copy;
+            }
+        }
+        Ok(())
+    }
+
+    /// Without faults all replicas reach the last decision, have exactly what stays, and no file beside that.
+    fn come_to_rest(mut self) -> Result<BTreeMap<&'static str, u64>, String> {
+        self.now = STEPS;
+        self.replicas
+            .iter()
+            .for_each(|one| one.disk.crash_after(u64::MAX));
+        self.act(0, History::fill)?;
+        let upkeep: Action = |all, at| {
+            let replica = &mut all.replicas[at];
+            replica.snapshot = None;
+            replica.is_damaged()?;
+            Ok(replica
+                .flush()
+                .and_then(|()| replica.seal())
+                .and_then(|()| replica.step_checkpoint())?)
+        };
+        for round in 0..REST_ROUNDS * REPLICAS {
+            let actions = [
+                History::follow,
+                upkeep,
+                History::repair,
+                History::compact,
+                History::decide,
+            ];
+            actions
+                .into_iter()
+                .try_for_each(|action| self.act(round % REPLICAS, action))?;
+        }
+        if self.model.goal.forget > 0 {
+            self.count("histories that dropped tombstones");
+        }
+        for (at, replica) in self.replicas.into_iter().enumerate() {
+            let (disk, log) = (replica.disk.clone(), &replica.log);
+            self.model
+                .check_at_rest(log)
+                .map_err(|why| format!("r{at}: {why}; {:?}", log.compaction()))?;
+            let files = disk
+                .files()
+                .into_iter()
+                .filter(|(path, _)| path.extension().is_some_and(|kind| kind == "seg"));
+            if files.clone().count() != log.segments() {
+                return Err(format!(
+                    "r{at} has {:?}, and on its disk {files:?}",
+                    log.file_ids()
+                ));
+            }
+            drop(replica);
+            let report = verify_directory(Arc::new(disk), Path::new(DIR))
+                .map_err(|error| error.to_string())?;
+            if !report.damage.is_empty() {
+                return Err(format!("r{at}: {:?}", report.damage));
+            }
+        }
+        Ok(self.met)
+    }
+}

@@ -1,0 +1,56 @@
+//! Compaction on three replicas whose disks stop at any operation, fill, rot, lose their tables and go back to older copies.
+//!
+//! There is no Raft here: whoever has all entries appends the next, which is committed at once, and the others get it when they get it.
+//! Passes, checkpoints, snapshots and repairs go step by step between each other. Readers of committed records move between replicas.
+//!
+//! `replica`: one store. `history`: what happens to the three.
+
+mod history;
+mod replica;
+
+use std::collections::BTreeMap;
+
+use timberline_storage::bugs::Bug;
+
+use crate::env;
+
+/// Seeds of a plain test run.
+const SEEDS: u64 = 40;
+/// Histories within which a mistake must be found.
+const FOUND_WITHIN: u64 = 400;
+
+#[test]
+fn histories() {
+    let from = env("CRASH_SEED").or(env("CRASH_FROM")).unwrap_or(0);
+    let count = env("CRASH_SEED").map_or(env("CRASH_SEEDS").unwrap_or(SEEDS), |_| 1);
+    let (mut met, mut failures) = (BTreeMap::<_, u64>::new(), Vec::new());
+    for seed in from..from + count {
+        match history::run(seed, None, count == 1) {
+            Ok(counts) => counts
+                .into_iter()
+                .for_each(|(what, times)| *met.entry(what).or_default() += times),
+            Err(why) => failures.push(format!("seed {seed}: {why}")),
+        }
+    }
+    eprintln!("{count} histories: {met:#?}");
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert!(
+        met.len() == history::KINDS_MET || count < SEEDS,
+        "something was never met"
+    );
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    let is_missed = |bug: &&Bug| {
+        let found = (0..FOUND_WITHIN)
+            .find_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)));
+        eprintln!("  {bug:?}: {found:?}");
+        found.is_none()
+    };
+    let missed: Vec<_> = Bug::OF_COMPACTION.iter().filter(is_missed).collect();
+    assert!(
+        missed.is_empty(),
+        "not found in {FOUND_WITHIN} histories: {missed:?}"
+    );
+}

@@ -1,0 +1,130 @@
+//! One store with one log, and the work that is under way in it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use timberline_storage::disk::FaultDisk;
+use timberline_storage::{
+    Checkpoint, Log, LogConfig, Pass, Repair, ReplicaId, ReplicaSpec, Result, Snapshot, Store,
+    StoreOptions,
+};
+use uuid::Uuid;
+
+pub(super) const DIR: &str = "/data";
+const SPEC: ReplicaSpec = ReplicaSpec {
+    replica: ReplicaId(1),
+    topic: Uuid::from_u128(31),
+    partition: 0,
+};
+
+pub(super) struct Replica {
+    pub(super) disk: FaultDisk,
+    pub(super) options: StoreOptions,
+    pub(super) store: Store,
+    pub(super) log: Arc<Log>,
+    pub(super) pass: Option<Pass>,
+    pub(super) repair: Option<Repair>,
+    /// Held for another replica.
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) is_full: bool,
+    checkpoint: Option<Checkpoint>,
+}
+
+impl Replica {
+    pub(super) fn open(
+        disk: FaultDisk,
+        options: StoreOptions,
+        config: LogConfig,
+    ) -> Result<Replica> {
+        disk.set_capacity(None);
+        let store = Store::open(Arc::new(disk.clone()), Path::new(DIR), options.clone())?.store;
+        let log = store
+            .log(SPEC.replica)
+            .map_or_else(|| store.create_replica(SPEC, config.clone()), Ok)?;
+        log.set_config(config);
+        // What it may have lost comes again.
+        log.refilled();
+        Ok(Replica {
+            disk,
+            options,
+            store,
+            log,
+            pass: None,
+            repair: None,
+            snapshot: None,
+            is_full: false,
+            checkpoint: None,
+        })
+    }
+
+    /// One cycle of the journal.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        let work = self.store.begin_cycle(false);
+        for direct in work.direct {
+            self.store.run_direct(&direct)?;
+            self.store.finish_direct(direct);
+        }
+        if let Some(cycle) = work.cycle {
+            self.store.run_cycle(&cycle)?;
+            self.store.finish_cycle(cycle);
+        }
+        Ok(())
+    }
+
+    pub(super) fn seal(&mut self) -> Result<()> {
+        self.store.retry_seals();
+        std::iter::from_fn(|| self.store.begin_seal())
+            .try_for_each(|seal| self.store.run_seal(seal))
+    }
+
+    /// Begins a checkpoint, or ends the one that has begun.
+    pub(super) fn step_checkpoint(&mut self) -> Result<()> {
+        let Some(mut checkpoint) = self.checkpoint.take() else {
+            self.checkpoint = self.store.begin_checkpoint();
+            return Ok(());
+        };
+        checkpoint
+            .take_syncs()
+            .iter()
+            .try_for_each(|sync| self.store.run_checkpoint_sync(sync))?;
+        self.store.finish_checkpoint(checkpoint)
+    }
+
+    /// Some steps of passes; returns whether one ended.
+    pub(super) fn compact(&mut self, steps: u64) -> Result<bool> {
+        let mut has_ended = false;
+        for _ in 0..steps {
+            let Some(mut pass) = self.pass.take().or_else(|| self.log.begin_pass()) else {
+                break;
+            };
+            self.pass = pass.step()?.map(|_| pass);
+            has_ended |= self.pass.is_none();
+        }
+        Ok(has_ended)
+    }
+
+    /// Reads all files, and tells whether damage is known then.
+    pub(super) fn is_damaged(&self) -> Result<bool> {
+        for file in self.log.file_ids() {
+            self.log.check_file(file, |_| {})?;
+        }
+        Ok(!self.log.quarantined().is_empty())
+    }
+
+    pub(super) fn install(&mut self, snapshot: &Snapshot) -> Result<()> {
+        let mut install = self.log.begin_install(snapshot.manifest().clone())?;
+        for missing in install.missing() {
+            for range in missing.ranges {
+                let bytes = snapshot.read(
+                    missing.segment,
+                    range.start,
+                    (range.end - range.start) as usize,
+                )?;
+                install.write(missing.segment, range.start, &bytes)?;
+            }
+        }
+        install.finish()?;
+        self.snapshot = None;
+        self.log.install(install)
+    }
+}
