@@ -25,6 +25,11 @@ pub(crate) struct Broker {
 impl Broker {
     /// Starts one on free ports and waits until it serves.
     pub(crate) fn start(data: &Path) -> anyhow::Result<Broker> {
+        Broker::start_with(data, &[])
+    }
+
+    /// With these `KEY=VALUE` of its configuration.
+    pub(crate) fn start_with(data: &Path, settings: &[&str]) -> anyhow::Result<Broker> {
         let (grpc, http, kafka) = (free_address()?, free_address()?, free_address()?);
         let began = Instant::now();
         let child = Command::new(process::beside("timberline")?)
@@ -33,6 +38,7 @@ impl Broker {
             .arg(data)
             .args(["--grpc-listen", &grpc, "--http-listen", &http])
             .args(["--kafka-listen", &kafka])
+            .args(settings.iter().flat_map(|setting| ["--set", setting]))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
@@ -55,6 +61,10 @@ impl Broker {
         }
         broker.started_in = began.elapsed();
         Ok(broker)
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
     }
 
     pub(crate) fn grpc(&self) -> &str {

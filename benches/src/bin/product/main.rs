@@ -5,6 +5,7 @@
 
 mod broker;
 mod cluster;
+mod compaction;
 mod groups;
 mod process;
 mod protocols;
@@ -113,6 +114,10 @@ enum What {
         #[arg(long, default_value_t = 10)]
         members: usize,
     },
+    /// One partition is compacted as fast as it goes: speed, memory, disk.
+    Compaction(compaction::Load),
+    /// What a producer notices of a compaction at the default rate.
+    BesideCompaction(compaction::Load),
     /// Partitions created on one broker: time, disk, memory.
     Partitions {
         /// How many.
@@ -125,6 +130,8 @@ fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     match args.what {
         What::Produce { records } => produce(records, args.rounds),
+        What::Compaction(load) => compaction::unlimited(&load),
+        What::BesideCompaction(load) => compaction::beside(&load),
         What::Protocols { mib } => protocols::protocols(mib, args.rounds),
         What::Latency { seconds } => latency(seconds, args.rounds),
         What::Consume { records } => consume(records, args.rounds),

@@ -1,0 +1,258 @@
+//! Compaction of one partition on one broker: its speed and memory, the disk at rest, and what other producers notice.
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use rand::{Rng, SeedableRng, rngs::SmallRng};
+use timberline_benches::{MB, bench_dir, random_bytes, say};
+use timberline_client::{
+    Client, ClientOptions, ConfigChange, ConsumerOptions, NewTopic, Position, ProducerOptions,
+    ProducerRecord,
+};
+use timberline_record::Codec;
+
+use crate::broker::Broker;
+use crate::process;
+
+const TOPIC: &str = "keys";
+const KEY_BYTES: usize = 12;
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Longer than the broker takes to decide.
+const DECIDED_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(clap::Args)]
+pub(crate) struct Load {
+    /// Records in all. Each key comes once, then keys come at random.
+    #[arg(long, default_value_t = 10_000_000)]
+    records: u32,
+    /// Different keys.
+    #[arg(long, default_value_t = 2_000_000)]
+    keys: u32,
+    /// Bytes of key and value; half of a value can be compressed.
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u16).range(20..))]
+    size: u16,
+    #[arg(long, default_value = "lz4")]
+    codec: Codec,
+    /// Compact while records come, with the topic's default settings, and tell the size at rest. Otherwise all is compacted at the end.
+    #[arg(long)]
+    steady: bool,
+}
+
+/// Writes records, and knows the newest offset of each key.
+struct Writer<'a> {
+    load: &'a Load,
+    client: Client,
+    rng: SmallRng,
+    newest: Vec<u32>,
+    next: u32,
+}
+
+impl<'a> Writer<'a> {
+    async fn begin(load: &'a Load, broker: &Broker) -> anyhow::Result<Writer<'a>> {
+        let client =
+            Client::connect(ClientOptions::default().bootstrap([broker.grpc().to_owned()])).await?;
+        let policy = if load.steady { "compact" } else { "delete" };
+        client
+            .admin()
+            .create_topic(NewTopic::new(TOPIC, 1).config("cleanup.policy", policy))
+            .await?;
+        Ok(Writer {
+            load,
+            client,
+            rng: SmallRng::seed_from_u64(1),
+            newest: vec![0; load.keys as usize],
+            next: 0,
+        })
+    }
+
+    async fn write(&mut self, records: u32) -> anyhow::Result<()> {
+        let producer = self
+            .client
+            .producer(ProducerOptions::default().codec(self.load.codec))
+            .await?;
+        let (size, noise) = (usize::from(self.load.size), random_bytes(16 << 20, 1));
+        let template = ProducerRecord::new(TOPIC);
+        for offset in self.next..self.next + records {
+            let key = if offset < self.load.keys {
+                offset
+            } else {
+                self.rng.random_range(0..self.load.keys)
+            };
+            self.newest[key as usize] = offset;
+            let mut both = Vec::with_capacity(size);
+            write!(both, "{key:0KEY_BYTES$}")?;
+            both.extend_from_slice(
+                &noise[self.rng.random_range(0..noise.len() - size)..][..(size - KEY_BYTES) / 2],
+            );
+            both.resize(size, b' ');
+            let mut value = bytes::Bytes::from(both);
+            let record = ProducerRecord {
+                key: Some(value.split_to(KEY_BYTES)),
+                value: Some(value),
+                ..template.clone()
+            };
+            drop(producer.send(record).await?);
+        }
+        self.next += records;
+        Ok(producer.flush().await?)
+    }
+
+    /// Has all of it compacted.
+    async fn compact(&self) -> anyhow::Result<()> {
+        let admin = self.client.admin();
+        // The last segment is closed first, so that one decision covers all.
+        admin
+            .alter_config(TOPIC, &[ConfigChange::set("segment.ms", "1")], false)
+            .await?;
+        tokio::time::sleep(DECIDED_WITHIN).await;
+        admin
+            .alter_config(
+                TOPIC,
+                &[ConfigChange::set("cleanup.policy", "compact")],
+                false,
+            )
+            .await?;
+        Ok(())
+    }
+
+    /// Bytes on disk, up to where it is compacted, and whether that goes on.
+    async fn status(&self) -> anyhow::Result<(f64, i64, bool)> {
+        let (topic, compaction) = self.client.admin().describe_compaction(TOPIC).await?;
+        let bytes = topic.partitions.first().map_or(0, |state| state.size_bytes) as f64;
+        Ok(compaction.first().map_or((bytes, 0, true), |one| {
+            (bytes, one.compacted_offset, one.pending)
+        }))
+    }
+
+    /// The newest record of each key is there; returns how many others are.
+    async fn check(&self) -> anyhow::Result<u64> {
+        let mut consumer = self.client.consumer(ConsumerOptions::default()).await?;
+        consumer.assign(TOPIC, 0, Position::Earliest).await?;
+        let (mut at, mut newest, mut others) = (0, 0, 0);
+        while at < i64::from(self.next) {
+            let batch = consumer.recv_batch().await?;
+            for record in batch.records() {
+                let record = record?;
+                let key: usize = str::from_utf8(&record.key.unwrap_or_default())?.parse()?;
+                if i64::from(self.newest[key]) == record.offset {
+                    newest += 1
+                } else {
+                    others += 1
+                }
+            }
+            at = batch.next_offset();
+        }
+        anyhow::ensure!(
+            newest == self.load.keys.min(self.next),
+            "only {newest} keys have their newest record"
+        );
+        Ok(others)
+    }
+}
+
+/// Without a limit of the rate.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
+    let dir = bench_dir()?;
+    let broker = Broker::start_with(
+        dir.path(),
+        &["log.housekeeping_interval=100ms", "compaction.rate=1024GiB"],
+    )?;
+    let mut writer = Writer::begin(load, &broker).await?;
+    if load.steady {
+        return steady(writer).await;
+    }
+    writer.write(load.records).await?;
+    let (before, ..) = writer.status().await?;
+    writer.compact().await?;
+    let (began, cpu_before) = (Instant::now(), broker.cpu_seconds()?);
+    let (mut memory, mut reached, mut passes) = (0f64, 0, 0);
+    while reached < i64::from(load.records) {
+        tokio::time::sleep(LOOK_EVERY).await;
+        memory = memory.max(process::resident_mib(broker.pid(), "RssAnon")?);
+        let (_, offset, _) = writer.status().await?;
+        passes += u32::from(std::mem::replace(&mut reached, offset) < offset);
+    }
+    let (seconds, cpu) = (
+        began.elapsed().as_secs_f64(),
+        broker.cpu_seconds()? - cpu_before,
+    );
+    anyhow::ensure!(writer.check().await? == 0, "old values are left");
+    let plain = f64::from(load.records) * f64::from(load.size) / MB;
+    say(&format!(
+        "{plain:.0} MB in {seconds:.1} s: {:.0} MB/s uncompressed, {cpu:.1} s of CPU, {passes} pass(es)",
+        plain / seconds
+    ));
+    say(&format!(
+        "on disk {:.0} MB, then {:.0} MB; each key has its newest record alone",
+        before / MB,
+        writer.status().await?.0 / MB
+    ));
+    say(&format!(
+        "RssAnon {memory:.0} MiB at most, {:.0} MiB afterwards",
+        process::resident_mib(broker.pid(), "RssAnon")?
+    ));
+    Ok(())
+}
+
+/// Comes to rest each time that two fifths of the keys' number were written.
+async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
+    let load = writer.load;
+    writer.write(load.keys).await?;
+    let (mut live, mut most) = (None, 0f64);
+    while writer.next < load.records {
+        tokio::time::sleep(DECIDED_WITHIN / 2).await;
+        while writer.status().await?.2 {
+            tokio::time::sleep(DECIDED_WITHIN / 2).await;
+        }
+        tokio::time::sleep(DECIDED_WITHIN / 5).await;
+        let (bytes, ..) = writer.status().await?;
+        most = most.max(bytes / *live.get_or_insert(bytes));
+        writer
+            .write((load.keys / 5 * 2).clamp(1, load.records - writer.next))
+            .await?;
+    }
+    writer.check().await?;
+    say(&format!(
+        "{:.0} MB of live data; at rest the partition has {most:.2} times that at most",
+        live.unwrap_or(0.0) / MB
+    ));
+    Ok(())
+}
+
+/// The latency of 20 MB/s to another topic: alone, twice beside a compaction at the default rate, and alone again.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
+    let dir = bench_dir()?;
+    let broker = Broker::start_with(dir.path(), &["log.housekeeping_interval=100ms"])?;
+    let mut writer = Writer::begin(load, &broker).await?;
+    writer.write(load.records).await?;
+    broker.client(&["topic", "create", "other"])?;
+    let measure = |what: &str| {
+        std::thread::sleep(DECIDED_WITHIN);
+        let told = broker.bench(&[
+            "produce",
+            "other",
+            "--records",
+            "400000",
+            "--rate",
+            "20000",
+            "--linger",
+            "0",
+        ])?;
+        say(&format!("{what:<12} {}", told["latency_ms"]));
+        anyhow::Ok(())
+    };
+    measure("alone")?;
+    writer.compact().await?;
+    measure("compacting")?;
+    measure("compacting")?;
+    anyhow::ensure!(
+        writer.status().await?.2,
+        "the compaction ended too early: give it more records"
+    );
+    while writer.status().await?.2 {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    measure("alone")
+}
