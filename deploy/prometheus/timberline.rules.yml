@@ -185,6 +185,16 @@ groups:
             (now {{ $value | humanizeDuration }}). Every acknowledgement waits for such a sync on a majority.
           runbook_url: docs/runbook/SlowSync.md
 
+      - alert: TimberlineCompactionStuck
+        expr: timberline_compaction_pending_replicas > 0 unless increase(timberline_compaction_passes_total[5m]) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Compaction on {{ $labels.instance }} has completed no pass for an hour'
+          description: '{{ $value }} replicas wait for it. They grow, and their tombstones stay.'
+          runbook_url: docs/runbook/CompactionStuck.md
+
   - name: timberline-service
     rules:
       - alert: TimberlineProduceP99

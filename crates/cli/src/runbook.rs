@@ -25,6 +25,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("Damaged"),
     page!("DiskFillsSoon"),
     page!("SlowSync"),
+    page!("CompactionStuck"),
     page!("ProduceP99"),
     page!("RequestErrors"),
     page!("CanaryFails"),

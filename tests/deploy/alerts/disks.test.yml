@@ -102,3 +102,36 @@ tests:
         values: 9x60
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: []}
+
+  # ── CompactionStuck: pending, and no pass within 5 m, for 1 h ──
+  - name: compaction gets no further
+    interval: 1m
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x80
+      - series: timberline_compaction_pending_replicas{instance="b1"}
+        values: 1x80
+      - series: timberline_compaction_passes_total{instance="b1"}
+        values: 0 1x79
+      # One is slow, and one has nothing to do.
+      - series: timberline_compaction_pending_replicas{instance="b2"}
+        values: 1x80
+      - series: timberline_compaction_passes_total{instance="b2"}
+        values: 0x30 1x49
+      - series: timberline_compaction_pending_replicas{instance="b3"}
+        values: 0x80
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 64m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 67m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TimberlineCompactionStuck", alertstate="firing", severity="warning", instance="b1"}', value: 1}
+    alert_rule_test:
+      - alertname: TimberlineCompactionStuck
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b1}
+            exp_annotations:
+              summary: Compaction on b1 has completed no pass for an hour
+              description: 1 replicas wait for it. They grow, and their tombstones stay.
+              runbook_url: docs/runbook/CompactionStuck.md
