@@ -16,7 +16,7 @@ mod task;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -49,6 +49,8 @@ pub(crate) const REGISTER: &str = "internal.RegisterTransaction";
 const REGISTERED_WITHIN: Duration = Duration::from_secs(5);
 /// How long the metadata may take to be confirmed before a topic counts as not there.
 const CERTAIN_WITHIN: Duration = Duration::from_secs(5);
+/// Between two warnings of a time-out that was refused: engines start again and again.
+const WARN_EVERY: Duration = Duration::from_secs(10);
 
 impl Coordinator for Rules {
     type Answer = Answer;
@@ -69,6 +71,7 @@ pub(crate) struct Transactions {
     /// By partition of the transactions' topic: transactions that are open or ending, and when the oldest began.
     busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
     creating: tokio::sync::Mutex<()>,
+    warned_at: Mutex<Option<Instant>>,
 }
 
 impl Transactions {
@@ -80,6 +83,7 @@ impl Transactions {
             running: Running::default(),
             busy: Mutex::default(),
             creating: tokio::sync::Mutex::default(),
+            warned_at: Mutex::default(),
         })
     }
 
@@ -153,8 +157,26 @@ impl Transactions {
         input: impl FnOnce(Call) -> Input,
     ) -> Result<Answer, ApiError> {
         match self.find(name)?.here()?.call(input).await? {
-            Answer::Refused(why) => Err(refused(why, &self.settings)),
+            Answer::Refused(why) => {
+                if why == Refusal::Timeout {
+                    self.warn_of_timeout(name);
+                }
+                Err(refused(why, &self.settings))
+            }
             answer => Ok(answer),
+        }
+    }
+
+    /// Kafka's answer has no room for a message, and its clients name a key that does not exist here.
+    fn warn_of_timeout(&self, name: &str) {
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(
+                transactional_id = name,
+                max_ms = self.settings.timeout_max_ms,
+                "a producer's transaction time-out is refused: it must be from 1 ms to transactions.max_timeout (Kafka's transaction.max.timeout.ms)"
+            );
         }
     }
 
