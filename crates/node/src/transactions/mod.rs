@@ -27,7 +27,7 @@ use timberline_proto::v1::SetFeatureLevelRequest;
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{Answer, Call, Input, Listed, Refusal, Settings, View};
-use timberline_state::transactions::{PARTITIONS, TOPIC, Transactions as Rules, record};
+use timberline_state::transactions::{PARTITIONS, PARTS_MAX, TOPIC, Transactions as Rules, record};
 use tokio::sync::oneshot;
 
 use crate::coordinators::Coordinators;
@@ -308,9 +308,14 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
             let why = format!("from 1 ms to {max:?}, which is transactions.max_timeout");
             return ApiError::invalid("transaction_timeout_ms", why);
         }
-        Refusal::TooMany => (
+        // Asking again does not help.
+        Refusal::TooManyParts => {
+            let why = format!("a transaction has at most {PARTS_MAX} partitions");
+            return ApiError::new(Reason::InvalidTransactionState, why).with("limit", PARTS_MAX);
+        }
+        Refusal::TooManyIds => (
             Reason::Overloaded,
-            "the transaction has too many partitions, or the coordinator too many ids",
+            "the coordinator has too many transactional ids",
         ),
         Refusal::NoIds => return moving::<Rules>(),
     };

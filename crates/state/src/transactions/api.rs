@@ -181,8 +181,10 @@ pub enum Refusal {
     Concurrent,
     /// The time-out is none that may be.
     Timeout,
-    /// Too many parts, or ids.
-    TooMany,
+    /// The transaction would have too many parts.
+    TooManyParts,
+    /// The coordinator has too many ids.
+    TooManyIds,
     /// No producer id can be had now.
     NoIds,
 }

@@ -215,7 +215,7 @@ impl Transactions {
         }
         let Some(one) = self.all.get(&name) else {
             if self.all.len() >= IDS_MAX {
-                return self.refuse(call, Refusal::TooMany);
+                return self.refuse(call, Refusal::TooManyIds);
             }
             let Some(id) = self.stock.pop() else {
                 self.without_id.push_back(input);
@@ -333,7 +333,7 @@ impl Transactions {
             }
             Phase::Open if new.is_empty() => return self.answer(call, Answer::Number(number)),
             Phase::Idle | Phase::Open if one.parts.len() + new.len() > PARTS_MAX => {
-                return self.refuse(call, Refusal::TooMany);
+                return self.refuse(call, Refusal::TooManyParts);
             }
             Phase::Idle if one.number == i32::MAX => return self.refuse(call, Refusal::Fenced),
             Phase::Idle | Phase::Open => {}

@@ -573,3 +573,24 @@ fn the_encoding_of_records_stays() {
     ];
     assert_eq!(hex, golden);
 }
+
+#[test]
+fn a_transaction_with_all_parts_that_it_may_have_takes_no_more_and_ends() {
+    let mut world = World::new();
+    let producer = world.init(None);
+    let most = PARTS_MAX as i32;
+    let added = world.call(|call| Input::Add {
+        call,
+        name: NAME.into(),
+        producer,
+        parts: (0..most).map(part).collect(),
+    });
+    assert_eq!(added, Some(Answer::Number(1)));
+    let one_more = world.call(|call| add(call, producer, most));
+    assert_eq!(one_more, refused(Refusal::TooManyParts));
+    world.fail_over();
+    let commit = world.begin(|call| end(call, producer, true, false));
+    assert_eq!(world.endings[0].parts.len(), PARTS_MAX);
+    world.settle();
+    assert_eq!(world.answers[&commit], Answer::Producer(producer));
+}
