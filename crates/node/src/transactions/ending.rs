@@ -43,8 +43,11 @@ pub(super) async fn end(
     let mut changes = core.cluster.changes();
     let mut pause = AGAIN_AFTER;
     loop {
-        let done = try_once(&core, &groups, &ending).await;
-        ending.parts.retain(|part| !done.contains(part));
+        let mut done = try_once(&core, &groups, &ending).await;
+        done.sort_unstable();
+        ending
+            .parts
+            .retain(|part| done.binary_search(part).is_err());
         let is_over = ending.parts.is_empty();
         if !done.is_empty() {
             pause = AGAIN_AFTER;
@@ -70,7 +73,8 @@ pub(super) async fn end(
 /// Returns the parts that have it.
 async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransaction) -> Vec<Part> {
     let mut by_leader: BTreeMap<i32, Vec<Part>> = BTreeMap::new();
-    let mut done = Vec::new();
+    let mut unknown = Vec::new();
+    let is_known = |topic: Uuid| core.metadata.table().topic(topic).is_some();
     for part in &ending.parts {
         let (topic, partition) = match part {
             Part::Records(topic, partition) => (Some(*topic), *partition),
@@ -79,12 +83,20 @@ async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransac
         let Some(topic) = topic else {
             continue;
         };
-        match core.cluster.leader_of(topic, partition) {
-            Some((_, leader)) => by_leader.entry(leader).or_default().push(*part),
-            None if is_deleted(core, topic).await => done.push(*part),
-            None => {}
+        if !is_known(topic) {
+            unknown.push((topic, *part));
+        } else if let Some((_, leader)) = core.cluster.leader_of(topic, partition) {
+            by_leader.entry(leader).or_default().push(*part);
         }
     }
+    // Gone for certain only by metadata that are confirmed. A new topic of the same name has another id.
+    let deleted = async {
+        if unknown.is_empty() || core.confirm(CERTAIN_WITHIN).await.is_err() {
+            return Vec::new();
+        }
+        let gone = unknown.iter().filter(|(topic, _)| !is_known(*topic));
+        gone.map(|(_, part)| *part).collect()
+    };
     let told = by_leader.into_iter().map(|(leader, parts)| async move {
         let request = pb::EndTransactionPartsRequest {
             producer: Some(identity_to(ending.producer)),
@@ -94,7 +106,8 @@ async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransac
         };
         (ask(core, groups, leader, request).await, parts)
     });
-    for (answer, parts) in join_all(told).await {
+    let (mut done, answers) = join(deleted, join_all(told)).await;
+    for (answer, parts) in answers {
         match answer {
             Ok(answer) => {
                 for (part, error) in parts.into_iter().zip(answer.errors) {
@@ -123,12 +136,6 @@ async fn ask(
     let asked = question(END, request.encode_to_vec().into());
     let answer = peers.ask_within(leader, asked, ENDED_WITHIN).await?;
     pb::EndTransactionPartsResponse::decode(answer).map_err(|error| malformed(&error.to_string()))
-}
-
-/// Whether the topic is gone for certain: a new one of its name has another id.
-async fn is_deleted(core: &Arc<Core>, topic: Uuid) -> bool {
-    let is_known = || core.metadata.table().topic(topic).is_some();
-    !is_known() && core.confirm(CERTAIN_WITHIN).await.is_ok() && !is_known()
 }
 
 /// Ends a transaction in partitions that are led here.

@@ -477,7 +477,9 @@ impl Transactions {
         if one.phase != Phase::Ending || one.number != number {
             return;
         }
-        one.parts.retain(|part| !parts.contains(part));
+        for part in parts {
+            one.parts.remove(part);
+        }
         if one.parts.is_empty() {
             if let Some(since) = one.since_ms() {
                 self.busy.remove(&(since, Arc::clone(name)));

@@ -146,6 +146,34 @@ async fn what_is_read_and_written_in_transactions_is_written_once_whoever_dies()
 }
 
 #[tokio::test]
+async fn a_transaction_ends_although_its_topics_were_deleted_made_again_or_grown() {
+    let cluster = Cluster::start(3).await;
+    let client = connect(&cluster).await;
+    let mut billing = producer(&client, "billing").await;
+    let open = billing.transaction().await.unwrap();
+    for topic in ["deleted", "again", "grown"] {
+        cluster.topic(topic, 1, 3).await;
+        open.send(record(topic, 0, "before")).await.unwrap();
+    }
+    open.flush().await.unwrap();
+    let admin = client.admin();
+    admin.delete_topic("deleted", false).await.unwrap();
+    admin.delete_topic("again", false).await.unwrap();
+    cluster.topic("again", 1, 3).await;
+    admin.add_partitions("grown", 2, false).await.unwrap();
+    open.send(record("grown", 1, "after")).await.unwrap();
+    open.commit().await.unwrap();
+
+    // It begins only when the last one has ended everywhere.
+    let next = billing.transaction().await.unwrap();
+    next.send(record("grown", 0, "next")).await.unwrap();
+    next.commit().await.unwrap();
+    assert_eq!(committed(&client, "grown", 0).await, ["before", "next"]);
+    assert_eq!(committed(&client, "grown", 1).await, ["after"]);
+    assert!(committed(&client, "again", 0).await.is_empty());
+}
+
+#[tokio::test]
 async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
