@@ -6,7 +6,8 @@
 //!
 //! - `connection`: bytes to requests, answers in the order of the requests. `answer`: what comes of one.
 //! - `calls`: which calls there are, in one table; what clients are told of them is made of it. `error`: refusals as Kafka's codes.
-//! - `produce`, `fetch`: records, without a copy. `offsets`: where records are. `cluster`: brokers, topics and leaders. `groups`: both
+//! - `produce`, `fetch`: records, without a copy. `joining`: partitions that come to a transaction.
+//!   `offsets`: where records are. `cluster`: brokers, topics and leaders. `groups`: both
 //!   protocols of consumer groups. `admin`: topics, configurations, placement, rights. `login`: who a client is. `reach`: whether clients are told addresses
 //!   that lead here. `waiting`: the listeners before there is a cluster.
 //!
@@ -21,6 +22,7 @@ mod connection;
 mod error;
 mod fetch;
 mod groups;
+mod joining;
 mod login;
 mod offsets;
 mod produce;

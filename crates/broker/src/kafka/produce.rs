@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{AnswerTo, Epochs, Flow, Operation, Outcome as Written, Resource, Sending};
+use timberline_node::{AnswerTo, Flow, Operation, Outcome as Written, Resource, Sending};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::answer::{Answer, Answered, Outcome};
 use super::fetch::throttle;
+use super::joining::{Joined, Joining};
 use super::{Client, error};
 
 /// Before a batch is offered again that did not fit into the bounds on unacknowledged bytes.
@@ -25,10 +26,6 @@ const RETRY_OVERLOADED: Duration = Duration::from_millis(5);
 const LEADERS_KNOWN_AFTER: Duration = Duration::from_millis(30);
 /// Kafka's answer has no room for when to come again, and some clients come at once: a refusal waits here for as long as it asks for, up to this.
 const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(100);
-/// The first version whose clients know that a transaction is to be aborted.
-const KNOWS_ABORTABLE: i16 = 11;
-/// The first version whose batches begin transactions: their clients add no partitions.
-const BEGINS_TRANSACTIONS: i16 = 12;
 /// How long a request may ask to wait.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -57,6 +54,12 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
     if !pause.is_zero() {
         client.owes.store(true, Ordering::Relaxed);
     }
+    let mut joined = None;
+    if let (None, Some(id)) = (refused, &request.transactional_id)
+        && let Some(joining) = Joining::all(&client.session, id, &request)
+    {
+        joined = Some(Box::pin(joining.ask(&client.session, id, version, deadline)).await);
+    }
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for topic in request.topic_data {
         let mut parts = Vec::with_capacity(topic.partition_data.len());
@@ -70,6 +73,7 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
                         id: topic.topic_id,
                         partition: data.index,
                         transaction: request.transactional_id.as_deref(),
+                        joined: joined.as_ref(),
                         version,
                     };
                     place.hand_over(client, batch, deadline).await
@@ -208,6 +212,8 @@ struct BatchTarget<'a> {
     partition: i32,
     /// The transactional id of whoever sends it.
     transaction: Option<&'a str>,
+    /// What its coordinator said of the request's partitions.
+    joined: Option<&'a Joined>,
     version: i16,
 }
 
@@ -272,38 +278,22 @@ impl BatchTarget<'_> {
         let (Some(id), Some(header)) = (self.transaction, header) else {
             return Ok(Sending::Ahead);
         };
-        let epochs = match self.version >= BEGINS_TRANSACTIONS {
-            true => Epochs::OfTransactions,
-            false => Epochs::OfProducers,
-        };
+        let place = (topic, self.partition);
         let session = &client.session;
         let known = session.known_transaction_of(id, topic, self.partition, &header);
         if let Ok(Some(number)) = known {
             return Ok(Sending::InTransaction(number));
         }
-        // Once for each partition of a transaction.
-        let asked = Box::pin(session.transaction_of(id, topic, self.partition, &header, epochs));
-        let why = match tokio::time::timeout_at(deadline, asked).await {
-            Ok(Ok(number)) => return Ok(Sending::InTransaction(number)),
-            Ok(Err(why)) => why,
-            Err(_) => return Err(Code::NotEnoughReplicas),
-        };
-        Err(match why.reason {
-            Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
-                match self.version >= KNOWS_ABORTABLE {
-                    true => Code::TransactionAbortable,
-                    false => Code::InvalidTxnState,
-                }
+        let number = match self.joined.and_then(|joined| joined.answer(&header, place)) {
+            Some(number) => number,
+            None => {
+                let alone = Joining::one(&header, place);
+                Box::pin(alone.ask(session, id, self.version, deadline))
+                    .await
+                    .number
             }
-            Some(
-                Reason::ProducerFenced
-                | Reason::UnknownTransactionalId
-                | Reason::PermissionDenied
-                | Reason::Unauthenticated,
-            ) => error::code(&why),
-            // All others pass: the client sends it again.
-            _ => Code::NotEnoughReplicas,
-        })
+        };
+        number.map(Sending::InTransaction)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Transactions, as a client's protocol wants them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -167,7 +167,7 @@ impl Session {
             .partition_of(&commit.group_id)
             .await?;
         let part = Part::Offsets(part);
-        let number = self.register(id, producer, part, epochs).await?;
+        let number = self.register(id, producer, &[part], epochs).await?;
         let request = pb::CommitInTransactionRequest {
             commit: Some(commit),
             producer_id: producer.id,
@@ -196,13 +196,13 @@ impl Session {
         &self,
         id: &str,
         producer: Identity,
-        part: Part,
+        parts: &[Part],
         epochs: Epochs,
     ) -> Result<i32, ApiError> {
         let request = pb::RegisterTransactionRequest {
             transactional_id: id.to_owned(),
             producer: Some(identity_to(producer)),
-            parts: parts_to([part].iter()).parts,
+            parts: parts_to(parts.iter()).parts,
             begins: epochs == Epochs::OfTransactions,
         };
         let until = Instant::now() + COORDINATOR_WAIT;
@@ -374,7 +374,24 @@ impl Session {
             epoch: batch.producer_epoch,
         };
         let part = Part::Records(topic, partition);
-        self.register(id, producer, part, epochs).await
+        self.register(id, producer, &[part], epochs).await
+    }
+
+    /// As [`Session::transaction_of`], with one question for all these partitions. They are refused together.
+    ///
+    /// # Errors
+    /// As [`Session::transaction_of`].
+    pub async fn transaction_in(
+        &self,
+        id: &str,
+        producer: Identity,
+        partitions: &BTreeSet<(Uuid, i32)>,
+        epochs: Epochs,
+    ) -> Result<i32, ApiError> {
+        self.allow(Operation::Write, Resource::TransactionalId(id))?;
+        let part = |(topic, number): &(Uuid, i32)| Part::Records(*topic, *number);
+        let parts: Vec<Part> = partitions.iter().map(part).collect();
+        self.register(id, producer, &parts, epochs).await
     }
 
     /// As [`Session::transaction_of`], as far as no coordinator has to be asked.

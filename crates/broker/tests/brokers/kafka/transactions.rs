@@ -4,7 +4,7 @@ use bytes::Bytes;
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_partitions_to_txn, describe_transactions, end_txn, fetch, find_coordinator,
-    init_producer_id, list_transactions,
+    init_producer_id, list_transactions, produce,
 };
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 
@@ -29,6 +29,24 @@ async fn start() -> (TestBroker, Client) {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     (broker, client)
+}
+
+/// A record for partition 0.
+fn writing((id, epoch): Producer, base_sequence: i32) -> produce::Request {
+    let mut builder = BatchBuilder::with_options(BatchOptions {
+        transactional: true,
+        ..BatchOptions::default()
+    });
+    builder.append(1000, None, Some(b"v"), &[]).unwrap();
+    let stamp = ProducerStamp {
+        id,
+        epoch,
+        base_sequence,
+    };
+    let batch: Bytes = builder.build(Some(stamp)).unwrap().into_bytes();
+    let mut request = to_partition("t", batch, -1);
+    request.transactional_id = Some(ID.to_owned());
+    request
 }
 
 impl Client {
@@ -65,20 +83,8 @@ impl Client {
         told.results_by_topic[0].results_by_partition[0].partition_error_code
     }
 
-    async fn write(&mut self, (id, epoch): Producer, base_sequence: i32) -> i16 {
-        let mut builder = BatchBuilder::with_options(BatchOptions {
-            transactional: true,
-            ..BatchOptions::default()
-        });
-        builder.append(1000, None, Some(b"v"), &[]).unwrap();
-        let stamp = ProducerStamp {
-            id,
-            epoch,
-            base_sequence,
-        };
-        let batch: Bytes = builder.build(Some(stamp)).unwrap().into_bytes();
-        let mut request = to_partition("t", batch, -1);
-        request.transactional_id = Some(ID.to_owned());
+    async fn write(&mut self, producer: Producer, base_sequence: i32) -> i16 {
+        let request = writing(producer, base_sequence);
         let told = self.ask(&request, 9).await;
         told.responses[0].partition_responses[0].error_code
     }
@@ -174,4 +180,33 @@ async fn a_producer_that_was_replaced_can_do_nothing_more() {
     assert_ne!(kafka.write(first, 1).await, 0);
     assert_eq!(kafka.add(second, 1).await, 0);
     assert_eq!(kafka.end(second, true).await, 0);
+}
+
+#[tokio::test]
+async fn partitions_of_one_request_join_a_transaction_together() {
+    let (_broker, mut kafka) = start().await;
+    let producer = kafka.begin_producer().await;
+    let mut request = writing(producer, 0);
+    let data = &mut request.topic_data[0].partition_data;
+    // The topic has no partition 2.
+    for index in [1, 2] {
+        let records = data[0].records.clone();
+        data.push(produce::PartitionProduceData { index, records });
+    }
+    assert_eq!(kafka.add(producer, 0).await, 0);
+    let unknown = Code::UnknownTopicOrPartition.number();
+    // Only the newer version adds partition 1 by itself.
+    for (version, code) in [(11, Code::TransactionAbortable.number()), (12, 0)] {
+        let told = kafka.ask(&request, version).await;
+        let told = told.responses[0].partition_responses.iter();
+        let codes: Vec<i16> = told.map(|one| one.error_code).collect();
+        assert_eq!(codes, [code, code, unknown]);
+    }
+    let describe = describe_transactions::Request {
+        transactional_ids: vec![ID.to_owned()],
+    };
+    let told = kafka.ask(&describe, 0).await.transaction_states;
+    assert_eq!(told[0].topics[0].partitions, [0, 1]);
+    assert_eq!(kafka.end(producer, true).await, 0);
+    assert_eq!(kafka.committed().await, (2, vec![], true));
 }

@@ -1,0 +1,131 @@
+//! Partitions that a transaction writes to for the first time. Its coordinator is asked once for all of a request: each question may cost a write.
+
+use std::collections::BTreeSet;
+
+use timberline_kafka::Code;
+use timberline_kafka::messages::produce;
+use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session};
+use timberline_proto::error::{ApiError, Reason};
+use timberline_record::BatchHeader;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::error;
+
+/// The first version whose clients know that a transaction is to be aborted.
+const KNOWS_ABORTABLE: i16 = 11;
+/// The first version whose batches begin transactions: their clients add no partitions.
+const BEGINS_TRANSACTIONS: i16 = 12;
+
+/// A question to a coordinator.
+pub(super) struct Joining {
+    producer: ProducerIdentity,
+    partitions: BTreeSet<(Uuid, i32)>,
+}
+
+/// The question with its answer.
+pub(super) struct Joined {
+    asked: Joining,
+    /// That of the transaction.
+    pub(super) number: Result<i32, Code>,
+}
+
+fn producer(header: &BatchHeader) -> ProducerIdentity {
+    ProducerIdentity {
+        id: header.producer_id,
+        epoch: header.producer_epoch,
+    }
+}
+
+impl Joining {
+    pub(super) fn one(header: &BatchHeader, place: (Uuid, i32)) -> Joining {
+        Joining {
+            producer: producer(header),
+            partitions: BTreeSet::from([place]),
+        }
+    }
+
+    /// What has to be asked for a request, as far as its batches are of one producer.
+    pub(super) fn all(session: &Session, id: &str, request: &produce::Request) -> Option<Joining> {
+        let mut all: Option<Joining> = None;
+        for topic in &request.topic_data {
+            let topic_id = match topic.topic_id.is_nil() {
+                true if !session.may(Operation::Write, Resource::Topic(&topic.name)) => continue,
+                true => session.topic_id(&topic.name).unwrap_or_default(),
+                false => topic.topic_id,
+            };
+            for data in &topic.partition_data {
+                let batch = data.records.as_deref().unwrap_or_default();
+                if let Ok(header) = BatchHeader::decode(batch)
+                    && header.is_transactional()
+                    && session
+                        .known_transaction_of(id, topic_id, data.index, &header)
+                        .ok()?
+                        .is_none()
+                {
+                    let place = (topic_id, data.index);
+                    let all = all.get_or_insert_with(|| Joining::one(&header, place));
+                    if all.producer == producer(&header) {
+                        all.partitions.insert(place);
+                    }
+                }
+            }
+        }
+        all
+    }
+
+    /// `version` is that of the request.
+    pub(super) async fn ask(
+        self,
+        session: &Session,
+        id: &str,
+        version: i16,
+        deadline: Instant,
+    ) -> Joined {
+        let epochs = match version >= BEGINS_TRANSACTIONS {
+            true => Epochs::OfTransactions,
+            false => Epochs::OfProducers,
+        };
+        let asked = session.transaction_in(id, self.producer, &self.partitions, epochs);
+        let number = match tokio::time::timeout_at(deadline, asked).await {
+            Ok(answer) => answer.map_err(|why| code(&why, version)),
+            Err(_) => Err(Code::NotEnoughReplicas),
+        };
+        Joined {
+            asked: self,
+            number,
+        }
+    }
+}
+
+impl Joined {
+    /// The answer, if the question was about this batch.
+    pub(super) fn answer(
+        &self,
+        header: &BatchHeader,
+        place: (Uuid, i32),
+    ) -> Option<Result<i32, Code>> {
+        let asked = &self.asked;
+        (asked.producer == producer(header) && asked.partitions.contains(&place))
+            .then_some(self.number)
+    }
+}
+
+fn code(why: &ApiError, version: i16) -> Code {
+    match why.reason {
+        Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
+            match version >= KNOWS_ABORTABLE {
+                true => Code::TransactionAbortable,
+                false => Code::InvalidTxnState,
+            }
+        }
+        Some(
+            Reason::ProducerFenced
+            | Reason::UnknownTransactionalId
+            | Reason::PermissionDenied
+            | Reason::Unauthenticated,
+        ) => error::code(why),
+        // All others pass: the client sends it again.
+        _ => Code::NotEnoughReplicas,
+    }
+}
