@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
-use timberline_node::{Epochs, Operation, ProducerIdentity, Resource};
+use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, TIMED_OUT};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     CommitItem, CommitRequest, CommittedOffset, DeleteOffsetsRequest, FetchOffsetsRequest,
@@ -154,8 +154,14 @@ pub(in crate::kafka) async fn commit_in_transaction(
     let items: Vec<CommitItem> = items.collect();
     let count = items.len();
     let is_member = !request.member_id.is_empty() || request.generation_id >= 0;
+    let instance = request.group_instance_id.filter(|_| is_member);
+    let member = Named {
+        id: request.member_id.as_str().into(),
+        instance: instance.map(Arc::from),
+        generation: request.generation_id,
+    };
     let asked = CommitRequest {
-        group_id: request.group_id,
+        group_id: request.group_id.clone(),
         member_id: is_member.then_some(request.member_id),
         member_epoch: is_member.then_some(request.generation_id.into()),
         items,
@@ -180,8 +186,12 @@ pub(in crate::kafka) async fn commit_in_transaction(
             results.collect()
         }
         Err(why) => {
-            let code = match why.reason {
+            let mut code = match why.reason {
                 Some(Reason::ProducerFenced) => Code::InvalidProducerEpoch,
+                // As Kafka, whose abort raises the epoch. Streams survives that, and no invalid state.
+                _ if why.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
+                // Not all clients expect here that the last transaction is still ending.
+                Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
                 Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
                     Code::InvalidTxnState
                 }
@@ -190,6 +200,10 @@ pub(in crate::kafka) async fn commit_in_transaction(
                 }
                 _ => of_commit(&why, false),
             };
+            if code == Code::UnknownMemberId && is_replaced(client, &request.group_id, member).await
+            {
+                code = Code::FencedInstanceId;
+            }
             vec![code.number(); count]
         }
     };
