@@ -84,6 +84,7 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
         topics.push((topic.name, topic.topic_id, parts));
     }
     let client = Arc::clone(client);
+    let in_transaction = request.transactional_id.is_some();
     let is_silent = request.acks == 0;
     Box::pin(async move {
         let _active = active;
@@ -120,7 +121,12 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
                             refused_until = refused_until.max(came + refusal_wait(&why));
                         }
                         client.hint(&why, &mut response.node_endpoints);
-                        refusal(index, error::code(&why), Some(&why))
+                        let mut refused = refusal(index, error::code(&why), Some(&why));
+                        // Without a log start Java sends the batch again until its time is over. With this one it blames no retention, and aborts.
+                        if in_transaction && why.reason == Some(Reason::UnknownProducer) {
+                            refused.log_start_offset = 0;
+                        }
+                        refused
                     }
                     Ok(Err(_)) | Err(_) => {
                         failed = true;
