@@ -30,8 +30,8 @@ const READ_AGAIN: Duration = Duration::from_secs(1);
 const STALL_MS: u64 = 1_000;
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
-/// Producer ids of transactions lie above those of others, whose epochs clients raise themselves. The last bits name the coordinator. JSON
-/// keeps them exact.
+/// Producer ids of transactions lie above those of others, whose epochs clients raise themselves. The last bits name the coordinator. They
+/// exceed 2^53, so a reader of JSON may round them.
 const PRODUCERS_FROM: i64 = 1 << 52;
 const COORDINATOR_BITS: u32 = 4;
 
