@@ -14,7 +14,7 @@ use timberline_state::groups::core::transactions::InTransaction;
 use timberline_state::transactions::api::{EndOfTransaction, Input, Part};
 use timberline_state::transactions::record::{identity_of, identity_to, parts_of, parts_to};
 use timberline_storage::Marker;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use uuid::Uuid;
 
 use super::{CERTAIN_WITHIN, Handle, malformed};
@@ -33,17 +33,20 @@ const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(1);
 
-/// Tells all parts, for as long as the coordinator is there.
+/// Tells all parts, for as long as the coordinator is there. The `turn` is given back after the first try: a partition without a leader holds up no
+/// other transaction.
 pub(super) async fn end(
     core: Arc<Core>,
     groups: Arc<Coordinators>,
     coordinator: Handle,
     mut ending: EndOfTransaction,
+    mut turn: Option<OwnedSemaphorePermit>,
 ) {
     let mut changes = core.cluster.changes();
     let mut pause = AGAIN_AFTER;
     loop {
         let mut done = try_once(&core, &groups, &ending).await;
+        drop(turn.take());
         done.sort_unstable();
         ending
             .parts

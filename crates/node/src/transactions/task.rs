@@ -1,6 +1,6 @@
 //! One coordinator: wait for the lead to be settled, read the log, serve, step down.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,11 @@ use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_record::{Batch, Limits};
 use timberline_state::machine::{Machine, Runner};
 use timberline_state::transactions::Transactions as Rules;
-use timberline_state::transactions::api::{Answer, Call, Effect, Input, Settings};
+use timberline_state::transactions::api::{
+    Answer, Call, Effect, EndOfTransaction, Input, Settings,
+};
 use timberline_storage::Log;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::ending::end;
 use super::{Ask, Handle, Transactions};
@@ -23,6 +25,8 @@ use crate::partition::Partition;
 
 /// Inputs that are applied between two batches.
 const BURST_MAX: usize = 1024;
+/// Aborts that are told for the first time, at once. A commit has a call that waits for it, but any number of transactions may time out together.
+const ABORTS_MAX: usize = 32;
 /// Before a coordinator begins again that leads and could not append, or read its log.
 const BACK_OFF: Duration = Duration::from_millis(100);
 const READ_AGAIN: Duration = Duration::from_secs(1);
@@ -78,6 +82,7 @@ pub(super) async fn run(transactions: Weak<Transactions>, partition: Arc<Partiti
         driver: Driver::new(&core, Arc::clone(&partition), term, runner),
         handle,
         calls: HashMap::new(),
+        aborts: VecDeque::new(),
     };
     let why = task.serve(asks).await;
     drop(entered);
@@ -137,6 +142,8 @@ struct Task {
     handle: Handle,
     /// Calls that wait.
     calls: HashMap<Call, oneshot::Sender<Answer>>,
+    /// Those that wait for their turn: one for each id at most.
+    aborts: VecDeque<EndOfTransaction>,
 }
 
 impl Task {
@@ -146,6 +153,7 @@ impl Task {
         let stopped = self.driver.core.lifecycle.reached(Phase::Stopped);
         tokio::pin!(stopped);
         let mut burst = Vec::new();
+        let turns = Arc::new(Semaphore::new(ABORTS_MAX));
         let mut wake_ms = u64::MAX;
         loop {
             let now = self.driver.now();
@@ -179,6 +187,11 @@ impl Task {
                         self.driver.input(input);
                     }
                 }
+                turn = Arc::clone(&turns).acquire_owned(), if !self.aborts.is_empty() => {
+                    if let Some(ending) = self.aborts.pop_front() {
+                        self.tell_parts(ending, turn.ok());
+                    }
+                }
                 () = tokio::time::sleep(wait), if !full => {}
             }
         }
@@ -190,6 +203,12 @@ impl Task {
         self.transactions.busy.lock().insert(number, busy);
     }
 
+    fn tell_parts(&self, ending: EndOfTransaction, turn: Option<OwnedSemaphorePermit>) {
+        let core = Arc::clone(&self.driver.core);
+        let groups = Arc::clone(&self.transactions.groups);
+        tokio::spawn(end(core, groups, self.handle.clone(), ending, turn));
+    }
+
     fn perform(&mut self, effect: Effect) {
         let core = Arc::clone(&self.driver.core);
         let handle = self.handle.clone();
@@ -198,10 +217,8 @@ impl Task {
                 // Whoever asked may have gone.
                 self.calls.remove(&call).map(|call| call.send(answer));
             }
-            Effect::End(ending) => {
-                let groups = Arc::clone(&self.transactions.groups);
-                tokio::spawn(end(core, groups, handle, ending));
-            }
+            Effect::End(ending) if ending.commits => self.tell_parts(ending, None),
+            Effect::End(ending) => self.aborts.push_back(ending),
             Effect::Decided { commits } => core.metrics.transaction_ended(commits),
             Effect::WantIds(count) => {
                 let partition = self.driver.partition.number;

@@ -9,6 +9,7 @@ use timberline_kafka::messages::{
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 
 use super::client::{Client, from_offsets, to_partition};
+use crate::cluster::support::until;
 use crate::e2e::support::TestBroker;
 
 const ID: &str = "billing";
@@ -50,14 +51,22 @@ fn writing((id, epoch): Producer, base_sequence: i32) -> produce::Request {
 }
 
 impl Client {
-    async fn begin_producer(&mut self) -> Producer {
+    async fn init(&mut self, id: &str, transaction_timeout_ms: i32) -> init_producer_id::Response {
         let request = init_producer_id::Request {
-            transactional_id: Some(ID.to_owned()),
-            transaction_timeout_ms: 60_000,
+            transactional_id: Some(id.to_owned()),
+            transaction_timeout_ms,
             ..init_producer_id::Request::default()
         };
+        self.ask(&request, 4).await
+    }
+
+    async fn begin_producer(&mut self) -> Producer {
+        self.begin_as(ID, 60_000).await
+    }
+
+    async fn begin_as(&mut self, id: &str, timeout_ms: i32) -> Producer {
         loop {
-            let told = self.ask(&request, 4).await;
+            let told = self.init(id, timeout_ms).await;
             match told.error_code {
                 0 => return (told.producer_id, told.producer_epoch),
                 // The coordinator begins, or ends what was open.
@@ -68,13 +77,22 @@ impl Client {
     }
 
     /// Adds a partition to the transaction.
-    async fn add(&mut self, (producer_id, producer_epoch): Producer, partition: i32) -> i16 {
+    async fn add(&mut self, producer: Producer, partition: i32) -> i16 {
+        self.add_as(ID, producer, partition).await
+    }
+
+    async fn add_as(
+        &mut self,
+        id: &str,
+        (producer_id, producer_epoch): Producer,
+        partition: i32,
+    ) -> i16 {
         let topic = add_partitions_to_txn::AddPartitionsToTxnTopic {
             name: "t".to_owned(),
             partitions: vec![partition],
         };
         let request = add_partitions_to_txn::Request {
-            transactional_id: ID.to_owned(),
+            transactional_id: id.to_owned(),
             producer_id,
             producer_epoch,
             topics: vec![topic],
@@ -209,4 +227,22 @@ async fn partitions_of_one_request_join_a_transaction_together() {
     assert_eq!(told[0].topics[0].partitions, [0, 1]);
     assert_eq!(kafka.end(producer, true).await, 0);
     assert_eq!(kafka.committed().await, (2, vec![], true));
+}
+
+#[tokio::test]
+async fn more_transactions_time_out_than_are_aborted_at_once() {
+    const IDS: i64 = 700;
+    let (mut broker, mut kafka) = start().await;
+    for number in 0..IDS {
+        let id = number.to_string();
+        let producer = kafka.begin_as(&id, 3_000).await;
+        assert_eq!(kafka.add_as(&id, producer, 0).await, 0);
+    }
+    // The time-outs of those that are still open begin anew, together.
+    drop(kafka);
+    broker.restart().await;
+    until("a marker of each", async || {
+        (broker.offsets("t").await == (0, IDS)).then_some(())
+    })
+    .await;
 }
