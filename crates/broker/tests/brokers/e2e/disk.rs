@@ -10,7 +10,7 @@ use timberline_storage::disk::FaultDisk;
 
 use crate::e2e::support::*;
 
-pub(super) async fn on(disk: &FaultDisk) -> TestBroker {
+pub(crate) async fn on(disk: &FaultDisk) -> TestBroker {
     TestBroker::on(
         Arc::new(disk.clone()),
         PathBuf::from("/data"),

@@ -8,7 +8,7 @@ mod bad_input;
 mod cluster;
 mod console;
 mod consume;
-mod disk;
+pub(crate) mod disk;
 mod groups;
 mod lifecycle;
 mod live;

@@ -4,13 +4,14 @@ use bytes::Bytes;
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_partitions_to_txn, describe_transactions, end_txn, fetch, find_coordinator,
-    init_producer_id, list_transactions, produce,
+    init_producer_id, list_transactions, produce, txn_offset_commit,
 };
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
+use timberline_storage::disk::FaultDisk;
 
 use super::client::{Client, from_offsets, to_partition};
 use crate::cluster::support::until;
-use crate::e2e::support::TestBroker;
+use crate::e2e::support::{TestBroker, batch};
 
 const ID: &str = "billing";
 
@@ -18,7 +19,10 @@ const ID: &str = "billing";
 type Producer = (i64, i16);
 
 async fn start() -> (TestBroker, Client) {
-    let broker = TestBroker::start().await;
+    start_with(TestBroker::start().await).await
+}
+
+async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
     broker.topic("t", 2, &[]).await;
     let mut client = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     let find = find_coordinator::Request {
@@ -105,6 +109,22 @@ impl Client {
         let request = writing(producer, base_sequence);
         let told = self.ask(&request, 9).await;
         told.responses[0].partition_responses[0].error_code
+    }
+
+    async fn commit_offset_of(&mut self, (producer_id, producer_epoch): Producer) -> i16 {
+        let topic = txn_offset_commit::TxnOffsetCommitRequestTopic {
+            name: "t".to_owned(),
+            partitions: vec![txn_offset_commit::TxnOffsetCommitRequestPartition::default()],
+        };
+        let request = txn_offset_commit::Request {
+            transactional_id: ID.to_owned(),
+            group_id: "g".to_owned(),
+            producer_id,
+            producer_epoch,
+            topics: vec![topic],
+            ..txn_offset_commit::Request::default()
+        };
+        self.ask(&request, 5).await.topics[0].partitions[0].error_code
     }
 
     async fn end(&mut self, (producer_id, producer_epoch): Producer, committed: bool) -> i16 {
@@ -245,4 +265,88 @@ async fn more_transactions_time_out_than_are_aborted_at_once() {
         (broker.offsets("t").await == (0, IDS)).then_some(())
     })
     .await;
+}
+
+/// Leaves no space on the disk, and none in what partition 0 has reserved.
+async fn fill_partition(disk: &FaultDisk, kafka: &mut Client) {
+    disk.set_capacity(Some(0));
+    while kafka.put("t", batch(&[""], None)).await.0 == 0 {}
+}
+
+/// The same for the log of a coordinator, with one of its ids.
+async fn fill_coordinator(disk: &FaultDisk, kafka: &mut Client, id: &str) {
+    disk.set_capacity(Some(0));
+    while kafka.init(id, 60_000).await.error_code == 0 {}
+    // It reads its log again.
+    let describe = describe_transactions::Request {
+        transactional_ids: vec![id.to_owned()],
+    };
+    succeeds(async || kafka.ask(&describe, 0).await.transaction_states[0].error_code).await;
+}
+
+async fn succeeds(mut call: impl AsyncFnMut() -> i16) {
+    until("an answer without an error", async || {
+        (call().await == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn each_step_that_finds_the_disk_full_can_be_repeated() {
+    let disk = FaultDisk::new(1);
+    let (broker, mut kafka) = start_with(crate::e2e::disk::on(&disk).await).await;
+    kafka.has_coordinator("g").await;
+    // The last bits of a producer id name its coordinator.
+    let coordinator = kafka.begin_producer().await.0 % 16;
+    let mut other = 0;
+    while kafka.begin_as(&other.to_string(), 60_000).await.0 % 16 != coordinator {
+        other += 1;
+    }
+    let other = other.to_string();
+    let again = Code::CoordinatorNotAvailable.number();
+
+    fill_coordinator(&disk, &mut kafka, &other).await;
+    assert_eq!(kafka.init(ID, 60_000).await.error_code, again);
+    disk.set_capacity(None);
+    let producer = kafka.begin_producer().await;
+
+    fill_coordinator(&disk, &mut kafka, &other).await;
+    assert_eq!(kafka.add(producer, 0).await, again);
+    disk.set_capacity(None);
+    succeeds(async || kafka.add(producer, 0).await).await;
+
+    fill_partition(&disk, &mut kafka).await;
+    let (_, first) = broker.offsets("t").await;
+    assert_eq!(
+        kafka.write(producer, 0).await,
+        Code::KafkaStorageError.number()
+    );
+    disk.set_capacity(None);
+    assert_eq!(kafka.write(producer, 0).await, 0);
+
+    succeeds(async || kafka.commit_offset_of(producer).await).await;
+    disk.set_capacity(Some(0));
+    let mut refused = 0;
+    while refused == 0 {
+        refused = kafka.commit_offset_of(producer).await;
+    }
+    assert_eq!(refused, again);
+    disk.set_capacity(None);
+    succeeds(async || kafka.commit_offset_of(producer).await).await;
+
+    // The decision.
+    fill_coordinator(&disk, &mut kafka, &other).await;
+    assert_eq!(kafka.end(producer, true).await, again);
+    assert_eq!(kafka.committed().await.0, first);
+    disk.set_capacity(None);
+    kafka.begin_as(&other, 60_000).await;
+
+    // The marker: the decision stands, and readers wait.
+    fill_partition(&disk, &mut kafka).await;
+    let (_, marker) = broker.offsets("t").await;
+    assert_eq!(kafka.end(producer, true).await, 0);
+    assert_eq!(kafka.committed().await.0, first);
+    disk.set_capacity(None);
+    succeeds(async || kafka.add(producer, 1).await).await;
+    assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
 }
