@@ -53,13 +53,13 @@ pub(crate) async fn keep<T: Send + Sync + 'static>(
     }
 }
 
+/// The one that has ended must be taken out before the next call.
 async fn first_ended(tasks: &mut Tasks) {
     use std::future::poll_fn;
     use std::pin::Pin;
     use std::task::Poll;
     poll_fn(|context| {
-        let running = tasks.values_mut();
-        let mut running = running.filter(|(_, task)| !task.is_finished());
+        let mut running = tasks.values_mut();
         match running.any(|(_, task)| Pin::new(task).poll(context).is_ready()) {
             true => Poll::Ready(()),
             false => Poll::Pending,
@@ -68,13 +68,16 @@ async fn first_ended(tasks: &mut Tasks) {
     .await;
 }
 
-/// Whether one that should run has ended.
+/// Takes out all that have ended. Whether one of them should run.
 fn start_missing(
     core: &Core,
     topic: &str,
     begin: &dyn Fn(Arc<Partition>, u64) -> BoxFuture<'static, ()>,
     tasks: &mut Tasks,
 ) -> bool {
+    let finished: Tasks = tasks
+        .extract_if(|_, (_, task)| task.is_finished())
+        .collect();
     let Some(topic) = core.directory.by_name(topic) else {
         return false;
     };
@@ -82,19 +85,12 @@ fn start_missing(
     for partition in topic.hosted() {
         let lead = partition.lead();
         let number = partition.number;
-        let running = tasks.get(&number);
-        if !lead.here {
+        if !lead.here || tasks.contains_key(&number) {
             continue;
         }
-        if let Some((term, task)) = running {
-            if !task.is_finished() {
-                continue;
-            }
-            if *term == lead.term {
-                ended = true;
-                tasks.remove(&number);
-                continue;
-            }
+        if finished.get(&number).is_some_and(|one| one.0 == lead.term) {
+            ended = true;
+            continue;
         }
         let task = begin(partition, lead.term);
         let task = async move {
