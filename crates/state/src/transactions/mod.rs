@@ -43,6 +43,8 @@ const STOCK: usize = 16;
 /// How long it may take until it is written down that every part has heard of an end. Nobody waits for that: a successor that does not know tells
 /// them again, and they take it once.
 const SETTLED_WITHIN_MS: u64 = 100;
+/// Deadlines that one tick sees to. Its thread also carries beats between brokers.
+const DUE_MAX: usize = 64;
 /// Between two looks for ids that nobody uses any more.
 const SWEEP_EVERY_MS: u64 = 600_000;
 
@@ -614,9 +616,11 @@ impl Machine for Transactions {
     }
 
     fn tick(&mut self, now: Now) {
-        while let Some((at, name)) = self.deadlines.first().cloned()
-            && at <= now.mono_ms
-        {
+        for _ in 0..DUE_MAX {
+            let due = self.deadlines.first().filter(|(at, _)| *at <= now.mono_ms);
+            let Some((_, name)) = due.cloned() else {
+                break;
+            };
             self.deadlines.pop_first();
             self.give_up_waiting(now, &name);
             let is_late =

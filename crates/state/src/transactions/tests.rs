@@ -594,3 +594,32 @@ fn a_transaction_with_all_parts_that_it_may_have_takes_no_more_and_ends() {
     world.settle();
     assert_eq!(world.answers[&commit], Answer::Producer(producer));
 }
+
+#[test]
+fn transactions_that_time_out_together_are_aborted_over_several_ticks() {
+    let mut world = World::new();
+    for number in 0..=DUE_MAX {
+        let name: Arc<str> = number.to_string().into();
+        let begun = world.call(|call| Input::Init {
+            call,
+            name: Arc::clone(&name),
+            timeout_ms: 10_000,
+            returning: None,
+            is_admitted: false,
+        });
+        let Some(Answer::Producer(producer)) = begun else {
+            panic!("{begun:?}");
+        };
+        world.begin(|call| Input::Add {
+            call,
+            name,
+            producer,
+            parts: vec![part(0)],
+        });
+    }
+    world.pass(10_000);
+    assert_eq!(world.endings.len(), DUE_MAX);
+    assert!(world.machine.deadline_ms() <= world.now.mono_ms);
+    world.pass(0);
+    assert_eq!(world.endings.len(), DUE_MAX + 1);
+}
