@@ -8,10 +8,13 @@ import org.apache.flink.configuration.CheckpointingOptions;
 import org.apache.flink.configuration.Configuration;
 import org.apache.flink.configuration.JobManagerOptions;
 import org.apache.flink.configuration.RestOptions;
+import org.apache.flink.configuration.RestartStrategyOptions;
 import org.apache.flink.configuration.StateRecoveryOptions;
 import org.apache.flink.configuration.TaskManagerOptions;
+import org.apache.flink.connector.base.DeliveryGuarantee;
 import org.apache.flink.connector.file.sink.FileSink;
 import org.apache.flink.connector.kafka.sink.KafkaSink;
+import org.apache.flink.connector.kafka.sink.KafkaSinkBuilder;
 import org.apache.flink.connector.kafka.source.KafkaSource;
 import org.apache.flink.connector.kafka.source.enumerator.initializer.OffsetsInitializer;
 import org.apache.flink.core.fs.Path;
@@ -22,7 +25,9 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 
 /**
  * Flink BOOTSTRAP TOPIC HOME [CHECKPOINT]: the numbers of a topic into files below HOME, and the sum of those with the same last digit into the topic
- * `digit-sums` with each new value. Goes on until it is killed.
+ * `digit-sums` with each new value. The numbers also go into the topic `flink-copies`, in transactions. Goes on until it is killed.
+ *
+ * The property `timeout.ms` is the time-out of transactions. Without it that is Flink's default, and the first failure ends the job.
  */
 class Flink {
     public static void main(String[] arguments) throws Exception {
@@ -35,6 +40,10 @@ class Flink {
         options.set(TaskManagerOptions.BIND_HOST, "127.0.0.1");
         if (arguments.length > 3) {
             options.set(StateRecoveryOptions.SAVEPOINT_PATH, "file://" + arguments[3]);
+        }
+        String timeout = System.getProperty("timeout.ms");
+        if (timeout == null) {
+            options.set(RestartStrategyOptions.RESTART_STRATEGY, "none");
         }
         StreamExecutionEnvironment flink = StreamExecutionEnvironment.createLocalEnvironment(2, options);
 
@@ -58,6 +67,15 @@ class Flink {
                         .setRecordSerializer((one, context, at) ->
                                 new ProducerRecord<>("digit-sums", one.f0.getBytes(), ("" + one.f1).getBytes()))
                         .build());
+        KafkaSinkBuilder<String> copies = KafkaSink.<String>builder()
+                .setBootstrapServers(arguments[0])
+                .setDeliveryGuarantee(DeliveryGuarantee.EXACTLY_ONCE)
+                .setTransactionalIdPrefix("flink")
+                .setRecordSerializer((number, context, at) -> new ProducerRecord<>("flink-copies", number.getBytes(), number.getBytes()));
+        if (timeout != null) {
+            copies.setProperty("transaction.timeout.ms", timeout);
+        }
+        numbers.sinkTo(copies.build());
         flink.execute();
     }
 }
