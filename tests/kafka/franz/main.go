@@ -3,6 +3,7 @@
 //	franz write BOOTSTRAP TOPIC FROM TO
 //	franz read BOOTSTRAP TOPIC GROUP       until nothing came for five seconds
 //	franz transact BOOTSTRAP TOPIC FROM TO  the same numbers in transactions, some of which are aborted first
+//	franz steps BOOTSTRAP                  the client of mishaps/stories.py
 //	franz load                             the client of `timberline drill --client`
 package main
 
@@ -33,10 +34,12 @@ func main() {
 		transact(args[1], args[2], number(args[3]), number(args[4]))
 	case len(args) == 4 && args[0] == "read":
 		read(args[1], args[2], args[3])
+	case len(args) == 2 && args[0] == "steps":
+		steps(args[1])
 	case len(args) == 1 && args[0] == "load":
 		load()
 	default:
-		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP | load")
+		log.Fatal("franz write|transact BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP | steps BOOTSTRAP | load")
 	}
 }
 

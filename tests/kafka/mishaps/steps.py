@@ -1,0 +1,64 @@
+"""steps.py BOOTSTRAP: librdkafka takes the steps that stories.py describes."""
+
+import sys
+
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+
+PATIENCE_S = 60
+
+
+class Steps:
+    def __init__(self, bootstrap: str) -> None:
+        self.options = {"bootstrap.servers": bootstrap}
+
+    def init(self, name: str, timeout_ms: str) -> None:
+        options = {"transactional.id": name, "transaction.timeout.ms": timeout_ms, "debug": "eos,msg"}
+        self.producer = Producer({**self.options, **options})
+        self.producer.init_transactions(PATIENCE_S)
+
+    def begin(self) -> None:
+        self.producer.begin_transaction()
+
+    def send(self, topic: str, partitions: str, value: str) -> None:
+        fates = []
+        if int(partitions) > 1:
+            # It refuses partitions that it has not heard of.
+            self.producer.list_topics(topic, PATIENCE_S)
+        for partition in range(int(partitions)):
+            self.producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: fates.append(error))
+        self.producer.flush()
+        if error := next(filter(None, fates), None):
+            raise KafkaException(error)
+
+    def visit(self, topic: str, instance: str | None = None) -> None:
+        options = {"group.id": topic, "group.instance.id": instance, "enable.auto.commit": False}
+        consumer = Consumer({**self.options, **options})
+        consumer.subscribe([topic])
+        while not consumer.assignment():
+            consumer.poll(0.05)
+        self.member = consumer.consumer_group_metadata()
+        consumer.close()
+
+    def offsets(self, topic: str) -> None:
+        self.producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1)], self.member, PATIENCE_S)
+
+    def commit(self) -> None:
+        self.producer.commit_transaction(PATIENCE_S)
+
+    def abort(self) -> None:
+        self.producer.abort_transaction(PATIENCE_S)
+
+
+if __name__ == "__main__":
+    steps = Steps(sys.argv[1])
+    for line in sys.stdin:
+        step, *arguments = line.split()
+        try:
+            getattr(steps, step)(*arguments)
+            print("ok", flush=True)
+        except (KafkaException, SystemError) as error:
+            # A fatal error during a flush comes wrapped.
+            cause = error
+            while cause.__cause__:
+                cause = cause.__cause__
+            print(f"{cause.args[0].name()}: {cause.args[0].str()}", flush=True)
