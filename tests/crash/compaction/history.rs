@@ -195,7 +195,9 @@ impl History {
             Ok(()) => {}
             Err(Failure::Violation(why)) => return Err(why),
             Err(_) if self.replicas.iter().any(has_stopped) => {}
-            Err(Failure::Storage(Error::StorageFull { .. })) if self.replicas[at].is_full => {
+            Err(Failure::Storage(Error::StorageFull { .. }))
+                if self.replicas.iter().any(|one| one.is_full) =>
+            {
                 self.count("full disks")
             }
             Err(Failure::Storage(Error::Damaged { .. })) if self.rotting == (at, true) => {

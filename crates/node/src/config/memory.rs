@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(config.fit_into(16 << 30), []);
         assert_eq!(config, BrokerConfig::default());
         let lowered = config.fit_into(MEMORY_MIN);
-        assert_eq!(lowered.len(), 7, "{lowered:?}");
+        assert_eq!(lowered.len(), 8, "{lowered:?}");
         let sum = config.limits.broker_in_flight_bytes.0 + config.kafka.receive_bytes.0;
         assert!(sum <= MEMORY_MIN / 2);
         assert_eq!(config.fit_into(MEMORY_MIN), []);

@@ -752,6 +752,7 @@ pub(crate) async fn hello(
         broker_id: broker,
         directory_id: vec![7; 16].into(),
         boot: 1,
+        boot_id: 1,
         lane: pb::PeerLane::Prompt.into(),
         version_min: 3,
         version_max: 3,
