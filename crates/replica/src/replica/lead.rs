@@ -28,6 +28,7 @@ impl<O: Outside> Replica<O> {
         // A candidate was in this term before.
         if lead.here && !(before.here && before.term == lead.term) {
             self.led_from = self.log().last_index();
+            self.missing.begin_leading(around.now.at);
             self.look_who_is_in_sync(around);
         }
         around.outside.tell_lead(&self.partition, lead);

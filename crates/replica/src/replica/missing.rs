@@ -72,6 +72,12 @@ impl Missing {
         }
     }
 
+    /// A leadership begins here. What was refused a while ago may have been written by another leader, and would never come.
+    pub(super) fn begin_leading(&mut self, now: Instant) {
+        self.0
+            .retain(|_, refused| now.duration_since(refused.since) < PATIENCE);
+    }
+
     /// A batch of the producer was written: what was missing came before it.
     pub(super) fn written(&mut self, id: i64) {
         if !self.0.is_empty() {
@@ -143,6 +149,18 @@ mod tests {
         assert_eq!(missing.may_come(&batch(7, 1, 2), now), Some(true));
         missing.written(7);
         assert_eq!(missing.may_come(&batch(7, 1, 2), now), None);
+    }
+
+    #[test]
+    fn a_new_leader_waits_only_for_what_it_has_just_refused() {
+        let mut missing = Missing::default();
+        let now = Instant::now();
+        let later = now + PATIENCE;
+        missing.refused(&batch(7, 0, 5), now);
+        missing.refused(&batch(8, 0, 5), later);
+        missing.begin_leading(later);
+        assert_eq!(missing.may_come(&batch(7, 0, 6), later), None);
+        assert_eq!(missing.may_come(&batch(8, 0, 6), later), Some(true));
     }
 
     #[test]
