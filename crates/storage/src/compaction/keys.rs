@@ -2,6 +2,7 @@
 //!
 //! A general hash map would need twice as much: it rounds its size up to a power of two, and pads its entries.
 
+use timberline_record::{Result, Unpacked};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Four words of the hash, then the offset counted from [`KeyMap::before`]; 0 there: the slot is free.
@@ -9,6 +10,8 @@ type Slot = [u32; 5];
 
 /// Of 100 slots so many are used at most: probing is linear.
 const LOAD_PERCENT: usize = 80;
+/// More slots would push each other out of the cache.
+const PREFETCHED_MAX: usize = 8192;
 
 /// Open addressing; nothing is ever removed.
 pub(super) struct KeyMap {
@@ -57,11 +60,32 @@ impl KeyMap {
         (distance > 0).then(|| before + i64::from(distance))
     }
 
-    /// Where the key is, or would go. Some slot is always free.
-    fn slot_of(&self, key: &[u8]) -> (usize, [u32; 4]) {
+    /// Brings the slots of a batch's keys into the processor's cache. In a tight loop the misses overlap; one by one they are half of a pass.
+    pub(super) fn prefetch(&self, batch: &Unpacked<'_>) -> Result<()> {
+        let mut firsts = Vec::new();
+        batch.for_each(|record| {
+            if firsts.len() < PREFETCHED_MAX {
+                firsts.extend(record.key.map(|key| self.first_slot(key).0));
+            }
+        })?;
+        // Probing often goes on into the next cache line.
+        let read =
+            |&at: &usize| self.slots[at][0] ^ self.slots[(at + 2).min(self.slots.len() - 1)][4];
+        std::hint::black_box(firsts.iter().map(read).fold(0, u32::wrapping_add));
+        Ok(())
+    }
+
+    /// Where probing for a key begins, and its hash.
+    fn first_slot(&self, key: &[u8]) -> (usize, [u32; 4]) {
         let hash = xxh3_128_with_seed(key, self.seed);
         let words = [0, 32, 64, 96].map(|shift| (hash >> shift) as u32);
-        let mut at = (((hash >> 64) * self.slots.len() as u128) >> 64) as usize;
+        let at = (((hash >> 64) * self.slots.len() as u128) >> 64) as usize;
+        (at, words)
+    }
+
+    /// Where the key is, or would go. Some slot is always free.
+    fn slot_of(&self, key: &[u8]) -> (usize, [u32; 4]) {
+        let (mut at, words) = self.first_slot(key);
         while self.slots[at][4] != 0 && self.slots[at][..4] != words {
             at = if at + 1 == self.slots.len() {
                 0

@@ -75,6 +75,12 @@ impl Rule {
         }
     }
 
+    fn unpack<'a>(&self, batch: &'a [u8]) -> Result<Unpacked<'a>> {
+        let records = Unpacked::of(batch)?;
+        self.keys.prefetch(&records)?;
+        Ok(records)
+    }
+
     /// Notes the keys of a batch.
     pub(super) fn learn(&mut self, batch: &[u8], options: &StoreOptions) -> Result<()> {
         let header = BatchHeader::decode(batch)?;
@@ -84,7 +90,7 @@ impl Rule {
         if is_outside || is_marker || is_aborted {
             return Ok(());
         }
-        Unpacked::of(batch)?.for_each(|record| {
+        self.unpack(batch)?.for_each(|record| {
             if let Some(key) = record.key
                 && (self.from..self.goal.seen).contains(&record.offset)
                 && !self.keys.insert(key, record.offset)
@@ -104,7 +110,9 @@ impl Rule {
         }
         let left = match self.aborted.has(&header) && !planted(options, Bug::KeepAborted) {
             true => Retained::Nothing,
-            false => Unpacked::of(batch)?.retain(|record| self.stays(&header, record, options))?,
+            false => self
+                .unpack(batch)?
+                .retain(|record| self.stays(&header, record, options))?,
         };
         let is_last =
             header.next_offset() >= self.goal.seen && !planted(options, Bug::DropLastBatch);
