@@ -250,6 +250,9 @@ impl PeerHandler for Reception {
             };
             self.cluster
                 .check_start(hello.broker_id, hello.directory, start)?;
+            if let Some(peers) = self.cluster.peers() {
+                peers.journals().check(hello)?;
+            }
         }
         let registered = known.map(|known| known.directory);
         let trusted = self.identity.trusted_directory(hello.broker_id);

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use parking_lot::MutexGuard;
@@ -290,6 +291,7 @@ impl Store {
             let mut journal = self.inner.journal.lock();
             journal.in_flight = false;
             journal.synced_seq = cycle.seq;
+            self.inner.synced_cycle.store(cycle.seq, Ordering::Relaxed);
             journal.closed = cycle.closing;
             journal.cycles += 1;
             journal.scratch = cycle.bytes;

@@ -304,6 +304,8 @@ fn assemble(
     Store {
         inner: Arc::new(Inner {
             logs: RwLock::new(logs),
+            recovered_cycle: found.scan.seq,
+            synced_cycle: found.scan.seq.into(),
             journal: Mutex::new(Journal {
                 ring: Ring::new(found.ring.file().clone(), found.ring.len(), head),
                 head,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
@@ -38,6 +38,9 @@ pub(crate) struct Inner {
     pub(crate) checkpoints: Mutex<Checkpoints>,
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
+    pub(crate) recovered_cycle: u64,
+    /// The journal's `synced_seq`, for those that can't wait for its lock.
+    pub(crate) synced_cycle: AtomicU64,
     /// Held as long as anything of the store lives.
     pub(crate) lock: DirLock,
 }
@@ -214,6 +217,16 @@ impl Store {
         self.shared().wake.notify_one();
         self.shared().wake_upkeep.notify_one();
         Ok(())
+    }
+
+    /// The number of the last cycle that this start found in the journal.
+    pub fn recovered_cycle(&self) -> u64 {
+        self.inner.recovered_cycle
+    }
+
+    /// The number of the last cycle that is synced: the next start finds it, or a later one. Never blocks.
+    pub fn synced_cycle(&self) -> u64 {
+        self.inner.synced_cycle.load(Ordering::Relaxed)
     }
 
     /// Whether all replicas that are removed by now stay so, whatever happens.

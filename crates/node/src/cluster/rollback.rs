@@ -7,7 +7,9 @@
 //! - This broker compares it with the first metadata that are confirmed. Until then no replica of a topic votes here, and only then the
 //!   start is registered.
 //!
-//! Not noticed: a copy that was started more often than the directory before it was, without a broker that knows it.
+//! A copy that was made while the broker ran knows the latest start. Brokers that ran beside it refuse it by its journal (`peer::journals`).
+//!
+//! Not noticed: such a copy when none of them runs any more, and a copy that was started more often than the directory before it was, without a broker that knows it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +25,8 @@ use crate::shard::Work;
 pub(crate) const OLDER_COPY: &str =
     "replicas here take part again when others have told what they lost";
 
+const REFUSED: &str = "the data directory is an older copy: another broker knows more of it";
+
 impl Core {
     /// Compares this start with what the metadata here know, which were just confirmed; the first time.
     pub(crate) fn judge_start(&self) {
@@ -35,10 +39,15 @@ impl Core {
             let me = me.filter(|me| me.directory == self.store.directory_id());
             me.map_or_else(Boot::default, |me| me.boot)
         };
-        if let Err(error) = self.boot.check(known) {
-            tracing::error!(why = error.message, "{OLDER_COPY}");
+        let was_refused = self.cluster.peers().is_some_and(Peers::is_older);
+        let why = match self.boot.check(known) {
+            Err(error) => Some(error.message),
+            Ok(()) => was_refused.then(|| REFUSED.to_owned()),
+        };
+        if let Some(why) = why {
+            tracing::error!(why, "{OLDER_COPY}");
             self.cluster.peers().map(Peers::note_older);
-            let why: Arc<str> = error.message.into();
+            let why: Arc<str> = why.into();
             self.metadata.doubt(&why);
             // The metadata's replica has all that is committed: that was just confirmed.
             let logs = self.store.logs().into_iter();

@@ -84,6 +84,8 @@ pub(crate) struct ShardBeats {
     shards: u16,
     /// A bit for each.
     alive: [u8; SHARDS_MAX as usize / 8],
+    /// The last cycle of the broker's journal that was synced then; 0: it does not say.
+    pub(super) synced_cycle: u64,
 }
 
 impl ShardBeats {
@@ -170,6 +172,7 @@ pub(super) fn to_wire(
         beats: beats.into(),
         shards: shard_beats.shards.into(),
         shard_beats: shard_beats.to_wire(),
+        synced_cycle: shard_beats.synced_cycle,
         connected,
     }
 }
@@ -372,7 +375,10 @@ pub(super) fn read_batch(bytes: Bytes) -> Result<Received, ApiError> {
     let messages = batch.messages.into_iter().map(from_wire);
     let mut messages: Vec<Envelope> = messages.collect::<Result<_, _>>()?;
     read_beats(&batch.beats, &mut messages)?;
-    let shard_beats = ShardBeats::from_wire(batch.shards, &batch.shard_beats)?;
+    let shard_beats = ShardBeats {
+        synced_cycle: batch.synced_cycle,
+        ..ShardBeats::from_wire(batch.shards, &batch.shard_beats)?
+    };
     Ok(Received {
         messages,
         shard_beats,

@@ -48,6 +48,8 @@ pub(crate) struct Hello {
     pub(crate) boot: u64,
     /// Tells this start from one of a copy; 0: it does not say.
     pub(crate) boot_id: u64,
+    /// The last cycle that this start found in the journal; 0: it does not say.
+    pub(crate) recovered_cycle: u64,
     /// It knows that its directory is an older copy.
     pub(crate) is_older: bool,
     /// Where it stands.
@@ -78,6 +80,7 @@ impl Hello {
             receiver_broker_id: receiver,
             peer_address: self.address.clone(),
             boot_id: self.boot_id,
+            recovered_cycle: self.recovered_cycle,
             is_older: self.is_older,
         }
     }
@@ -126,6 +129,7 @@ impl Hello {
             directory,
             boot: hello.boot,
             boot_id: hello.boot_id,
+            recovered_cycle: hello.recovered_cycle,
             is_older: hello.is_older,
             rack: hello.rack,
             address: hello.peer_address,

@@ -23,6 +23,7 @@ mod connection;
 mod convert;
 mod handler;
 mod hello;
+mod journals;
 mod lane;
 mod limits;
 mod link;
@@ -92,6 +93,8 @@ pub(crate) struct PeerIdentity {
     pub(crate) boot: u64,
     /// Tells this start from one of a copy of the directory.
     pub(crate) boot_id: u64,
+    /// The last cycle that this start found in the journal.
+    pub(crate) recovered_cycle: u64,
     /// HOST:PORT where others reach it.
     pub(crate) address: String,
     /// The newest version of this protocol that it speaks.
@@ -176,6 +179,7 @@ struct Shared {
     closed: watch::Sender<bool>,
     /// The directory here is an older copy.
     is_older: AtomicBool,
+    journals: journals::Journals,
 }
 
 #[derive(Clone)]
@@ -202,6 +206,7 @@ impl Peers {
                 counters: Arc::default(),
                 closed: watch::Sender::new(false),
                 is_older: AtomicBool::new(false),
+                journals: journals::Journals::default(),
             }),
         }
     }
@@ -337,13 +342,14 @@ impl Peers {
 
     /// Tells all brokers which shards are alive, by the prompt lane, at the interval at which they say so. While a broker is known
     /// to be down, it is told nothing.
-    pub(crate) async fn keep_beating(self, interval: Duration) {
+    pub(crate) async fn keep_beating(self, interval: Duration, synced_cycle: impl Fn() -> u64) {
         let mut beat = tokio::time::interval(interval);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             beat.tick().await;
             // Shards have clocks of their own: a beat may come just too late for the last message and early for the next.
-            let alive = self.shared.turning.within(interval * 3 / 2);
+            let mut alive = self.shared.turning.within(interval * 3 / 2);
+            alive.synced_cycle = synced_cycle();
             if alive.is_empty() {
                 continue;
             }
@@ -493,6 +499,16 @@ impl Peers {
         !self.shared.is_older.swap(true, Ordering::Relaxed)
     }
 
+    /// Whether this directory is known to be an older copy.
+    pub(crate) fn is_older(&self) -> bool {
+        self.shared.is_older.load(Ordering::Relaxed)
+    }
+
+    /// How far the journals of the others have come.
+    pub(crate) fn journals(&self) -> &journals::Journals {
+        &self.shared.journals
+    }
+
     /// What is spoken, and what could be.
     pub(crate) fn versions(&self) -> Versions {
         let newest = self.newest_version();
@@ -578,7 +594,8 @@ impl Peers {
             directory: identity.directory,
             boot: identity.boot,
             boot_id: identity.boot_id,
-            is_older: self.shared.is_older.load(Ordering::Relaxed),
+            recovered_cycle: identity.recovered_cycle,
+            is_older: self.is_older(),
             rack: identity.rack.clone(),
             address: identity.address.clone(),
             lane,

@@ -242,6 +242,8 @@ impl Receiver {
                 .messages(self.hello.broker_id, batch.messages);
         }
         if !batch.shard_beats.is_empty() {
+            let journals = self.service.peers.journals();
+            journals.note(&self.hello, batch.shard_beats.synced_cycle);
             self.service
                 .handler
                 .shard_beats(self.hello.broker_id, batch.shard_beats);

@@ -127,7 +127,11 @@ pub(super) async fn run(
     tasks.push(tokio::spawn(Arc::clone(&core.cluster).keep_telling()));
     if let Some(peers) = core.cluster.peers() {
         let interval = TICK * timing(&core.config).beat_ticks as u32;
-        tasks.push(tokio::spawn(peers.clone().keep_beating(interval)));
+        let store = core.store.clone();
+        let beating = peers
+            .clone()
+            .keep_beating(interval, move || store.synced_cycle());
+        tasks.push(tokio::spawn(beating));
     }
     tasks.push(tokio::spawn(Arc::clone(&core).keep_current()));
     tasks.push(tokio::spawn(clocks::run(Arc::clone(&core))));
@@ -201,6 +205,7 @@ impl Basis {
                 directory: data,
                 boot: boot.number,
                 boot_id: boot.id,
+                recovered_cycle: store.recovered_cycle(),
                 address: addresses.peer.clone(),
                 version: VERSION_MAX,
             };

@@ -1004,6 +1004,9 @@ pub struct PeerHello {
     /// The sender knows that its directory went back to an older copy: its replicas do not vote before they are made good.
     #[prost(bool, tag = "13")]
     pub is_older: bool,
+    /// The last cycle that this start found in the journal; 0: it does not say.
+    #[prost(uint64, tag = "14")]
+    pub recovered_cycle: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerAnswer {
@@ -1061,6 +1064,9 @@ pub struct PeerBatch {
     /// Brokers that the sender is connected to, itself included. Empty: it says nothing about that now.
     #[prost(int32, repeated, tag = "6")]
     pub connected: ::prost::alloc::vec::Vec<i32>,
+    /// With shard_beats: the last cycle of the sender's journal that is synced; 0: it does not say.
+    #[prost(uint64, tag = "7")]
+    pub synced_cycle: u64,
 }
 /// Who leads a partition; the highest term wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

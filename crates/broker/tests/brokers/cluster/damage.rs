@@ -281,3 +281,44 @@ async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledge
     is_whole(cluster.at(1)).await;
     cluster.in_sync("t", 3).await;
 }
+
+/// The copy knows the latest start: only its journal tells that it is older.
+#[tokio::test]
+async fn a_snapshot_of_a_running_broker_does_not_vote_away_what_it_had_acknowledged() {
+    let mut cluster = Cluster::start(5).await;
+    cluster.topic("t", 1, 3).await;
+    let put_some = async |cluster: &Cluster, range: std::ops::Range<usize>| {
+        let leader = cluster.settled_leader("t", 0).await;
+        for n in range {
+            let request = once("t", 0, &value(n), None);
+            put(cluster.at(leader).channel(), request).await.unwrap();
+        }
+    };
+    put_some(&cluster, 0..10).await;
+    cluster.in_sync("t", 3).await;
+    let leader = cluster.settled_leader("t", 0).await;
+    let mut followers = cluster.leader("t", 0).await.in_sync;
+    followers.retain(|id| *id != leader);
+    let (restored, away) = (followers[0], followers[1]);
+    let copy = cluster.at(restored).disk.fork(7);
+    cluster.at_mut(away).crash(false).await;
+    put_some(&cluster, 10..20).await;
+    // Heartbeats go to the two that stay.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.at_mut(leader).crash(false).await;
+    cluster.at_mut(restored).crash(false).await;
+    cluster.at_mut(restored).disk = copy;
+    let two = cluster
+        .members
+        .values_mut()
+        .filter(|one| followers.contains(&one.id));
+    for started in futures::future::join_all(two.map(Member::start)).await {
+        started.unwrap();
+    }
+    // Time for an election.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster.start_all().await;
+    let all: Vec<(i64, String)> = (0..20).map(|n| (n as i64, value(n))).collect();
+    assert_eq!(cluster.read("t", 0).await, all);
+    cluster.in_sync("t", 3).await;
+}

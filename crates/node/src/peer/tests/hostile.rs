@@ -19,6 +19,7 @@ fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
         directory: identity.directory,
         boot: identity.boot,
         boot_id: identity.boot_id,
+        recovered_cycle: 0,
         is_older: false,
         rack: String::new(),
         address: String::new(),

@@ -306,6 +306,7 @@ impl Node {
             directory: Uuid::from_u128(broker_id as u128),
             boot: 1,
             boot_id: 0,
+            recovered_cycle: 0,
             address: String::new(),
             version: VERSION_MAX,
         }
