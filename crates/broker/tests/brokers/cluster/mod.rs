@@ -6,6 +6,7 @@
 
 pub(crate) mod support;
 
+mod copies;
 mod currency;
 mod cut;
 mod damage;
