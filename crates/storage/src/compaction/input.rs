@@ -22,8 +22,14 @@ pub(super) struct Input {
 impl Input {
     pub(super) fn open(log: &Log, file: Stretch) -> Result<Input> {
         let first = file.segment.first;
+        let handle = match file.segment.handle(&log.shared) {
+            Err(_) if file.segment.is_deleted() => Err(Error::Released {
+                what: file.segment.name(),
+            }),
+            opened => opened,
+        }?;
         Ok(Input {
-            handle: file.segment.handle(&log.shared)?,
+            handle,
             file,
             pos: FIRST_FRAME,
             before: Some((first.index, first.next_offset, first.chain)),
