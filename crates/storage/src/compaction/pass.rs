@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use timberline_record::Retained;
 
-use super::Reached;
 use super::input::Input;
 use super::output::Output;
 use super::rule::{AbortedRanges, Rule, Tally};
+use super::{Goal, Reached};
 use crate::error::{Error, Result};
 use crate::frame::{FrameHeader, chain_seed};
 use crate::log::Log;
@@ -22,6 +22,8 @@ const MERGED_SEGMENTS_MAX: u64 = 8;
 pub struct Pass {
     log: Arc<Log>,
     rule: Rule,
+    /// The rule's goal, if all keys fit.
+    decided: Goal,
     phase: Phase,
     /// The files up to this entry are done in this phase.
     done_index: u64,
@@ -58,6 +60,7 @@ impl Log {
         Some(Pass {
             log: self.clone(),
             rule: Rule::new(from, state.decision.goal, memory_bytes, seed),
+            decided: state.decision.goal,
             phase: Phase::Learn(from),
             done_index: 0,
             input: None,
@@ -71,7 +74,7 @@ impl Pass {
     /// Works off about a MiB; returns the bytes that it read and wrote, or `None` when the pass is over. Blocking.
     ///
     /// # Errors
-    /// [`Error::Damaged`], [`Error::StorageFull`], [`Error::Released`] when the log was replaced or removed, I/O errors. The pass is
+    /// [`Error::Damaged`], [`Error::StorageFull`], [`Error::Released`] when the log or a file of it went, I/O errors. The pass is
     /// over then, and the log reads right.
     pub fn step(&mut self) -> Result<Option<u64>> {
         let done = self
@@ -218,9 +221,11 @@ impl Pass {
     fn finish(&mut self) -> Result<()> {
         self.phase = Phase::Done;
         let (goal, tally) = (self.rule.goal, self.rule.tally);
+        // Short of the decision, files may be further than the goal: repaired ones, and those found without tables.
+        let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
         self.claim.reach(Reached {
             goal,
-            digest: (self.log.log_start() <= goal.start).then_some(tally.digest),
+            digest: is_comparable.then_some(tally.digest),
             first_tombstone: tally.first_tombstone.min(goal.seen),
         })
     }

@@ -96,7 +96,8 @@ impl Decision {
 pub struct Reached {
     /// The decision's, or less where the keys did not fit into memory.
     pub goal: Goal,
-    /// Of the records from `goal.start` to `goal.seen`, before compression. `None`: some were trimmed or repaired meanwhile.
+    /// Of the records from `goal.start` to `goal.seen`, before compression. `None`: some were trimmed or repaired meanwhile, or
+    /// the pass fell short of its decision.
     pub digest: Option<u128>,
     /// No tombstone or marker is left below this offset.
     pub first_tombstone: i64,
