@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::output::Output;
-use super::{CompactionReport, Reached};
+use super::{CompactionReport, Goal, Reached};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::frame::{FrameFault, FrameHeader};
@@ -166,7 +166,16 @@ impl Repair {
 
     fn check_source(&self, source: &CompactionReport, file: &Stretch) -> Result<()> {
         let (own, theirs) = (self.log.compaction(), source.state);
-        let is_as_far = theirs.reached.goal.covers(&own.reached.goal)
+        // Where it has no tombstones it is as far as if it had dropped them.
+        let done = Goal {
+            forget: theirs
+                .reached
+                .goal
+                .forget
+                .max(theirs.reached.first_tombstone),
+            ..theirs.reached.goal
+        };
+        let is_as_far = done.covers(&own.reached.goal)
             && theirs.reached.goal.seen >= own.decision.cleaned.offset
             || self.log.shared.has_bug(Bug::RepairFromAny);
         let has_all =
