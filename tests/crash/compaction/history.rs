@@ -89,6 +89,8 @@ struct History {
     older_copy: Option<(usize, FaultDisk)>,
     /// The entry that each replica needs before readers come to it.
     serves_from: [u64; REPLICAS],
+    /// What each had committed when it lost both tables. In the product it serves nobody before it knows that again.
+    forgotten_commit: [u64; REPLICAS],
     met: BTreeMap<&'static str, u64>,
 }
 
@@ -173,6 +175,7 @@ impl History {
             rotting: (0, false),
             older_copy: None,
             serves_from: [0; REPLICAS],
+            forgotten_commit: [0; REPLICAS],
             met: BTreeMap::new(),
             rng,
         })
@@ -429,6 +432,7 @@ impl History {
                 Ok(Ok(false)) => continue,
                 Ok(Ok(true)) if reader.began_ms == self.now => break,
                 Ok(Ok(true)) => self.count("tables that were read"),
+                Ok(Err(_)) if log.commit_index() < self.forgotten_commit[at] => {}
                 Ok(Err(why)) => return Err(why.into()),
                 Err(Error::Uncleaned { .. }) => self.count("reads that were refused"),
                 Err(Error::OffsetOutOfRange { .. }) => {}
@@ -569,6 +573,9 @@ impl History {
             &["table.1"],
             &["table.0", "table.1"][..1 + usize::from(both)],
         ]);
+        if names.len() == 2 {
+            self.forgotten_commit[at] = self.replicas[at].log.commit_index();
+        }
         self.count("lost tables");
         Ok(self.restart(at, |disk| {
             names.iter().for_each(|name| {
@@ -586,8 +593,8 @@ impl History {
                 self.serves_from[at] = self.entries.len() as u64;
                 // Readers begin there before it has compacted.
                 self.readers = Default::default();
-                self.follow(at)?;
-                (0..READERS).try_for_each(|_| self.read(at))?;
+                self.act(at, History::follow)?;
+                (0..READERS).try_for_each(|_| self.act(at, History::read))?;
             }
             None => {
                 let (mut copy, seed) = (None, self.rng.next());
@@ -631,9 +638,12 @@ impl History {
         }
         for (at, replica) in self.replicas.into_iter().enumerate() {
             let (disk, log) = (replica.disk.clone(), &replica.log);
-            self.model
-                .check_at_rest(log)
-                .map_err(|why| format!("r{at}: {why}; {:?}", log.compaction()))?;
+            self.model.check_at_rest(log).map_err(|why| {
+                format!(
+                    "r{at}: {why}; {:?}",
+                    (log.quarantined(), log.unproven(), log.compaction())
+                )
+            })?;
             let files = disk
                 .files()
                 .into_iter()
@@ -646,7 +656,7 @@ impl History {
             }
             drop(replica);
             let report = verify_directory(Arc::new(disk), Path::new(DIR))
-                .map_err(|error| error.to_string())?;
+                .map_err(|error| format!("verifying r{at}: {error}"))?;
             if !report.damage.is_empty() {
                 return Err(format!("r{at}: {:?}", report.damage));
             }

@@ -29,11 +29,14 @@ fn histories() {
             Ok(counts) => counts
                 .into_iter()
                 .for_each(|(what, times)| *met.entry(what).or_default() += times),
-            Err(why) => failures.push(format!("seed {seed}: {why}")),
+            Err(why) => {
+                eprintln!("seed {seed}: {why}");
+                failures.push(seed);
+            }
         }
     }
     eprintln!("{count} histories: {met:#?}");
-    assert!(failures.is_empty(), "{failures:#?}");
+    assert!(failures.is_empty(), "seeds {failures:?}");
     assert!(
         met.len() == history::KINDS_MET || count < SEEDS,
         "something was never met"
@@ -41,10 +44,23 @@ fn histories() {
 }
 
 #[test]
+fn histories_that_found_faults() {
+    for (seed, fault) in [
+        (266, "retention deletes a file that a pass opens again"),
+        (468, "both sources of a repair have lost their tables"),
+        (472, "files are further than a pass whose keys do not fit"),
+    ] {
+        assert_eq!(history::run(seed, None, false).err(), None, "{fault}");
+    }
+}
+
+#[test]
 fn planted_mistakes_are_found() {
     let is_missed = |bug: &&Bug| {
         let found = (0..FOUND_WITHIN)
-            .find_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)));
+            .filter_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)))
+            // It counts only if the history is good without the mistake.
+            .find(|(seed, _)| history::run(*seed, None, false).is_ok());
         eprintln!("  {bug:?}: {found:?}");
         found.is_none()
     };
