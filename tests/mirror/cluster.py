@@ -162,13 +162,13 @@ def records(consumer: Consumer, place: TopicPartition) -> Iterator[tuple[object,
                 return
             sys.exit(f"{place.topic}/{place.partition}: {error}")
         kind, time_ms = message.timestamp()
-        yield message.key(), message.value(), tuple(message.headers() or ()), time_ms if kind else None
+        yield message.offset(), message.key(), message.value(), tuple(message.headers() or ()), time_ms if kind else None
 
 
 def is_same(there: tuple[object, ...] | None, here: tuple[object, ...] | None) -> bool:
     if there is None or here is None:
         return there is here
-    return there[:3] == here[:3] and there[3] in (None, here[3])
+    return there[:4] == here[:4] and there[4] in (None, here[4])
 
 
 def settings(address: str, topic: str) -> dict[str, str]:
