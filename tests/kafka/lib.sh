@@ -14,7 +14,7 @@ export ENGINE_PORT=$((BASE + 9))    # for what an engine serves itself
 
 start_cluster() {
     trap 'finish $?' EXIT
-    "$TIMBERLINE" dev up --brokers 3 --racks a,b,c --base-port "$BASE" --detach >/dev/null
+    "$TIMBERLINE" dev up --brokers 3 --racks a,b,c --base-port "$BASE" --set log.housekeeping_interval=2s --detach >/dev/null
 }
 finish() { # STATUS
     trap '' INT TERM
@@ -94,6 +94,24 @@ kill_with_brokers() {
     done
 }
 went_on() { [ "$("$1_steps")" -ge "$2" ]; }
+
+# compact TOPIC…: nobody writes to them. Has them compacted to their ends.
+compact() {
+    local topic before
+    before=$(keys "$@" | wc -l)
+    for topic; do
+        "$TIMBERLINE" topic config "$topic" --set cleanup.policy=compact --set max.compaction.lag.ms=1000 >/dev/null
+        within 120 is_compacted "$topic" || failed "not compacted: $topic"
+    done
+    [ -z "$(keys "$@" | sort | uniq -d)" ] || failed "keys are there twice: $*"
+    echo "    compacted from $before to $(keys "$@" | wc -l) records: $*"
+}
+keys() { # TOPIC…
+    local topic
+    for topic; do "$TIMBERLINE" consume "$topic" -e -f "$topic %p %k\n" 2>/dev/null; done
+}
+is_compacted() { "$TIMBERLINE" topic describe "$1" -o json | python3 -c 'import json, sys
+sys.exit(any((one.get("compaction") or {}).get("compacted_offset", 0) != one["high_watermark"] for one in json.load(sys.stdin)["partitions"]))'; }
 
 # A file, since those who find it may be at the end of a pipe.
 failed() { # WHAT

@@ -27,9 +27,10 @@ END
 
     connect_lines 1 2000
     end_process "$pid" TERM
+    compact connect-configs connect-offsets connect-status
     connect_worker
     connect_lines 2001 4000
-    sort -n "$home/out" | expect "connect: each line comes once, the worker was ended in between" 1 4000
+    sort -n "$home/out" | expect "connect: each line comes once, the worker was ended and its topics compacted in between" 1 4000
 
     connect_lines 4001 6000 fault killed "$(leader lines)"
     connect_lines 6001 8000 fault killed "$(coordinator connect)"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Apicurio Registry, whose only store are topics: librdkafka's clients write and read Avro with its schemas, which get a new version now and
-# then. The leader of its topic is killed meanwhile; then it is killed itself, and knows all schemas again.
+# then. The leader of its topic is killed meanwhile; then it is killed itself, and knows all schemas again from its compacted topic.
 
 registry() {
     local pid python=$HOMES/registry/bin/python url=http://127.0.0.1:$ENGINE_PORT/apis/ccompat/v7
@@ -12,6 +12,7 @@ registry() {
     fault killed "$(leader kafkasql-journal)"
     wait $writer || failed "registry: writing: $(tail -n 3 "$WORK/registry.log")"
     end_process "$pid" KILL
+    compact kafkasql-journal
     registry_start
     "$python" "$HERE/engines/registry.py" read "$KAFKA" "$url" 2>>"$WORK/registry.log" | sort -n |
         expect "registry: each record is read with its schema, a leader and the registry were killed" 1 4000

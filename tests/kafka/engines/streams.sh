@@ -21,6 +21,12 @@ streams_guarantee() { # RESULTS [GUARANTEE]
     streams_count 10001 12000 "an instance was ended and has lost its state" streams_again 2 TERM
     end_process "${pid[1]}" TERM
     end_process "${pid[2]}" TERM
+
+    compact "$("$TIMBERLINE" topic list -o json | grep -o "streams-$results-[^\"]*-changelog")"
+    rm -r "$WORK/streams/$results"
+    streams_instance 1
+    streams_count 12001 14000 "all state was restored from its compacted changelog"
+    end_process "${pid[1]}" TERM
 }
 streams_instance() { # NUMBER: starts it
     "${java[@]}" Streams "$KAFKA" "$numbers" "$WORK/streams/$results/$1" "$results" "${guarantee[@]}" 2>>"$WORK/streams.$1.log" &
