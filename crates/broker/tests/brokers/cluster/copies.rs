@@ -33,6 +33,7 @@ async fn only_batches_that_continue_the_log_are_taken_and_none_twice() {
     let first = vec![Batch::empty(0, 99, 0).into_bytes(), record(100)];
     assert_eq!(append(cluster.at(leader), first.clone()).await, Ok(101));
     cluster.at_mut(leader).crash(false).await;
+    cluster.start_all().await;
     let leader = cluster.at(cluster.settled_leader("t", 0).await);
     for (batches, why) in [
         (first, "OFFSET_MISMATCH"),
