@@ -187,7 +187,7 @@ groups:
 
       - alert: TimberlineCompactionStuck
         expr: timberline_compaction_pending_replicas > 0 unless increase(timberline_compaction_passes_total[5m]) > 0
-        for: 1h
+        for: 60m
         labels:
           severity: warning
         annotations:
