@@ -236,18 +236,19 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     assert_eq!(cluster.read("t", 0).await, [(0, value(0))]);
 }
 
+async fn put_some(cluster: &Cluster, range: std::ops::Range<usize>) {
+    let leader = cluster.settled_leader("t", 0).await;
+    for n in range {
+        let request = once("t", 0, &value(n), None);
+        put(cluster.at(leader).channel(), request).await.unwrap();
+    }
+}
+
 /// Two of three make a majority, and neither has the newest records: one was away, the other's disk went back to an older copy.
 #[tokio::test]
 async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledged() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
-    let put_some = async |cluster: &Cluster, range: std::ops::Range<usize>| {
-        let leader = cluster.settled_leader("t", 0).await;
-        for n in range {
-            let request = once("t", 0, &value(n), None);
-            put(cluster.at(leader).channel(), request).await.unwrap();
-        }
-    };
     put_some(&cluster, 0..10).await;
     cluster.in_sync("t", 3).await;
     for id in 1..=3 {
@@ -287,13 +288,6 @@ async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledge
 async fn a_snapshot_of_a_running_broker_does_not_vote_away_what_it_had_acknowledged() {
     let mut cluster = Cluster::start(5).await;
     cluster.topic("t", 1, 3).await;
-    let put_some = async |cluster: &Cluster, range: std::ops::Range<usize>| {
-        let leader = cluster.settled_leader("t", 0).await;
-        for n in range {
-            let request = once("t", 0, &value(n), None);
-            put(cluster.at(leader).channel(), request).await.unwrap();
-        }
-    };
     put_some(&cluster, 0..10).await;
     cluster.in_sync("t", 3).await;
     let leader = cluster.settled_leader("t", 0).await;
