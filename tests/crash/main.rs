@@ -15,6 +15,8 @@ mod installs;
 mod lost;
 mod oracle;
 mod planted;
+#[cfg(test)]
+mod pool;
 mod regressions;
 mod sim;
 mod transactions;

@@ -31,6 +31,8 @@ pub(crate) const DIR: &str = "/data";
 const TRACE_MAX: usize = 400;
 /// Crashes during one recovery, at most.
 const RECOVERY_CRASHES_MAX: u64 = 4;
+/// Every other history has a pool of segments.
+const POOL_BYTES: u64 = 256 << 10;
 /// Steps that settling may take: more means that something never ends.
 const SETTLE_STEPS_MAX: u32 = 10_000;
 
@@ -77,7 +79,7 @@ stats! {
     steps, appends, sent, acked, reads, cycles, direct_syncs, write_backs, prewrites, checkpoints, seals, laps, ring_full,
     truncations, log_starts, removed, crashes, kills, power_losses, crashes_in_recovery, tails_cut,
     failed_writes, full_disks, refused, clean_stops, poisoned, damage_episodes, quarantined, broken_logs,
-    tables_lost, files_deleted, installs_begun, installs, transactions,
+    tables_lost, files_deleted, installs_begun, installs, transactions, reused_segments,
 }
 
 /// The end of a run.
@@ -214,6 +216,8 @@ impl Sim {
             write_back_bytes: rng.pick(&[8 << 10, 64 << 10, 1 << 20]),
             checkpoint_bytes: rng.pick(&[64 << 10, 256 << 10, 1 << 20]),
             open_files_max: rng.pick(&[2, 8, 1_000]),
+            pool_bytes: seed % 2 * POOL_BYTES,
+            pool_step_bytes: 2 << 10,
             directory_id: Some(Uuid::from_u128(1)),
             bug: settings.bug,
             ..StoreOptions::default()
@@ -552,6 +556,7 @@ impl Sim {
 
     fn step_seal(&mut self) -> Check {
         let store = self.store();
+        store.step_pool();
         store.retry_seals();
         if self.rng.chance(50)
             && let Some(seal) = store.begin_seal()
@@ -742,6 +747,7 @@ impl Sim {
             self.stats.cycles += stats.journal_cycles;
             self.stats.direct_syncs += stats.direct_syncs;
             self.stats.checkpoints += stats.checkpoints;
+            self.stats.reused_segments += stats.reused_segments;
             self.stats.laps = self
                 .stats
                 .laps

@@ -216,7 +216,7 @@ impl World {
         self.look(broker)
     }
 
-    /// Checkpoints, seals, rolls, writeback, and what the metadata wants gone.
+    /// Checkpoints, seals, the pool, rolls, writeback, and what the metadata wants gone.
     pub(crate) fn upkeep(&mut self, broker: usize) -> Check {
         let life = self.brokers[broker].life;
         self.after(UPKEEP_MS, Event::Upkeep(broker, life));
@@ -245,6 +245,10 @@ impl World {
             true => usize::MAX,
             false => SEALS,
         };
+        if running.store.step_pool() {
+            let reused = running.store.stats().reused_segments;
+            self.stats.reused_segments = self.stats.reused_segments.max(reused);
+        }
         running.store.retry_seals();
         for _ in 0..seals {
             let Some(seal) = running.store.begin_seal() else {

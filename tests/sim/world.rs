@@ -205,6 +205,10 @@ impl World {
     fn new(seed: u64, settings: &Settings) -> World {
         let mut rng = Rng::new(seed);
         let mut profile = Profile::of(&mut rng);
+        if seed % 4 == 3 {
+            profile.store.pool_bytes = 128 << 10;
+            profile.store.pool_step_bytes = 2 << 10;
+        }
         if let Some(Planted::Storage(bug)) = settings.planted {
             profile.store.bug = Some(bug);
         }

@@ -83,6 +83,10 @@ pub enum Bug {
     DeleteReplaced,
     /// A repair takes batches from a replica that has compacted less.
     RepairFromAny,
+    /// A deleted file comes to the pool while a reader holds it.
+    ReuseHeld,
+    /// A file of the pool goes to a log that has not reached the indexes of its old frames.
+    ReuseAhead,
 }
 
 impl Bug {

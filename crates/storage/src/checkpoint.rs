@@ -264,20 +264,20 @@ impl Store {
         self.delete(due)
     }
 
-    /// Deletes files that no table needs, and directories that became empty.
+    /// Deletes files that no table needs, or moves them to the pool; and directories that became empty.
     pub(crate) fn delete(&self, segments: Vec<Arc<Segment>>) -> Result<()> {
         let shared = self.shared();
         let mut dirs = BTreeSet::new();
         for segment in segments {
             segment.set_deleted();
-            match shared.disk.remove_file(&segment.path) {
-                Ok(()) => {}
-                Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => {
-                    tracing::warn!(file = %segment.path.display(), %error, "a dead segment could not be deleted");
-                }
+            let path = segment.path.clone();
+            if !shared.move_to_pool(segment)
+                && let Err(error) = shared.disk.remove_file(&path)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                tracing::warn!(file = %path.display(), %error, "a dead segment could not be deleted");
             }
-            if let Some(dir) = segment.path.parent() {
+            if let Some(dir) = path.parent() {
                 shared.dirs.changed(dir);
                 dirs.insert(dir.to_owned());
             }

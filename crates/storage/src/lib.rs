@@ -40,6 +40,7 @@ mod log;
 mod marker;
 mod membership;
 mod options;
+mod pool;
 mod position;
 mod producers;
 mod ranges;

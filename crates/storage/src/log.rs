@@ -8,7 +8,7 @@
 //! Invariants:
 //! - Indexes and offsets are given densely (INV-2); both continue across files and restarts.
 //! - Raft reads entries by index, from dense files. Readers read batches by offset, from the kept files before those, too.
-//! - No position of a file is ever given new content: a truncation ends the file at a cut, the next append starts
+//! - No position of a live file is ever given new content: a truncation ends the file at a cut, the next append starts
 //!   another one; so does the first append after an unclean stop.
 //! - Readers see committed records only (INV-3), from the log start on.
 //! - A file comes into being with the first entry that needs it: an empty partition costs no file.

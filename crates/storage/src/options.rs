@@ -37,6 +37,11 @@ pub struct StoreOptions {
     pub compaction_memory_bytes: u64,
     /// What they read and write, all together.
     pub compaction_bytes_per_second: u64,
+    /// Deleted segments that wait to become new ones, bytes at most; none wait while the disk has less than this free. 0: there is no
+    /// pool, and files are deleted as a whole.
+    pub pool_bytes: u64,
+    /// Of a deleted segment so much is freed at a time, bytes. Smaller ones never come to the pool.
+    pub pool_step_bytes: u64,
     /// Space kept back for what makes space, bytes: trims and deletions on a full disk.
     pub spare_bytes: u64,
     /// There are no other replicas of what lies here: where the end of a log is lost, what is found is all there is.
@@ -66,6 +71,8 @@ impl Default for StoreOptions {
             compaction_threads: 1,
             compaction_memory_bytes: 128 << 20,
             compaction_bytes_per_second: 64 << 20,
+            pool_bytes: 0,
+            pool_step_bytes: 2 << 20,
             spare_bytes: 0,
             alone: false,
             directory_id: None,
@@ -113,6 +120,8 @@ pub struct LogConfig {
     pub producer_expiry_ms: u64,
     /// Its entries make space: they may use what is kept back for that.
     pub makes_space: bool,
+    /// Its deleted files may wait in the pool, with their records, to become new files of its topic.
+    pub reuses_files: bool,
 }
 
 impl Default for LogConfig {
@@ -124,6 +133,7 @@ impl Default for LogConfig {
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,
             makes_space: false,
+            reuses_files: true,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The threads of a data directory: one flusher, a few that sync, one that works ahead in small pieces (of the
 //! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals and checkpoints),
-//! and those that compact.
+//! one for the pool of segments, and those that compact.
 //!
 //! Idle is idle: all wait on condition variables; the only timer is the flusher's, which writes one closing mark a
 //! moment after the last cycle and then sleeps until there is work.
@@ -79,6 +79,10 @@ impl Store {
         let store = self.clone();
         threads.push(spawn(self, "upkeep".into(), move || {
             run_upkeep(&store, &work)
+        })?);
+        let store = self.clone();
+        threads.push(spawn(self, "segment-pool".into(), move || {
+            crate::pool::run(&store)
         })?);
         for n in 0..self.shared().options.compaction_threads.max(1) {
             let store = self.clone();
@@ -290,6 +294,7 @@ impl Running {
         let shared = self.store.shared();
         shared.queue.lock().stop = true;
         shared.compactors.stop();
+        shared.pool.stop();
         shared.wake.notify_all();
         shared.wake_upkeep.notify_all();
         for thread in self.threads.drain(..) {

@@ -20,6 +20,8 @@ pub(crate) struct FrameScan<'a> {
     /// Nothing is read behind this position.
     end: u64,
     from_device: bool,
+    /// Frames up to this index are not the file's own.
+    first_index: Option<u64>,
     buf: Vec<u8>,
     buf_at: u64,
 }
@@ -32,8 +34,17 @@ impl<'a> FrameScan<'a> {
             name,
             end,
             from_device,
+            first_index: None,
             buf: Vec::new(),
             buf_at: 0,
+        }
+    }
+
+    /// The same for a file that begins behind an entry.
+    pub(crate) fn behind(self, index: u64) -> Self {
+        FrameScan {
+            first_index: Some(index),
+            ..self
         }
     }
 
@@ -69,9 +80,13 @@ impl<'a> FrameScan<'a> {
         if pos + FRAME_HEADER_LEN as u64 > self.end {
             return Ok(Err(FrameFault::Short));
         }
-        Ok(match self.load(pos, FRAME_HEADER_LEN)? {
+        let header = match self.load(pos, FRAME_HEADER_LEN)? {
             Some(bytes) => FrameHeader::decode(bytes),
             None => Err(FrameFault::Header),
+        };
+        Ok(match header {
+            Ok(header) if Some(header.index) <= self.first_index => Err(FrameFault::Chain),
+            other => other,
         })
     }
 

@@ -4,7 +4,7 @@
 //! wrote or verified; what is cut off is not overwritten (by a footer) while slices of it may live; the file's handle and map are opened when needed and given up under pressure, but never while
 //! bytes of it are unsynced (an error of the write-back would be lost with the handle).
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -19,10 +19,13 @@ use crate::ids::FileId;
 use crate::index::{Noted, SparseIndex};
 use crate::position::LogPosition;
 use crate::ranges::Ranges;
+use crate::scan::FrameScan;
 use crate::shared::Shared;
 
 /// What is written back ahead of a sync are multiples of this, bytes: a page that still fills would go twice.
 const PAGE: u64 = 4096;
+/// Fills a page behind a frame.
+static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// First extent reserved for a new segment, in bytes.
 const EXTENT_MIN: u64 = 16 << 10;
 /// A map that became too short grows by this, bytes: each new map stays as long as slices of it live.
@@ -45,7 +48,7 @@ pub(crate) struct Handle {
     map: OnceLock<Arc<dyn MappedFile>>,
 }
 
-/// The maps there are. Only those of cuts matter: see [`Segment::is_cut_part_held`].
+/// The maps there are: see [`Segment::is_cut_part_held`] and [`Segment::end_unless_held`].
 #[derive(Debug, Default)]
 struct Maps {
     /// Made since the last cut.
@@ -80,6 +83,8 @@ pub(crate) struct Segment {
     announced: AtomicBool,
     /// The file is being deleted: work on it that is still under way has become pointless.
     deleted: AtomicBool,
+    /// Once it is deleted, it may become another file of its topic.
+    reusable: AtomicBool,
     /// This process wrote everything from here to `end`.
     own_from: u64,
     verified: Mutex<Ranges>,
@@ -120,6 +125,7 @@ impl Segment {
             sealed: AtomicBool::new(sealed),
             announced: AtomicBool::new(true),
             deleted: AtomicBool::new(false),
+            reusable: AtomicBool::new(false),
             own_from: end,
             verified: Mutex::default(),
             damaged: Mutex::default(),
@@ -138,29 +144,28 @@ impl Segment {
         Segment { kept, ..self }
     }
 
-    /// Creates the file, reserves its first extent and writes its header. Neither is durable yet.
+    /// Creates the file, reserves its first extent and writes its header. Neither is durable yet. `may_reuse`: it is likely to be filled,
+    /// and may be one of the pool.
     pub(crate) fn create(
         shared: &Shared,
         header: &FileHeader,
-        path: PathBuf,
         map_len: u64,
+        may_reuse: bool,
     ) -> Result<Segment> {
+        let path = shared.segment_path(&header.spec, header.id);
         let what = || Error::io(format!("creating {}", path.display()));
         let dir = path.parent().map(PathBuf::from).unwrap_or_default();
-        let file = match shared.open(&path, OpenMode::CreateNew) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                shared.create_topic_dir(&dir)?;
-                shared.open(&path, OpenMode::CreateNew)
+        let reused = may_reuse.then(|| shared.take_from_pool(header, map_len));
+        let (file, reserved) = match reused.flatten() {
+            Some(file) => {
+                let len = file.len().unwrap_or(0);
+                (file, len / PAGE * PAGE)
             }
-            other => other,
-        }
-        .map_err(|e| full_or(e, EXTENT_MIN, what()))?;
-        if let Err(e) = file.reserve(0, EXTENT_MIN) {
-            // Leave no empty file behind for every refused append.
-            let _ = shared.disk.remove_file(&path);
-            return Err(full_or(e, EXTENT_MIN, what()));
-        }
-        if let Err(e) = file.write_at(0, &[&header.encode()]) {
+            None => (new_file(shared, &path, &dir)?, EXTENT_MIN),
+        };
+        let encoded = header.encode();
+        let rest = rest_of_page(shared, 0, encoded.len() as u64);
+        if let Err(e) = file.write_at(0, &[&encoded, rest]) {
             let _ = shared.disk.remove_file(&path);
             return Err(what()(e));
         }
@@ -169,7 +174,7 @@ impl Segment {
             own_from: FIRST_FRAME,
             age: FileAge::new(true),
             index: Mutex::new(Some(Arc::new(SparseIndex::new()))),
-            reserved: AtomicU64::new(EXTENT_MIN),
+            reserved: AtomicU64::new(reserved),
             synced: AtomicU64::new(0),
             announced: AtomicBool::new(false),
             ..Segment::found(
@@ -256,6 +261,35 @@ impl Segment {
     pub(crate) fn set_deleted(&self) {
         self.deleted.store(true, Ordering::Release);
         self.synced_to(u64::MAX);
+    }
+
+    /// Whether it may become another file: only a sealed one tells the highest index in it.
+    pub(crate) fn is_reusable(&self) -> bool {
+        self.reusable.load(Ordering::Acquire) && self.is_sealed() && self.damaged.lock().is_empty()
+    }
+
+    pub(crate) fn allow_reuse(&self) {
+        self.reusable.store(true, Ordering::Release);
+    }
+
+    /// Drops it. True: that was the last reference to the file, and no slice of it lives.
+    pub(crate) fn end_unless_held(self: Arc<Self>) -> bool {
+        let Some(Segment { handle, maps, .. }) = Arc::into_inner(self) else {
+            return false;
+        };
+        drop(handle);
+        let Maps { made, cut } = maps.into_inner();
+        made.iter().chain(&cut).all(|map| map.strong_count() == 0)
+    }
+
+    /// A scan of its file up to `end`. Frames of the file's earlier use are none of its own.
+    pub(crate) fn scan<'a>(
+        &self,
+        file: &'a dyn DiskFile,
+        end: u64,
+        from_device: bool,
+    ) -> FrameScan<'a> {
+        FrameScan::new(file, self.name(), end, from_device).behind(self.first.index)
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
@@ -439,13 +473,14 @@ impl Segment {
         self: &Arc<Self>,
         shared: &Shared,
         handle: Arc<Handle>,
-        bufs: &[&[u8]],
+        [head, body, padding]: [&[u8]; 3],
         len: u64,
     ) -> Result<()> {
         let pos = self.end();
+        let bufs = [head, body, padding, rest_of_page(shared, pos, len)];
         handle
             .file
-            .write_at(pos, bufs)
+            .write_at(pos, &bufs)
             .map_err(|error| Error::io(format!("writing {}", self.name()))(error))?;
         if pos + len > self.map_len.load(Ordering::Acquire) {
             // A frame larger than a segment: the next map is long enough. Slices of the old one stay valid.
@@ -552,6 +587,35 @@ impl Segment {
 
     pub(crate) fn damage(&self) -> Vec<DamagedRange> {
         self.damaged.lock().clone()
+    }
+}
+
+/// An empty file with its first extent.
+fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile>> {
+    let what = || Error::io(format!("creating {}", path.display()));
+    let file = match shared.open(path, OpenMode::CreateNew) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            shared.create_topic_dir(dir)?;
+            shared.open(path, OpenMode::CreateNew)
+        }
+        other => other,
+    }
+    .map_err(|e| full_or(e, EXTENT_MIN, what()))?;
+    if let Err(e) = file.reserve(0, EXTENT_MIN) {
+        // Leave no empty file behind for every refused append.
+        let _ = shared.disk.remove_file(path);
+        return Err(full_or(e, EXTENT_MIN, what()));
+    }
+    Ok(file)
+}
+
+/// Zeros up to the end of a page that a write at the file's end begins. A file of the pool has old bytes there, and for a part of a page the
+/// writer would wait until they are read from the disk.
+fn rest_of_page(shared: &Shared, pos: u64, len: u64) -> &'static [u8] {
+    let end = pos + len;
+    match shared.options.pool_bytes > 0 && pos.next_multiple_of(PAGE) < end {
+        true => &ZEROS[..(end.next_multiple_of(PAGE) - end) as usize],
+        false => &[],
     }
 }
 

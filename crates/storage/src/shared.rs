@@ -19,6 +19,7 @@ use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::log::Log;
 use crate::log::seal::SealDue;
 use crate::options::StoreOptions;
+use crate::pool::Pool;
 use crate::segment::Segment;
 use crate::spare::{Need, Spare};
 
@@ -97,6 +98,7 @@ pub(crate) struct Shared {
     pub(crate) dirs: Dirs,
     pub(crate) handles: Handles,
     pub(crate) spare: Spare,
+    pub(crate) pool: Pool,
     pub(crate) compactors: Compactors,
     /// Held while a checkpoint captures the logs.
     pub(crate) capturing: Mutex<()>,
@@ -135,6 +137,7 @@ impl Shared {
             dirs: Dirs::default(),
             handles: Handles::new(options.open_files_max),
             spare: Spare::new(options.spare_bytes),
+            pool: Pool::default(),
             compactors: Compactors::default(),
             capturing: Mutex::default(),
             captures: AtomicU64::new(0),
@@ -184,7 +187,7 @@ impl Shared {
         }
     }
 
-    /// Tries again what found no space, for as long as some is given that was kept back.
+    /// Tries again what found no space, for as long as the pool gives some, and then what was kept back.
     pub(crate) fn with_spare<T>(
         &self,
         need: Need,
@@ -193,7 +196,8 @@ impl Shared {
         loop {
             match work() {
                 Err(Error::StorageFull { wanted })
-                    if self.spare.give(&*self.disk, &self.dir, wanted, need) => {}
+                    if self.give_from_pool()
+                        || self.spare.give(&*self.disk, &self.dir, wanted, need) => {}
                 other => return other,
             }
         }

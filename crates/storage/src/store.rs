@@ -72,6 +72,10 @@ pub struct StoreStats {
     pub segments: usize,
     /// Segments mapped now.
     pub mapped_segments: usize,
+    /// Bytes of deleted segments in the pool.
+    pub pool_bytes: u64,
+    /// Segments that were made of deleted ones since the start.
+    pub reused_segments: u64,
     /// Bytes appended that no cycle took yet.
     pub pending_bytes: u64,
     /// Cycles written since the start.
@@ -121,8 +125,10 @@ impl Store {
             })?;
             let shared = Shared::new(disk.clone(), dir.to_owned(), options.clone());
             let shared = Arc::new(shared);
+            shared.list_pool();
             match recovery::open(shared.clone(), lock) {
                 // What it has done so far it finds again.
+                Err(error) if is_full(&error) && shared.give_from_pool() => {}
                 Err(error)
                     if is_full(&error)
                         && shared.spare.give(&*disk, dir, GIVEN_TO_RECOVERY, Need::All) => {}
@@ -270,6 +276,8 @@ impl Store {
             log_bytes,
             segments,
             mapped_segments: shared.handles.mapped(),
+            pool_bytes: shared.pool.bytes.load(Ordering::Relaxed),
+            reused_segments: shared.pool.reused.load(Ordering::Relaxed),
             pending_bytes,
             journal_cycles: journal.cycles,
             journal_position: journal.head,

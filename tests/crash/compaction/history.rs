@@ -148,6 +148,8 @@ impl History {
                 sync_threads: 1,
                 open_files_max: rng.pick(&[2, 1_000]),
                 compaction_memory_bytes: rng.pick(&[200, 600, 1 << 20]),
+                pool_bytes: seed % 2 * (32 << 10),
+                pool_step_bytes: 1 << 10,
                 bug,
                 ..StoreOptions::default()
             };

@@ -72,6 +72,7 @@ impl Replica {
     }
 
     pub(super) fn seal(&mut self) -> Result<()> {
+        self.store.step_pool();
         self.store.retry_seals();
         std::iter::from_fn(|| self.store.begin_seal())
             .try_for_each(|seal| self.store.run_seal(seal))

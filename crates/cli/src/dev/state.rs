@@ -14,6 +14,9 @@ use timberline_workload::{BrokerAddresses, BrokerSpec, ProcessIdentity, ProcessS
 use crate::certificates::settings;
 use crate::failure::Failure;
 
+/// Brokers on one machine share its disk: each keeps two deleted segments at most.
+const SMALL_POOL: &str = "storage.pool_bytes=512MiB";
+
 /// The file's name.
 const FILE: &str = "cluster.json";
 /// Held by whoever changes it.
@@ -86,7 +89,8 @@ impl LocalCluster {
         let secure = self.certificates.as_deref().map(settings);
         let secure = secure.into_iter().flatten();
         // What somebody has set himself comes last, and counts.
-        let set = secure.chain(self.set.iter().cloned());
+        let set = secure.chain([SMALL_POOL.to_owned()]);
+        let set = set.chain(self.set.iter().cloned());
         let flags: Vec<String> = set
             .flat_map(|setting| ["--set".to_owned(), setting])
             .collect();

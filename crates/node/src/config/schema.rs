@@ -222,6 +222,8 @@ sections! {
         sync_interval: Span = Span(1), Span(0) => Span(SECOND);
         /// Threads that sync files with much new data, side by side.
         sync_threads: usize = 8, 1 => 256;
+        /// Deleted segments that wait, for five minutes at most, to become new segments of their topic. None wait while the disk has less than this free. Those that are not needed are freed in small steps. 0: segments are deleted at once.
+        pool_bytes: ByteSize = ByteSize(4 * GIB), ByteSize(0) => ByteSize(TIB);
     }
 
     /// The cluster and how its brokers watch each other.

@@ -78,6 +78,7 @@ pub(crate) fn metadata_log_config() -> LogConfig {
         retention_bytes: None,
         retention_ms: None,
         makes_space: true,
+        reuses_files: false,
         ..LogConfig::default()
     }
 }

@@ -148,6 +148,8 @@ metrics! {
     LOG_SIZE: Gauge "timberline_log_size_bytes" [] Broker ("1") "Bytes of all logs on disk.";
     SEGMENTS: Gauge "timberline_segments" [] Broker ("1") "Segment files.";
     MAPPED: Gauge "timberline_mapped_segments" [] Broker ("1") "Segment files mapped into memory.";
+    POOL_SIZE: Gauge "timberline_segment_pool_bytes" [] Broker ("1") "Bytes of deleted segments that wait to become new ones, or are being freed.";
+    SEGMENTS_REUSED: Counter "timberline_segments_reused_total" [] Broker ("1") "Segments that were made of deleted ones.";
     PRODUCERS_DROPPED: Counter "timberline_producers_forgotten_total" [] Broker ("1")
         "Producers that partitions led here forgot before `log.producer_expiry`, because each remembers 10,000. A batch that they repeat is written again.";
 

@@ -15,9 +15,9 @@ use crate::metrics::catalog::{
     DISK_SIZE, GROUP_LAG_RECORDS, GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS,
     GROUPS_BROKEN, GROUPS_DAMAGED, GROUPS_LEFT_OUT, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS,
     PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED,
-    PEER_NEWS_DROPPED, PEER_RECEIVED, PEER_SENT, PRODUCERS_DROPPED, QUEUE_BYTES, QUEUE_ITEMS,
-    RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS, REPLICATION_LAG, SEGMENTS, TOPICS, TRANSACTION_AGE,
-    TRANSACTIONS_OPEN, WRITABLE,
+    PEER_NEWS_DROPPED, PEER_RECEIVED, PEER_SENT, POOL_SIZE, PRODUCERS_DROPPED, QUEUE_BYTES,
+    QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED,
+    TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN, WRITABLE,
 };
 use crate::peer::PeerStats;
 use timberline_state::metadata::leaders::rack_loss_survivable;
@@ -62,6 +62,8 @@ fn disk(core: &Core, text: &mut Text) {
     text.one(&LOG_SIZE, stats.log_bytes);
     text.one(&SEGMENTS, stats.segments);
     text.one(&MAPPED, stats.mapped_segments);
+    text.one(&POOL_SIZE, stats.pool_bytes);
+    text.one(&SEGMENTS_REUSED, stats.reused_segments);
     text.one(&PRODUCERS_DROPPED, stats.producers_dropped);
     super::compaction::write(core, &stats, text);
     if let Some(bytes) = stats.disk_free_bytes {

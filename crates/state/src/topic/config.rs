@@ -37,6 +37,8 @@ pub struct TopicConfig {
     pub max_message_bytes: usize,
     /// `message.timestamp.type=LogAppendTime`: the broker's clock replaces the producer's.
     pub log_append_time: bool,
+    /// `segment.reuse`: deleted segments may become new ones.
+    pub reuses_segments: bool,
     /// Of a topic whose `cleanup.policy` has `compact`.
     pub compaction: Option<CompactionSettings>,
 }
@@ -330,6 +332,12 @@ pub const KEYS: &[Key] = &[
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
+        name: "segment.reuse",
+        documentation: "Whether deleted segments become new ones, which is faster. Then deleted records stay on the disk, unreadable, until they are overwritten or the new segment is closed.",
+        default: |_| true.to_string(),
+        check: |text, _| one_of(text, &["true", "false"], &[]),
+    },
+    Key {
         name: "unclean.leader.election.enable",
         documentation: "Only false is served: who lacks acknowledged records is never elected.",
         default: |_| false.to_string(),
@@ -439,6 +447,7 @@ impl TopicConfig {
         });
         TopicConfig {
             compaction,
+            reuses_segments: text("segment.reuse").is_none_or(|reuses| reuses == "true"),
             segment_bytes: size("segment.bytes", defaults.segment_bytes),
             segment_ms: size("segment.ms", defaults.segment_ms).min(MS_MAX as u64),
             retention_bytes: bound("retention.bytes", defaults.retention_bytes)

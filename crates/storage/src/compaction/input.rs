@@ -7,7 +7,6 @@ use crate::file_header::FIRST_FRAME;
 use crate::frame::FrameHeader;
 use crate::log::Log;
 use crate::log::kept::Stretch;
-use crate::scan::FrameScan;
 use crate::segment::Handle;
 
 pub(super) struct Input {
@@ -68,12 +67,7 @@ impl Input {
         mut each: impl FnMut(&FrameHeader, &[u8]) -> Result<()>,
     ) -> Result<u64> {
         let (segment, from) = (&self.file.segment, self.pos);
-        let mut scan = FrameScan::new(
-            &*self.handle.file,
-            segment.name(),
-            self.file.last.pos,
-            false,
-        );
+        let mut scan = segment.scan(&*self.handle.file, self.file.last.pos, false);
         while !self.is_at_end() && (self.pos == from || scan.has_frame(self.pos)) {
             let follows = |(header, _): &(FrameHeader, &[u8])| {
                 self.before.is_none_or(|(index, offset, chain)| {

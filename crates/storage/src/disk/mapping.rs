@@ -62,7 +62,8 @@ impl AsRef<[u8]> for MapSlice {
         // SAFETY: `bytes` checked `from + len <= map.len`, so the range lies in one mapping, which lives as long as
         // `self.map` and so as long as the borrow of `self`. u8 has no alignment and no invalid value. The range is
         // within the file and not written while slices of it live: that is the documented duty of the callers of
-        // `MappedFile::bytes`, and the log honours it by never giving a written position new content.
+        // `MappedFile::bytes`, and the log honours it: a written position of a live file never gets new content, and
+        // the pool takes only files of which no map is left.
         unsafe { slice::from_raw_parts(self.map.raw.as_ptr().add(self.from), self.len) }
     }
 }

@@ -246,7 +246,7 @@ impl Log {
         let handle = segment.handle(&self.shared)?;
         // Half a frame can't be taken back, and its position can't be used again.
         self.shared
-            .fatal(segment.append(&self.shared, handle, &bufs, len))?;
+            .fatal(segment.append(&self.shared, handle, bufs, len))?;
         // Either the batch's header is all of it that stands in front, or the whole payload is the body.
         let payload = match &head[FRAME_HEADER_LEN..] {
             [] => Payload::whole(&parts.body),
@@ -354,9 +354,8 @@ impl Log {
         let config = self.config();
         let limit = config.segment_bytes.max(FIRST_FRAME + len);
         self.reopen_tail(state);
-        if !state.tail_closed
-            && let Some(active) = self.files.read().last().cloned()
-        {
+        let active = self.files.read().last().cloned();
+        if let Some(active) = active.filter(|_| !state.tail_closed) {
             // A change of the log start goes into the active file's spare space, however full it is.
             if active.end() + len <= limit || small {
                 let spare = if small {
@@ -367,6 +366,9 @@ impl Log {
                 active.reserve(&self.shared, active.end() + len, spare, limit)?;
                 return Ok(active);
             }
+            // Who has filled one file will fill the next one. For others a whole segment of space would be wasted.
+            let may_reuse = config.reuses_files && active.end() > limit / 2;
+            return self.start_file_from(state, len, limit, may_reuse);
         }
         self.start_file(state, len, limit)
     }
@@ -385,13 +387,22 @@ impl Log {
         len: u64,
         limit: u64,
     ) -> Result<Arc<Segment>> {
+        self.start_file_from(state, len, limit, false)
+    }
+
+    fn start_file_from(
+        self: &Arc<Self>,
+        state: &mut LogState,
+        len: u64,
+        limit: u64,
+        may_reuse: bool,
+    ) -> Result<Arc<Segment>> {
         let header = FileHeader {
             id: self.shared.allocate_file(),
             spec: self.spec,
             cut: state.tail,
         };
-        let path = self.shared.segment_path(&self.spec, header.id);
-        let segment = Arc::new(Segment::create(&self.shared, &header, path, limit)?);
+        let segment = Arc::new(Segment::create(&self.shared, &header, limit, may_reuse)?);
         if let Err(error) = segment.reserve(&self.shared, FIRST_FRAME + len, SPARE, limit) {
             let _ = self.shared.disk.remove_file(&segment.path);
             return Err(error);

@@ -23,6 +23,9 @@ impl Log {
     pub(crate) fn capture(&self) -> Capture {
         let mut state = self.state.lock();
         let deletable = self.drop_below_log_start(&mut state);
+        if self.config().reuses_files {
+            deletable.iter().for_each(|file| file.allow_reuse());
+        }
         let files = self.files.read();
         let skip_closed = self.shared.has_bug(Bug::SkipClosed);
         let unsynced = files

@@ -22,7 +22,6 @@ use crate::index::SparseIndex;
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::recovery::{RecoveryReport, prove_row};
-use crate::scan::FrameScan;
 use crate::segment::{DamagedRange, Segment, full_or};
 
 /// What an entry must continue.
@@ -179,7 +178,7 @@ impl Log {
         let file = file.map_err(Error::io(format!("opening {}", segment.name())))?;
         // The last file may be written just now, and what is in the cache of the others says nothing of the disk.
         let is_last = self.files.read().last().is_some_and(|f| f.id == segment.id);
-        let mut scan = FrameScan::new(&*file, segment.name(), last.pos, !is_last);
+        let mut scan = segment.scan(&*file, last.pos, !is_last);
         let mut gaps = Vec::new();
         let (mut pos, mut before) = (FIRST_FRAME, Last::at(&segment.first));
         while pos < last.pos {

@@ -408,7 +408,7 @@ impl Log {
         let handle = segment.handle(&self.shared)?;
         // The writer may go on meanwhile: one end for the scan and the loop.
         let end = segment.end();
-        let mut scan = FrameScan::new(&*handle.file, segment.name(), end, false);
+        let mut scan = segment.scan(&*handle.file, end, false);
         let mut at = pos;
         let mut last: Option<FrameHeader> = None;
         while at < end && at - pos < VERIFY_BYTES {
@@ -489,7 +489,7 @@ impl Log {
     pub(crate) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         let handle = segment.handle(&self.shared)?;
         let mut end = segment.end();
-        let mut scan = FrameScan::new(&*handle.file, segment.name(), end, false);
+        let mut scan = segment.scan(&*handle.file, end, false);
         let mut index = SparseIndex::new();
         let (mut pos, mut good_from) = (FIRST_FRAME, FIRST_FRAME);
         let (mut last_index, mut next_offset, mut chain) = (
@@ -550,7 +550,7 @@ impl Log {
             }
             // The writer went on: index the rest too.
             end = segment.end();
-            scan = FrameScan::new(&*handle.file, segment.name(), end, false);
+            scan = segment.scan(&*handle.file, end, false);
         }
     }
 }

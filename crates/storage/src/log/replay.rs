@@ -10,7 +10,6 @@ use super::kept::dense;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::{EntryKind, FrameFault};
-use crate::scan::FrameScan;
 use crate::segment::Segment;
 
 /// One entry, verified.
@@ -154,7 +153,7 @@ impl Log {
         let handle = segment.handle(&self.shared)?;
         // The writer may go on meanwhile: one end for the scan and the loop.
         let end = segment.end();
-        let mut scan = FrameScan::new(&*handle.file, segment.name(), end, false);
+        let mut scan = segment.scan(&*handle.file, end, false);
         let mut start = segment.index().and_then(|i| i.by_index(from));
         if let Some(entry) = start
             && !scan

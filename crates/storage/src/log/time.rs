@@ -13,7 +13,6 @@ use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::FrameHeader;
 use crate::index::{IndexEntry, Noted};
-use crate::scan::FrameScan;
 use crate::segment::Segment;
 
 impl Log {
@@ -130,7 +129,7 @@ impl Log {
             return Ok(FIRST_FRAME);
         };
         let handle = segment.handle(&self.shared)?;
-        let mut scan = FrameScan::new(&*handle.file, segment.name(), segment.end(), false);
+        let mut scan = segment.scan(&*handle.file, segment.end(), false);
         let confirmed = scan
             .header(entry.pos)?
             .is_ok_and(|h| entry.confirmed_by(&h));
@@ -145,7 +144,7 @@ impl Log {
     ) -> Result<Option<(i64, i64)>> {
         let handle = segment.handle(&self.shared)?;
         let end = segment.end();
-        let mut scan = FrameScan::new(&*handle.file, segment.name(), end, false);
+        let mut scan = segment.scan(&*handle.file, end, false);
         let mut pos = from;
         while pos < end {
             let (header, payload) = match scan.frame(pos)? {

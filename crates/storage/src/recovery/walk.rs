@@ -154,7 +154,7 @@ impl Walker<'_> {
                 if limit <= self.pos {
                     break;
                 }
-                let mut scan = FrameScan::new(&*handle.file, segment.name(), limit, from_device);
+                let mut scan = segment.scan(&*handle.file, limit, from_device);
                 if !self.range(&segment, &mut scan, limit)? {
                     return Ok(false);
                 }

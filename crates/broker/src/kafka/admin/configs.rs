@@ -71,7 +71,9 @@ fn of_broker(key: &str) -> Option<String> {
         "file.delete.delay.ms" => "log.segment.delete.delay.ms".to_owned(),
         "flush.messages" => "log.flush.interval.messages".to_owned(),
         "flush.ms" => "log.flush.interval.ms".to_owned(),
-        "follower.replication.throttled.replicas" | "leader.replication.throttled.replicas" => {
+        "follower.replication.throttled.replicas"
+        | "leader.replication.throttled.replicas"
+        | "segment.reuse" => {
             return None;
         }
         "max.message.bytes" => "message.max.bytes".to_owned(),

@@ -120,6 +120,7 @@ impl Backend {
             retention_ms: config.retention_ms,
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
+            reuses_files: config.reuses_segments,
         }
     }
 

@@ -13,6 +13,8 @@ use crate::usage::{OnDisk, ProcessorTime, memory_bytes, on_disk, open_files};
 
 /// The directory of the metadata log (docs/storage-format.md).
 const METADATA_LOG: &str = "logs/00000000000000000000000000000000";
+/// Where deleted segments wait.
+const POOL: &str = "pool";
 
 /// How exactly costs are measured.
 struct Effort {
@@ -78,7 +80,7 @@ impl Stage<'_> {
     }
 
     async fn at_rest(&mut self) -> Result<WeeksFigures> {
-        let mut kept = Vec::new();
+        let mut kept = vec![Path::new(POOL).to_owned()];
         for topic in [STAYS, ONCE] {
             let id = self.observer.look_at(topic).await?.topic_id.0;
             let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -86,7 +88,9 @@ impl Stage<'_> {
         }
         let is_kept = |path: &Path| kept.iter().any(|one| path.ends_with(one));
         let (mut disk, mut metadata) = (OnDisk::default(), OnDisk::default());
+        let mut pool = 0;
         for spec in self.cluster.specs() {
+            pool = pool.max(on_disk(&spec.data_dir.join(POOL), &|_| false)?.bytes);
             let all = on_disk(&spec.data_dir, &is_kept)?;
             disk.bytes = disk.bytes.max(all.bytes);
             disk.files = disk.files.max(all.files);
@@ -102,6 +106,7 @@ impl Stage<'_> {
             disk_mb: mb(disk.bytes),
             disk_files: disk.files as f64,
             metadata_log_mb: mb(metadata.bytes),
+            pool_mb: mb(pool),
             mirror_memory_mb: mb(mirror),
             ..WeeksFigures::default()
         })

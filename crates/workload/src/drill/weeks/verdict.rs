@@ -17,6 +17,9 @@ pub struct WeeksFigures {
     pub disk_files: f64,
     /// 10⁶ bytes of the metadata log, which are among them.
     pub metadata_log_mb: f64,
+    /// 10⁶ bytes of deleted segments in the pool, which are not among them.
+    #[serde(default)]
+    pub pool_mb: f64,
     /// Memory, 10⁶ bytes, of the `timberline mirror` that copies the topics that stay.
     pub mirror_memory_mb: f64,
     /// Processor time of a start, until the broker serves, ms.
@@ -99,7 +102,10 @@ const fn time(what: &'static str, of: fn(&WeeksFigures) -> f64) -> Rule {
 /// The metadata log may be 32 MiB long. Four images are less: a cluster of a few topics has a small one.
 const METADATA_LOG_MB: f64 = 33.6;
 
-const RULES: [Rule; 10] = [
+/// The default of `storage.pool_bytes`.
+const POOL_MB: f64 = 4_295.0;
+
+const RULES: [Rule; 11] = [
     size(
         "memory at rest, MB",
         |all| all.memory_mb,
@@ -125,6 +131,11 @@ const RULES: [Rule; 10] = [
         "metadata log, MB",
         |all| all.metadata_log_mb,
         Limit::AtMost(METADATA_LOG_MB),
+    ),
+    size(
+        "pool of segments, MB",
+        |all| all.pool_mb,
+        Limit::AtMost(POOL_MB),
     ),
     time("start, ms of processor time", |all| all.start_ms),
     time("a topic's change, ms", |all| all.topic_change_ms),
@@ -174,6 +185,7 @@ mod tests {
             disk_mb: 20.0,
             disk_files: 50.0,
             metadata_log_mb: 2.0,
+            pool_mb: 0.0,
             mirror_memory_mb: 4.0,
             start_ms: 50.0,
             topic_change_ms: 1.0,
