@@ -218,6 +218,7 @@ impl Sim {
             open_files_max: rng.pick(&[2, 8, 1_000]),
             pool_bytes: seed % 2 * POOL_BYTES,
             pool_step_bytes: 2 << 10,
+            follower_cache_bytes: (seed % 4 == 3).then_some(1 << 10),
             directory_id: Some(Uuid::from_u128(1)),
             bug: settings.bug,
             ..StoreOptions::default()

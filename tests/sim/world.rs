@@ -208,6 +208,7 @@ impl World {
         if seed % 4 == 3 {
             profile.store.pool_bytes = 128 << 10;
             profile.store.pool_step_bytes = 2 << 10;
+            profile.store.follower_cache_bytes = Some(1 << 10);
         }
         if let Some(Planted::Storage(bug)) = settings.planted {
             profile.store.bug = Some(bug);

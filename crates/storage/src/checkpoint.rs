@@ -177,6 +177,7 @@ impl Store {
                 SyncKind::Checkpoint,
             ))?;
             sync.segment.synced_to(sync.upto);
+            sync.segment.drop_synced_pages(shared);
         }
         Ok(())
     }

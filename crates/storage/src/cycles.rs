@@ -343,7 +343,9 @@ impl Store {
         queue
             .named
             .push((direct.log, direct.segment.id, direct.upto));
+        drop(queue);
         shared.wake.notify_one();
+        direct.segment.drop_synced_pages(shared);
     }
 }
 

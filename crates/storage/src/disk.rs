@@ -155,6 +155,11 @@ pub trait DiskFile: Send + Sync + Debug {
     /// nothing; an error of the write-back is the next sync's.
     fn start_write_back(&self, from: u64, to: u64);
 
+    /// A hint: nobody will read the bytes below `to` soon, and their clean pages may leave the page cache.
+    fn drop_cached(&self, to: u64) {
+        let _ = to;
+    }
+
     /// Current length in bytes.
     fn len(&self) -> io::Result<u64>;
 

@@ -55,6 +55,7 @@ mod spare;
 mod store;
 mod table;
 mod terms;
+mod trusted;
 mod verify;
 
 pub use checkpoint::{Checkpoint, CheckpointSync};

@@ -37,6 +37,9 @@ pub struct StoreOptions {
     pub compaction_memory_bytes: u64,
     /// What they read and write, all together.
     pub compaction_bytes_per_second: u64,
+    /// Of a file that a follower writes and nobody reads, between this much and twice as much stays in the page cache behind a sync,
+    /// bytes. `None`: all that the system keeps.
+    pub follower_cache_bytes: Option<u64>,
     /// Deleted segments that wait to become new ones, bytes at most; none wait while the disk has less than this free. 0: there is no
     /// pool, and files are deleted as a whole.
     pub pool_bytes: u64,
@@ -71,6 +74,7 @@ impl Default for StoreOptions {
             compaction_threads: 1,
             compaction_memory_bytes: 128 << 20,
             compaction_bytes_per_second: 64 << 20,
+            follower_cache_bytes: None,
             pool_bytes: 0,
             pool_step_bytes: 2 << 20,
             spare_bytes: 0,

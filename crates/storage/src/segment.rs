@@ -21,6 +21,7 @@ use crate::position::LogPosition;
 use crate::ranges::Ranges;
 use crate::scan::FrameScan;
 use crate::shared::Shared;
+use crate::trusted::TrustedFrom;
 
 /// What is written back ahead of a sync are multiples of this, bytes: a page that still fills would go twice.
 const PAGE: u64 = 4096;
@@ -85,8 +86,10 @@ pub(crate) struct Segment {
     deleted: AtomicBool,
     /// Once it is deleted, it may become another file of its topic.
     reusable: AtomicBool,
-    /// This process wrote everything from here to `end`.
-    own_from: u64,
+    /// Its last batch came from a leader elsewhere.
+    follows: AtomicBool,
+    /// This process wrote everything from here to `end`, and has not let its pages go.
+    own_from: TrustedFrom,
     verified: Mutex<Ranges>,
     damaged: Mutex<Vec<DamagedRange>>,
     index: Mutex<Option<Arc<SparseIndex>>>,
@@ -126,7 +129,8 @@ impl Segment {
             announced: AtomicBool::new(true),
             deleted: AtomicBool::new(false),
             reusable: AtomicBool::new(false),
-            own_from: end,
+            follows: AtomicBool::new(false),
+            own_from: TrustedFrom::new(end),
             verified: Mutex::default(),
             damaged: Mutex::default(),
             index: Mutex::new(None),
@@ -171,7 +175,7 @@ impl Segment {
         }
         shared.dirs.changed(&dir);
         let segment = Segment {
-            own_from: FIRST_FRAME,
+            own_from: TrustedFrom::new(FIRST_FRAME),
             age: FileAge::new(true),
             index: Mutex::new(Some(Arc::new(SparseIndex::new()))),
             reserved: AtomicU64::new(reserved),
@@ -320,6 +324,25 @@ impl Segment {
 
     pub(crate) fn synced_to(&self, pos: u64) {
         self.synced.fetch_max(pos, Ordering::AcqRel);
+    }
+
+    pub(crate) fn set_follows(&self, follows: bool) {
+        self.follows.store(follows, Ordering::Relaxed);
+    }
+
+    /// Lets synced pages of a follower's file go, unless somebody reads it. The next write gets these pages instead of fresh ones, which
+    /// cost more than the copy into them; and the page cache is left to logs that are read.
+    pub(crate) fn drop_synced_pages(&self, shared: &Shared) {
+        let kept = shared.options.follower_cache_bytes;
+        let Some(kept) = kept.filter(|_| self.follows.load(Ordering::Relaxed)) else {
+            return;
+        };
+        let synced = self.synced_pos().min(self.end());
+        let to = synced.saturating_sub(kept) / kept.max(1) * kept;
+        let handle = self.handle.lock().clone();
+        if let Some(handle) = handle.filter(|_| self.own_from.raise(to)) {
+            handle.file.drop_cached(to);
+        }
     }
 
     /// The open file; opens it when it is not.
@@ -528,11 +551,12 @@ impl Segment {
     /// How far from `pos` on the bytes may be served from the map.
     pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
         let end = self.end();
-        if pos >= self.own_from {
+        let own_from = self.own_from.get();
+        if pos >= own_from {
             return end;
         }
         let verified = self.verified.lock().end_at(pos);
-        if verified >= self.own_from {
+        if verified >= own_from {
             end
         } else {
             verified.min(end)
@@ -579,7 +603,7 @@ impl Segment {
             return;
         }
         tracing::info!(file = %self.path.display(), "damaged records are whole again");
-        if self.own_from > FIRST_FRAME {
+        if self.own_from.get() > FIRST_FRAME {
             // It may have been made around the damage.
             self.index.lock().take();
         }

@@ -222,6 +222,8 @@ sections! {
         sync_interval: Span = Span(1), Span(0) => Span(SECOND);
         /// Threads that sync files with much new data, side by side.
         sync_threads: usize = 8, 1 => 256;
+        /// Of a segment that a follower writes and nobody reads here, the newest so many bytes stay in the page cache. That saves processor time, and leaves the cache to leaders. More than segment.bytes: all stay.
+        follower_cache_bytes: ByteSize = ByteSize(MIB), ByteSize(64 * KIB) => ByteSize(TIB);
         /// Deleted segments that wait, for five minutes at most, to become new segments of their topic. None wait while the disk has less than this free. Those that are not needed are freed in small steps. 0: segments are deleted at once.
         pool_bytes: ByteSize = ByteSize(4 * GIB), ByteSize(0) => ByteSize(TIB);
     }

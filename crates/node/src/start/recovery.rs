@@ -528,6 +528,7 @@ async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened
         compaction_threads: config.compaction.threads,
         compaction_memory_bytes: config.compaction.memory.0,
         compaction_bytes_per_second: config.compaction.rate.0,
+        follower_cache_bytes: Some(config.storage.follower_cache_bytes.0),
         pool_bytes: config.storage.pool_bytes.0,
         spare_bytes: SPARE_BYTES,
         alone,

@@ -279,6 +279,12 @@ impl DiskFile for RealFile {
         mapping::start_write_back(&self.file, from, to);
     }
 
+    fn drop_cached(&self, to: u64) {
+        if let Some(len) = std::num::NonZeroU64::new(to) {
+            let _ = rustix::fs::fadvise(&self.file, 0, Some(len), Advice::DontNeed);
+        }
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

@@ -265,6 +265,9 @@ impl Log {
         let mut effects = Effects::of(header, payload);
         // A frame as another replica wrote it.
         let is_copy = parts.head_len == FRAME_HEADER_LEN;
+        if header.kind == EntryKind::Data {
+            segment.set_follows(is_copy);
+        }
         if is_copy && self.shared.has_bug(Bug::ForgetFollowersProducers) {
             effects.producer = None;
         }

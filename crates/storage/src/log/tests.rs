@@ -1,5 +1,6 @@
 //! Tests of the log over an in-memory disk, cycles driven by hand.
 
+mod cache;
 mod mend;
 mod outline;
 mod raft;
