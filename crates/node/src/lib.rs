@@ -87,8 +87,8 @@ pub use positions::{Position, Question};
 pub use refusals::MALFORMED;
 pub use session::{
     AnswerTo, Asked, Call, Caller, Cold, Doubt, EpochEnd, Epochs, Flow, Isolation, Member, Next,
-    Operation, Overview, ProducerIdentity, Reader, Reading, Resource, Said, Sending, Session, Via,
-    Watch,
+    Operation, Overview, ProducerIdentity, QueuedCommit, Reader, Reading, Resource, Said, Sending,
+    Session, Via, Watch,
 };
 pub use start::{Descriptors, RunningNode, Start, takes};
 pub use timberline_state::transactions::api::{

@@ -11,6 +11,20 @@ pub(super) type Answered<R> = Result<R, ApiError>;
 /// An answer on its way.
 pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome> + Send>>;
 
+/// A request that waits until the answers before it are out.
+pub(super) enum Pending {
+    Answer(Answer),
+    /// Commits that follow each other are begun together, and share a write.
+    Commit(Pin<Box<dyn Future<Output = Begun> + Send>>),
+}
+
+/// A commit whose turn has come.
+pub(super) struct Begun {
+    pub(super) answer: Answer,
+    /// Its place among the group's commits is fixed, so the next one may begin. Otherwise nothing is done yet.
+    pub(super) is_queued: bool,
+}
+
 /// What is sent.
 pub(super) enum Outcome {
     Send(Vec<Bytes>),

@@ -8,7 +8,7 @@ use timberline_kafka::messages::{self, api_versions};
 use timberline_kafka::{Api, Code, Head, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
 
-use super::answer::{Answer, Outcome};
+use super::answer::{Begun, Outcome, Pending};
 use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, transactions};
 
 /// Lowest version of `Produce` that is told: old clients look there whether they may compress. Those below 3 are refused.
@@ -58,7 +58,7 @@ calls! {
     fetch 4 to 18 fetch::fetch;
     list_offsets 1 to 11 offsets::list;
     metadata 0 to 13 cluster::metadata;
-    offset_commit 2 to 10 groups::offsets::commit;
+    offset_commit 2 to 10 groups::commit::commit;
     offset_fetch 1 to 10 groups::offsets::fetch;
     find_coordinator 0 to 6 cluster::find_coordinator;
     join_group 0 to 9 groups::classic::join;
@@ -74,7 +74,7 @@ calls! {
     add_partitions_to_txn 0 to 3 transactions::add_partitions;
     add_offsets_to_txn 0 to 4 transactions::add_offsets;
     end_txn 0 to 5 transactions::end;
-    txn_offset_commit 0 to 5 groups::offsets::commit_in_transaction;
+    txn_offset_commit 0 to 5 groups::commit::commit_in_transaction;
     offset_for_leader_epoch 2 to 4 offsets::for_epoch;
     describe_acls 1 to 3 admin::acls::describe;
     create_acls 1 to 3 admin::acls::create;
@@ -123,7 +123,7 @@ pub(super) async fn begin(
     client: &Arc<Client>,
     head: Head,
     message: Bytes,
-) -> Result<Answer, &'static str> {
+) -> Result<Pending, &'static str> {
     tracing::trace!(?head, "a request");
     if let Some(name) = &head.client_id {
         client.name.get_or_init(|| name.clone());
@@ -134,7 +134,7 @@ pub(super) async fn begin(
         .get_or_init(|| count(client, &head, &message));
     if head.key == api_versions::API.key {
         let pieces = versions(&head, client.session.knows_epochs_of_transactions());
-        return Ok(Box::pin(async { Outcome::Send(pieces) }));
+        return Ok(Pending::Answer(Box::pin(async { Outcome::Send(pieces) })));
     }
     let logs_in = [
         messages::sasl_handshake::API.key,
@@ -158,12 +158,18 @@ pub(super) async fn begin(
         }
         let request = frame::read_request(message, head.version)
             .map_err(|_| "a request to produce that is none")?;
-        return Ok(produce::begin(client, request, &head).await);
+        return Ok(Pending::Answer(
+            produce::begin(client, request, &head).await,
+        ));
     }
     let served = SERVED.iter().find(|(api, ..)| api.key == head.key);
     match served {
         Some((_, from, to)) if (*from..=*to).contains(&head.version) => {
-            Ok(Box::pin(answer(Arc::clone(client), head, message)))
+            let client = Arc::clone(client);
+            Ok(match head.key == messages::offset_commit::API.key {
+                true => Pending::Commit(Box::pin(begin_commit(client, head, message))),
+                false => Pending::Answer(Box::pin(answer(client, head, message))),
+            })
         }
         Some(_) => {
             client.note_unserved(&head);
@@ -173,6 +179,18 @@ pub(super) async fn begin(
             client.note_unserved(&head);
             Err("a call that is not served")
         }
+    }
+}
+
+/// Queues a commit at its coordinator, if that is here.
+async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> Begun {
+    let queued = match frame::read_request(message.clone(), head.version) {
+        Ok(request) => groups::commit::queue(&client, request, &head).await,
+        Err(_) => None,
+    };
+    Begun {
+        is_queued: queued.is_some(),
+        answer: queued.unwrap_or_else(|| Box::pin(answer(client, head, message))),
     }
 }
 

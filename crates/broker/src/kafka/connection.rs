@@ -1,7 +1,7 @@
 //! One connection: frames in, answers out in the same order.
 //!
 //! Batches are handed over as they come in, while earlier ones wait for their majority; everything else begins when the answers before it are
-//! out. Both halves run in one task. An idle connection holds a kilobyte.
+//! out, and commits of offsets that follow each other begin together. Both halves run in one task. An idle connection holds a kilobyte.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::answer::{Answer, Outcome};
+use super::answer::{Answer, Outcome, Pending};
 use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
@@ -30,6 +30,9 @@ const AHEAD: usize = 1024;
 const SMALL: usize = 64 << 10;
 /// Room that is made for a request before it has come.
 const ROOM_FIRST: usize = 1 << 20;
+
+/// What a large request holds of the bound on those that are received at a time.
+type Room = Option<OwnedSemaphorePermit>;
 
 /// Why nothing more is read.
 enum End {
@@ -92,7 +95,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
 async fn read(
     client: &Arc<Client>,
     frames: &mut Frames,
-    answers: &mpsc::Sender<(Answer, Option<OwnedSemaphorePermit>)>,
+    answers: &mpsc::Sender<(Pending, Room)>,
 ) -> Result<(), End> {
     loop {
         let (frame, permit) = match frames.next(&client.says_bare).await {
@@ -100,14 +103,14 @@ async fn read(
             Err(End::OtherProtocol(why, last)) => {
                 tracing::warn!(peer = client.host, why, "no client of Kafka");
                 let answer: Answer = Box::pin(async move { Outcome::Last(last) });
-                let _ = answers.send((answer, None)).await;
+                let _ = answers.send((Pending::Answer(answer), None)).await;
                 return Ok(());
             }
             Err(gone) => return Err(gone),
         };
         client.session.count_bytes(frame.len(), 0);
         if client.says_bare.load(Ordering::Relaxed) {
-            let answer = Box::pin(login::bare(Arc::clone(client), frame));
+            let answer = Pending::Answer(Box::pin(login::bare(Arc::clone(client), frame)));
             if answers.send((answer, permit)).await.is_err() {
                 return Err(End::Gone("it takes no answers"));
             }
@@ -130,11 +133,41 @@ async fn read(
     }
 }
 
-async fn write(
-    mut pending: mpsc::Receiver<(Answer, Option<OwnedSemaphorePermit>)>,
-    mut output: WriteHalf<Connection>,
-) {
-    while let Some((answer, permit)) = pending.recv().await {
+/// Requests that were read, in their order.
+struct Turns {
+    pending: mpsc::Receiver<(Pending, Room)>,
+    /// Taken from there, [`PENDING_MAX`] at most.
+    begun: VecDeque<(Answer, Room)>,
+}
+
+impl Turns {
+    /// The answer to wait for next. With a commit, those that are right behind it are begun, too.
+    async fn next(&mut self) -> Option<(Answer, Room)> {
+        let mut next = match self.begun.is_empty() {
+            true => Some(self.pending.recv().await?),
+            false => None,
+        };
+        while let Some((pending, room)) = next.take() {
+            let (answer, is_queued) = match pending {
+                Pending::Answer(answer) => (answer, false),
+                Pending::Commit(commit) => {
+                    let begun = commit.await;
+                    (begun.answer, begun.is_queued)
+                }
+            };
+            self.begun.push_back((answer, room));
+            if is_queued && self.begun.len() < PENDING_MAX {
+                next = self.pending.try_recv().ok();
+            }
+        }
+        self.begun.pop_front()
+    }
+}
+
+async fn write(pending: mpsc::Receiver<(Pending, Room)>, mut output: WriteHalf<Connection>) {
+    let begun = VecDeque::new();
+    let mut turns = Turns { pending, begun };
+    while let Some((answer, permit)) = turns.next().await {
         let pieces = match answer.await {
             Outcome::Send(pieces) => pieces,
             Outcome::Last(bytes) => {
@@ -213,10 +246,7 @@ impl Frames {
     }
 
     /// The next request, without its length, and what it holds of the bound on requests. `bare`: it may be shorter than a head.
-    async fn next(
-        &mut self,
-        bare: &AtomicBool,
-    ) -> Result<(Bytes, Option<OwnedSemaphorePermit>), End> {
+    async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, Room), End> {
         while self.have < FIRST_BYTES {
             let patience = match self.have {
                 0 => self.idle,

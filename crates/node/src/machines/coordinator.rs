@@ -78,14 +78,22 @@ impl<M: Coordinator> Handle<M> {
         &self,
         input: impl FnOnce(u64) -> M::Input,
     ) -> Result<M::Answer, ApiError> {
+        self.queue(input).await?.answer().await
+    }
+
+    /// Asks. What is asked after this has returned is done after it.
+    ///
+    /// # Errors
+    /// As [`Handle::send`].
+    pub(crate) async fn queue(
+        &self,
+        input: impl FnOnce(u64) -> M::Input,
+    ) -> Result<Queued<M>, ApiError> {
         let (reply, answer) = oneshot::channel();
         let input = input(fresh_id());
         let reply = reply.into();
         self.send(Ask { input, reply }).await?;
-        answer.await.map_err(|_| {
-            let why = "coordinator moved before it could answer; the outcome is unknown";
-            ApiError::new(Reason::Timeout, format!("{}'s {why}", M::OF))
-        })
+        Ok(Queued(answer))
     }
 
     /// Says something that nobody waits for, however long there is no room. False: the coordinator has gone.
@@ -110,6 +118,20 @@ impl<M: Coordinator> Handle<M> {
 
     pub(crate) fn has_gone(&self) -> bool {
         self.inbox.is_closed()
+    }
+}
+
+/// A call in a coordinator's inbox.
+pub(crate) struct Queued<M: Coordinator>(oneshot::Receiver<M::Answer>);
+
+impl<M: Coordinator> Queued<M> {
+    /// # Errors
+    /// `TIMEOUT`: the coordinator stepped down meanwhile, and the outcome is unknown.
+    pub(crate) async fn answer(self) -> Result<M::Answer, ApiError> {
+        self.0.await.map_err(|_| {
+            let why = "coordinator moved before it could answer; the outcome is unknown";
+            ApiError::new(Reason::Timeout, format!("{}'s {why}", M::OF))
+        })
     }
 }
 

@@ -21,7 +21,7 @@ use timberline_state::machine::{Machine, Now, Runner};
 use tokio::sync::oneshot;
 
 pub(crate) use self::coordinator::{
-    Ask, Coordinator, Handle, Location, OtherBroker, Running, fresh_id, moving,
+    Ask, Coordinator, Handle, Location, OtherBroker, Queued, Running, fresh_id, moving,
 };
 pub(crate) use self::keep::keep;
 pub(crate) use self::topic::MachineTopic;

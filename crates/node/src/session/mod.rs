@@ -49,6 +49,7 @@ use crate::refusals;
 
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
+pub use calls::groups::commit::QueuedCommit;
 pub use certain::Doubt;
 pub use login::Asked;
 pub use member::{Member, Said};
@@ -173,24 +174,34 @@ impl Session {
     async fn call_unboxed<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {
         let started = Instant::now();
         let change = self.change_of(&request);
-        let metrics = &self.core().metrics;
-        if self.is_of_client() {
-            metrics.request_bytes.inc_by(request.encoded_len() as u64);
-        }
+        self.count_request(&request);
         let result = self.perform(request).await;
-        if self.is_of_client() {
-            let code = result
-                .as_ref()
-                .map_or_else(|error| error.code, |_| Code::Ok);
-            metrics.answered(C::NAME, code, started.elapsed());
-            if let Ok(answer) = &result {
-                metrics.response_bytes.inc_by(answer.encoded_len() as u64);
-            }
-        }
+        self.count_answer::<C>(&result, started);
         if let Some(change) = change {
             self.note_change(change, result.as_ref().err());
         }
         result.inspect_err(|error| tracing::debug!(api = C::NAME, %error, "refused"))
+    }
+
+    fn count_request(&self, request: &impl Call) {
+        if self.is_of_client() {
+            self.count_bytes(request.encoded_len(), 0);
+        }
+    }
+
+    fn count_answer<C: Call>(&self, result: &Result<C::Answer, ApiError>, started: Instant) {
+        if !self.is_of_client() {
+            return;
+        }
+        let code = result
+            .as_ref()
+            .map_or_else(|error| error.code, |_| Code::Ok);
+        self.core()
+            .metrics
+            .answered(C::NAME, code, started.elapsed());
+        if let Ok(answer) = result {
+            self.count_bytes(0, answer.encoded_len());
+        }
     }
 
     async fn perform<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {

@@ -1,9 +1,10 @@
 //! Consumer groups. `classic`: members that share partitions out among themselves. `consumer`: members that the broker assigns them to.
 //! `assigned`: members that speak the protocol of the first, in a group of the second.
-//! `offsets`: commits, by either. `describe`: how groups are shown.
+//! `commit`: commits, by either. `offsets`: what is committed. `describe`: how groups are shown.
 
 mod assigned;
 pub(super) mod classic;
+pub(super) mod commit;
 pub(super) mod consumer;
 pub(super) mod describe;
 pub(super) mod offsets;

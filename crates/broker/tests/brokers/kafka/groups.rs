@@ -199,6 +199,58 @@ async fn a_member_may_want_no_topic_yet() {
 }
 
 #[tokio::test]
+async fn commits_that_are_under_way_together_share_syncs_and_keep_their_order() {
+    const RUN: i64 = 50;
+    let broker = TestBroker::start().await;
+    broker.topic("t", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    let (member, generation) = alone(&mut kafka, "g", "t").await;
+    let group = offset_fetch::OffsetFetchRequestGroup {
+        group_id: "g".to_owned(),
+        topics: None,
+        ..Default::default()
+    };
+    let asked = offset_fetch::Request {
+        groups: vec![group],
+        ..offset_fetch::Request::default()
+    };
+    let syncs = || async {
+        let series = "timberline_fsync_duration_seconds_count{kind=\"journal\"}";
+        let (_, page) = broker.http("/metrics").await;
+        let count = page.lines().find_map(|line| line.strip_prefix(series));
+        count.unwrap().trim().parse::<f64>().unwrap()
+    };
+    let before = syncs().await;
+    // Each run goes down, and ends with one commit that is refused, one that is invalid, and a question.
+    for run in 1..=4 {
+        for offset in (run * RUN..(run + 1) * RUN).rev() {
+            kafka
+                .send(&commit("g", (&member, generation), "t", offset), 8)
+                .await;
+        }
+        kafka
+            .send(&commit("g", (&member, generation - 1), "t", 1), 8)
+            .await;
+        kafka
+            .send(&commit("", (&member, generation), "t", 1), 8)
+            .await;
+        kafka.send(&asked, 8).await;
+    }
+    let refusals = [Code::IllegalGeneration, Code::InvalidGroupId].map(Code::number);
+    for run in 1..=4 {
+        for expected in [0; RUN as usize].into_iter().chain(refusals) {
+            let told = kafka.answer::<offset_commit::Request>().await;
+            assert_eq!(told.topics[0].partitions[0].error_code, expected);
+        }
+        let told = kafka.answer::<offset_fetch::Request>().await;
+        let committed = told.groups[0].topics[0].partitions[0].committed_offset;
+        assert_eq!(committed, run * RUN);
+    }
+    let shared = syncs().await - before;
+    assert!(shared < (4 * RUN) as f64, "{shared} syncs");
+}
+
+#[tokio::test]
 async fn offsets_of_groups_that_are_not_there_are_none() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;

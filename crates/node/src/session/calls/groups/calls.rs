@@ -8,19 +8,18 @@ use futures::future::join_all;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{
-    self, CommitRequest, CommitResponse, CommitResult, CommittedOffset, DeleteGroupRequest,
-    DeleteGroupResponse, DeleteOffsetsRequest, DeleteOffsetsResponse, DeleteOffsetsResult,
-    DescribeGroupRequest, DescribeGroupResponse, FetchOffsetsRequest, FetchOffsetsResponse,
-    GroupPartition, ListGroupsRequest, ListGroupsResponse, RepairGroupRequest, RepairGroupResponse,
-    ResetOffsetsRequest, ResetOffsetsResponse,
+    self, CommittedOffset, DeleteGroupRequest, DeleteGroupResponse, DeleteOffsetsRequest,
+    DeleteOffsetsResponse, DeleteOffsetsResult, DescribeGroupRequest, DescribeGroupResponse,
+    FetchOffsetsRequest, FetchOffsetsResponse, GroupPartition, ListGroupsRequest,
+    ListGroupsResponse, RepairGroupRequest, RepairGroupResponse, ResetOffsetsRequest,
+    ResetOffsetsResponse,
 };
 
 use super::{convert, lag};
 use crate::coordinators::Handle;
 use crate::core::Core;
 use crate::session::{Operation, Resource, Session};
-use timberline_state::groups::core::api::{Answer, CommitItem, Description, Input};
-use timberline_state::groups::core::transactions::InTransaction;
+use timberline_state::groups::core::api::{Answer, Description, Input};
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::Tp;
 use timberline_state::groups::record::Committed;
@@ -29,7 +28,7 @@ use timberline_state::metadata::table::id_bytes;
 /// Before somebody asks again whose group has offsets in a transaction.
 const RETRY_PENDING: Duration = Duration::from_millis(50);
 
-fn check_count(count: usize) -> Result<(), ApiError> {
+pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
     if count == 0 || count > ITEMS_MAX {
         let why = format!("a call has 1 to {ITEMS_MAX} items");
         return Err(ApiError::invalid("items", why));
@@ -38,32 +37,11 @@ fn check_count(count: usize) -> Result<(), ApiError> {
 }
 
 /// An answer of another kind than the question is a defect.
-fn unexpected(answer: Answer) -> ApiError {
+pub(super) fn unexpected(answer: Answer) -> ApiError {
     match answer {
         Answer::Failed(error) => convert::error(&error),
         _ => ApiError::new(Reason::Internal, "the coordinator answered something else"),
     }
-}
-
-pub(super) async fn commit(
-    session: &Session,
-    handle: &Handle,
-    request: &CommitRequest,
-) -> Result<CommitResponse, ApiError> {
-    commit_as(session, handle, request, None).await
-}
-
-pub(super) async fn commit_in_transaction(
-    session: &Session,
-    handle: &Handle,
-    request: &pb::CommitInTransactionRequest,
-) -> Result<CommitResponse, ApiError> {
-    let of = InTransaction {
-        producer: request.producer_id,
-        number: request.number,
-    };
-    let commit = request.commit.clone().unwrap_or_default();
-    commit_as(session, handle, &commit, Some(of)).await
 }
 
 pub(super) async fn pending_offsets(
@@ -87,91 +65,6 @@ async fn pending(handle: &Handle, group: &Arc<str>) -> Result<BTreeSet<Tp>, ApiE
     let group = Arc::clone(group);
     match handle.call(|call| Input::Pending { call, group }).await? {
         Answer::Offsets(parts) => Ok(parts.into_iter().map(|(tp, _)| tp).collect()),
-        other => Err(unexpected(other)),
-    }
-}
-
-/// `of`: the transaction whose end decides.
-async fn commit_as(
-    session: &Session,
-    handle: &Handle,
-    request: &CommitRequest,
-    of: Option<InTransaction>,
-) -> Result<CommitResponse, ApiError> {
-    let core = session.core();
-    check_count(request.items.len())?;
-    let member = match (&request.member_id, request.member_epoch) {
-        (None, None) => None,
-        (Some(id), Some(epoch)) => Some((Arc::from(id.as_str()), epoch)),
-        _ => {
-            return Err(ApiError::invalid(
-                "member_epoch",
-                "member_id and member_epoch go together",
-            ));
-        }
-    };
-    let known = |item: &v1::CommitItem| core.knows(item.topic.as_ref(), Some(item.partition));
-    if !request.items.iter().all(known) {
-        core.certain().await?;
-    }
-    // Items that name nothing are answered here, the others by the coordinator.
-    let mut results = vec![CommitResult::default(); request.items.len()];
-    let mut places = Vec::with_capacity(request.items.len());
-    let mut items = Vec::with_capacity(request.items.len());
-    let mut anywhere = Vec::with_capacity(request.items.len());
-    for (at, item) in request.items.iter().enumerate() {
-        let named = session
-            .allow(Operation::Read, Resource::Named(item.topic.as_ref()))
-            .and_then(|()| convert::topic(core, item.topic.as_ref()))
-            .and_then(|topic| Ok((topic, convert::partition(item.partition)?)));
-        match named {
-            Ok((topic, partition)) => {
-                places.push(at);
-                items.push(CommitItem {
-                    tp: Tp { topic, partition },
-                    offset: item.offset,
-                    leader_epoch: item.leader_epoch,
-                    metadata: item.metadata.as_str().into(),
-                    rewind: item.rewind,
-                    // As Kafka's clients do who want to begin anew.
-                    takes_back: item.offset < 0 && item.rewind && item.anywhere,
-                    refused: None,
-                });
-                anywhere.push(item.anywhere);
-            }
-            Err(error) => {
-                results[at].partition = item.partition;
-                results[at].error = Some(error.to_item());
-            }
-        }
-    }
-    if items.is_empty() {
-        return Ok(CommitResponse { results });
-    }
-    lag::refuse_beyond_end(core, &mut items, &anywhere).await;
-    let group = Arc::from(request.group_id.as_str());
-    let answer = handle.call(|call| match of {
-        Some(of) => Input::CommitInTransaction {
-            call,
-            group,
-            member,
-            of,
-            items,
-        },
-        None => Input::Commit {
-            call,
-            group,
-            member,
-            items,
-        },
-    });
-    match answer.await? {
-        Answer::Items(answered) => {
-            for (at, result) in places.into_iter().zip(answered) {
-                results[at] = convert::item_result(result);
-            }
-            Ok(CommitResponse { results })
-        }
         other => Err(unexpected(other)),
     }
 }

@@ -1,9 +1,10 @@
 //! Calls about consumer groups: they go to the group's coordinator, here or on another broker.
 //!
-//! - here: which way a call goes, and each call's name. `calls`: what each does at the coordinator. `lag`: end offsets, ages, and
+//! - here: which way a call goes, and each call's name. `calls`: what each does at the coordinator; `commit`: commits. `lag`: end offsets, ages, and
 //!   where a reset leads. `convert`: between the API's types and those of the rules.
 
 mod calls;
+pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
 mod lag;
 
@@ -132,7 +133,7 @@ pub(super) async fn commit(
 ) -> Result<CommitResponse, ApiError> {
     let group = &request.group_id;
     session
-        .coordinated(group, &request, false, calls::commit)
+        .coordinated(group, &request, false, commit::commit)
         .await
 }
 
@@ -141,7 +142,7 @@ pub(super) async fn commit_in_transaction(
     request: pb::CommitInTransactionRequest,
 ) -> Result<CommitResponse, ApiError> {
     let group = request.commit.as_ref().map_or("", |one| &one.group_id);
-    let commit = calls::commit_in_transaction;
+    let commit = commit::commit_in_transaction;
     session.coordinated(group, &request, false, commit).await
 }
 

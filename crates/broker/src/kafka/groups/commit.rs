@@ -1,0 +1,263 @@
+//! Commits of offsets, in a transaction or not.
+
+use std::sync::Arc;
+
+use timberline_kafka::messages::{offset_commit, txn_offset_commit};
+use timberline_kafka::{Code, Head, frame};
+use timberline_node::{Epochs, ProducerIdentity, TIMED_OUT};
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::{CommitItem, CommitRequest, CommitResponse};
+use timberline_state::groups::core::classic::api::{Named, Question};
+
+use super::code;
+use super::offsets::{KNOWS_IDS, reference};
+use crate::kafka::Client;
+use crate::kafka::answer::{Answer, Answered, Outcome};
+use crate::kafka::cluster::named;
+
+/// The first version of a commit that begins a transaction: its clients add no groups.
+const OFFSETS_BEGIN_TRANSACTIONS: i16 = 5;
+
+/// What is told of one partition of a commit.
+fn of_commit(why: &ApiError, by_id: bool) -> Code {
+    match why.reason {
+        // A member that is none may commit while the group has no other.
+        Some(Reason::GroupNotEmpty) => Code::UnknownMemberId,
+        Some(Reason::UnknownTopic) if by_id => Code::UnknownTopicId,
+        Some(Reason::InvalidArgument) if why.field.as_deref() == Some("metadata") => {
+            Code::OffsetMetadataTooLarge
+        }
+        _ => code(why),
+    }
+}
+
+/// Whether another member has come with the instance id of this one. It is told so and ends; as a member that is not known it would come again, and
+/// the other one with it, for ever.
+async fn is_replaced(client: &Client, group: &str, member: Named) -> bool {
+    if member.instance.is_none() {
+        return false;
+    }
+    let asked = client
+        .session
+        .ask_group(group, Question::Heartbeat(member))
+        .await;
+    asked.is_err_and(|why| why.reason == Some(Reason::InstanceFenced))
+}
+
+/// A commit as it came, and as the coordinator is asked.
+struct Commit {
+    topics: Vec<offset_commit::OffsetCommitRequestTopic>,
+    by_id: bool,
+    member: Named,
+    asked: CommitRequest,
+}
+
+impl Commit {
+    fn of(request: offset_commit::Request, version: i16) -> Commit {
+        let items = request.topics.iter().flat_map(|topic| {
+            topic.partitions.iter().map(|one| CommitItem {
+                topic: Some(reference(&topic.name, topic.topic_id)),
+                partition: one.partition_index,
+                offset: one.committed_offset,
+                leader_epoch: (one.committed_leader_epoch >= 0)
+                    .then_some(one.committed_leader_epoch),
+                metadata: one.committed_metadata.clone().unwrap_or_default(),
+                rewind: true,
+                anywhere: true,
+            })
+        });
+        let items: Vec<CommitItem> = items.collect();
+        let is_member = !request.member_id.is_empty() || request.generation_id_or_member_epoch >= 0;
+        let instance = request.group_instance_id.filter(|_| is_member);
+        let member = Named {
+            id: request.member_id.as_str().into(),
+            instance: instance.map(Arc::from),
+            generation: request.generation_id_or_member_epoch,
+        };
+        let asked = CommitRequest {
+            group_id: request.group_id,
+            member_id: is_member.then_some(request.member_id),
+            member_epoch: is_member.then_some(request.generation_id_or_member_epoch.into()),
+            items,
+        };
+        Commit {
+            topics: request.topics,
+            by_id: version >= KNOWS_IDS,
+            member,
+            asked,
+        }
+    }
+
+    async fn response(
+        self,
+        client: &Client,
+        done: Result<CommitResponse, ApiError>,
+    ) -> offset_commit::Response {
+        let Commit {
+            topics,
+            by_id,
+            member,
+            asked,
+        } = self;
+        let mut codes = match done {
+            Ok(done) => {
+                let results = done.results.into_iter().map(|one| {
+                    let why = one.error.as_ref().map(ApiError::from_item);
+                    why.map_or(0, |why| of_commit(&why, by_id).number())
+                });
+                results.collect()
+            }
+            Err(why) => {
+                let mut code = of_commit(&why, by_id);
+                if code == Code::UnknownMemberId
+                    && is_replaced(client, &asked.group_id, member).await
+                {
+                    code = Code::FencedInstanceId;
+                }
+                vec![code.number(); asked.items.len()]
+            }
+        }
+        .into_iter();
+        let topics = topics.into_iter().map(|topic| {
+            let partitions = topic.partitions.iter();
+            let partitions = partitions.map(|one| offset_commit::OffsetCommitResponsePartition {
+                partition_index: one.partition_index,
+                error_code: codes.next().unwrap_or(Code::UnknownServerError.number()),
+            });
+            offset_commit::OffsetCommitResponseTopic {
+                partitions: partitions.collect(),
+                name: topic.name,
+                topic_id: topic.topic_id,
+            }
+        });
+        offset_commit::Response {
+            topics: topics.collect(),
+            ..offset_commit::Response::default()
+        }
+    }
+}
+
+pub(in crate::kafka) async fn commit(
+    client: &Client,
+    request: offset_commit::Request,
+    version: i16,
+) -> Answered<offset_commit::Response> {
+    let commit = Commit::of(request, version);
+    let done = match commit.asked.items.is_empty() {
+        true => Ok(CommitResponse::default()),
+        false => client.session.call(commit.asked.clone()).await,
+    };
+    Ok(commit.response(client, done).await)
+}
+
+/// Begins [`commit`] where the group is coordinated here, and does not wait for its write. `None`: nothing was done.
+pub(in crate::kafka) async fn queue(
+    client: &Arc<Client>,
+    request: offset_commit::Request,
+    head: &Head,
+) -> Option<Answer> {
+    let (version, correlation_id) = (head.version, head.correlation_id);
+    let commit = Commit::of(request, version);
+    let queued = client.session.queue_commit(&commit.asked).await?;
+    let client = Arc::clone(client);
+    Some(Box::pin(async move {
+        let response = commit.response(&client, queued.await).await;
+        Outcome::Send(frame::response::<offset_commit::Request>(
+            &response,
+            version,
+            correlation_id,
+        ))
+    }))
+}
+
+/// As [`commit`], of which the end of the producer's transaction decides.
+pub(in crate::kafka) async fn commit_in_transaction(
+    client: &Client,
+    request: txn_offset_commit::Request,
+    version: i16,
+) -> Answered<txn_offset_commit::Response> {
+    let items = request.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().map(|one| CommitItem {
+            topic: Some(named(&topic.name)),
+            partition: one.partition_index,
+            offset: one.committed_offset,
+            leader_epoch: (one.committed_leader_epoch >= 0).then_some(one.committed_leader_epoch),
+            metadata: one.committed_metadata.clone().unwrap_or_default(),
+            rewind: true,
+            anywhere: true,
+        })
+    });
+    let items: Vec<CommitItem> = items.collect();
+    let count = items.len();
+    let is_member = !request.member_id.is_empty() || request.generation_id >= 0;
+    let instance = request.group_instance_id.filter(|_| is_member);
+    let member = Named {
+        id: request.member_id.as_str().into(),
+        instance: instance.map(Arc::from),
+        generation: request.generation_id,
+    };
+    let asked = CommitRequest {
+        group_id: request.group_id.clone(),
+        member_id: is_member.then_some(request.member_id),
+        member_epoch: is_member.then_some(request.generation_id.into()),
+        items,
+    };
+    let producer = ProducerIdentity {
+        id: request.producer_id,
+        epoch: request.producer_epoch,
+    };
+    let id = &request.transactional_id;
+    let epochs = match version >= OFFSETS_BEGIN_TRANSACTIONS {
+        true => Epochs::OfTransactions,
+        false => Epochs::OfProducers,
+    };
+    let session = &client.session;
+    let committed = session.commit_in_transaction(id, producer, asked, epochs);
+    let codes: Vec<i16> = match committed.await {
+        Ok(done) => {
+            let results = done.results.into_iter().map(|one| {
+                let why = one.error.as_ref().map(ApiError::from_item);
+                why.map_or(0, |why| of_commit(&why, false).number())
+            });
+            results.collect()
+        }
+        Err(why) => {
+            let mut code = match why.reason {
+                Some(Reason::ProducerFenced) => Code::InvalidProducerEpoch,
+                // As Kafka, whose abort raises the epoch. Streams survives that, and no invalid state.
+                _ if why.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
+                // Not all clients expect here that the last transaction is still ending.
+                Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
+                Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
+                    Code::InvalidTxnState
+                }
+                Some(Reason::NoCoordinator | Reason::Timeout | Reason::Overloaded) => {
+                    Code::CoordinatorNotAvailable
+                }
+                _ => of_commit(&why, false),
+            };
+            if code == Code::UnknownMemberId && is_replaced(client, &request.group_id, member).await
+            {
+                code = Code::FencedInstanceId;
+            }
+            vec![code.number(); count]
+        }
+    };
+    let mut codes = codes.into_iter();
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter();
+        let partitions =
+            partitions.map(|one| txn_offset_commit::TxnOffsetCommitResponsePartition {
+                partition_index: one.partition_index,
+                error_code: codes.next().unwrap_or(Code::UnknownServerError.number()),
+            });
+        txn_offset_commit::TxnOffsetCommitResponseTopic {
+            partitions: partitions.collect(),
+            name: topic.name,
+        }
+    });
+    Ok(txn_offset_commit::Response {
+        topics: topics.collect(),
+        ..txn_offset_commit::Response::default()
+    })
+}

@@ -1,0 +1,200 @@
+//! Commits of offsets, at the group's coordinator.
+//!
+//! A commit is checked and queued first, and waited for then. So commits that must keep their order can still share a write.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::BoxFuture;
+use timberline_proto::error::ApiError;
+use timberline_proto::internal as pb;
+use timberline_proto::v1::{self, CommitRequest, CommitResponse, CommitResult};
+use timberline_state::groups::core::api::{Answer, CommitItem, Input};
+use timberline_state::groups::core::transactions::InTransaction;
+use timberline_state::groups::core::{Groups, check_group_id};
+use timberline_state::groups::parts::Tp;
+
+use super::calls::{check_count, unexpected};
+use super::{convert, lag};
+use crate::coordinators::Handle;
+use crate::machines::{Location, Queued};
+use crate::session::{Call, Operation, Resource, Session};
+
+/// The answer to a commit that its coordinator has in its inbox.
+pub type QueuedCommit = BoxFuture<'static, Result<CommitResponse, ApiError>>;
+
+impl Session {
+    /// Begins a commit where its group is coordinated here. Whatever is asked of the group after this has returned is done after it.
+    /// `None`: nothing was done, and [`Session::call`] does it or says why not.
+    pub fn queue_commit<'a>(
+        &'a self,
+        request: &'a CommitRequest,
+    ) -> BoxFuture<'a, Option<QueuedCommit>> {
+        Box::pin(async move {
+            let (started, active) = (Instant::now(), self.begin().ok()?);
+            let (operation, resource) = request.needs();
+            if let Err(refusal) = self.allow(operation, resource) {
+                // A second look would be in the audit trail twice.
+                return Some(self.counted_commit(request, started, async { Err(refusal) }));
+            }
+            check_group_id(&request.group_id).ok()?;
+            let found = self.node.coordinators.find(&request.group_id).await;
+            let handle = found.and_then(Location::here).ok()?;
+            let committing = queue(self, &handle, request, None).await.ok()?;
+            Some(self.counted_commit(request, started, async move {
+                let _active = active;
+                committing.answer().await
+            }))
+        })
+    }
+
+    fn counted_commit(
+        &self,
+        request: &CommitRequest,
+        started: Instant,
+        answer: impl Future<Output = Result<CommitResponse, ApiError>> + Send + 'static,
+    ) -> QueuedCommit {
+        self.count_request(request);
+        let session = self.clone();
+        Box::pin(async move {
+            let result = answer.await;
+            session.count_answer::<CommitRequest>(&result, started);
+            result
+        })
+    }
+}
+
+/// A commit on its way.
+struct Committing {
+    /// Of all items; those that name nothing have theirs already.
+    results: Vec<CommitResult>,
+    /// Where the results of the others belong.
+    places: Vec<usize>,
+    /// `None`: there are no others.
+    queued: Option<Queued<Groups>>,
+}
+
+impl Committing {
+    async fn answer(self) -> Result<CommitResponse, ApiError> {
+        let mut results = self.results;
+        if let Some(queued) = self.queued {
+            let answered = match queued.answer().await? {
+                Answer::Items(answered) => answered,
+                other => return Err(unexpected(other)),
+            };
+            for (at, result) in self.places.into_iter().zip(answered) {
+                results[at] = convert::item_result(result);
+            }
+        }
+        Ok(CommitResponse { results })
+    }
+}
+
+pub(super) async fn commit(
+    session: &Session,
+    handle: &Handle,
+    request: &CommitRequest,
+) -> Result<CommitResponse, ApiError> {
+    queue(session, handle, request, None).await?.answer().await
+}
+
+pub(super) async fn commit_in_transaction(
+    session: &Session,
+    handle: &Handle,
+    request: &pb::CommitInTransactionRequest,
+) -> Result<CommitResponse, ApiError> {
+    let of = InTransaction {
+        producer: request.producer_id,
+        number: request.number,
+    };
+    let commit = request.commit.clone().unwrap_or_default();
+    queue(session, handle, &commit, Some(of))
+        .await?
+        .answer()
+        .await
+}
+
+/// Checks a commit, and puts it into the coordinator's inbox. `of`: the transaction whose end decides.
+async fn queue(
+    session: &Session,
+    handle: &Handle,
+    request: &CommitRequest,
+    of: Option<InTransaction>,
+) -> Result<Committing, ApiError> {
+    let core = session.core();
+    check_count(request.items.len())?;
+    let member = match (&request.member_id, request.member_epoch) {
+        (None, None) => None,
+        (Some(id), Some(epoch)) => Some((Arc::from(id.as_str()), epoch)),
+        _ => {
+            return Err(ApiError::invalid(
+                "member_epoch",
+                "member_id and member_epoch go together",
+            ));
+        }
+    };
+    let known = |item: &v1::CommitItem| core.knows(item.topic.as_ref(), Some(item.partition));
+    if !request.items.iter().all(known) {
+        core.certain().await?;
+    }
+    // Items that name nothing are answered here, the others by the coordinator.
+    let mut results = vec![CommitResult::default(); request.items.len()];
+    let mut places = Vec::with_capacity(request.items.len());
+    let mut items = Vec::with_capacity(request.items.len());
+    let mut anywhere = Vec::with_capacity(request.items.len());
+    for (at, item) in request.items.iter().enumerate() {
+        let named = session
+            .allow(Operation::Read, Resource::Named(item.topic.as_ref()))
+            .and_then(|()| convert::topic(core, item.topic.as_ref()))
+            .and_then(|topic| Ok((topic, convert::partition(item.partition)?)));
+        match named {
+            Ok((topic, partition)) => {
+                places.push(at);
+                items.push(CommitItem {
+                    tp: Tp { topic, partition },
+                    offset: item.offset,
+                    leader_epoch: item.leader_epoch,
+                    metadata: item.metadata.as_str().into(),
+                    rewind: item.rewind,
+                    // As Kafka's clients do who want to begin anew.
+                    takes_back: item.offset < 0 && item.rewind && item.anywhere,
+                    refused: None,
+                });
+                anywhere.push(item.anywhere);
+            }
+            Err(error) => {
+                results[at].partition = item.partition;
+                results[at].error = Some(error.to_item());
+            }
+        }
+    }
+    if items.is_empty() {
+        return Ok(Committing {
+            results,
+            places,
+            queued: None,
+        });
+    }
+    lag::refuse_beyond_end(core, &mut items, &anywhere).await;
+    let group = Arc::from(request.group_id.as_str());
+    let queued = handle.queue(|call| match of {
+        Some(of) => Input::CommitInTransaction {
+            call,
+            group,
+            member,
+            of,
+            items,
+        },
+        None => Input::Commit {
+            call,
+            group,
+            member,
+            items,
+        },
+    });
+    Ok(Committing {
+        results,
+        places,
+        queued: Some(queued.await?),
+    })
+}
