@@ -53,7 +53,7 @@ use crate::Ages;
 use crate::compaction::CompactionState;
 use crate::error::{Error, Result};
 use crate::frame;
-use crate::ids::{ReplicaId, ReplicaSpec};
+use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::membership::{Membership, Memberships};
 use crate::options::{HardState, LogConfig};
 use crate::position::LogPosition;
@@ -98,6 +98,8 @@ pub struct Log {
     withheld_below: AtomicI64,
     /// Where the last calls of [`Log::frames`] ended.
     hints: frames::Hints,
+    /// Where the last replay ended: a state log is followed entry by entry.
+    replayed: Mutex<Option<(FileId, u64)>>,
     /// A snapshot is on its way in.
     pub(crate) staging: AtomicBool,
 }
@@ -155,7 +157,7 @@ pub(crate) struct LogState {
     /// Waits in the queue for a cycle.
     pub(crate) queued: bool,
     /// A seal of a file is under way or waits.
-    pub(crate) sealing: Vec<crate::ids::FileId>,
+    pub(crate) sealing: Vec<FileId>,
     /// Complete files whose successor is not announced yet.
     pub(crate) complete: Vec<seal::Complete>,
     /// The newest end of a file that this process sealed, with what its footer says.
@@ -256,6 +258,7 @@ impl Log {
             withheld_below: AtomicI64::new(parts.compaction.withheld_below()),
             files: RwLock::new(parts.files),
             hints: frames::Hints::default(),
+            replayed: Mutex::default(),
             staging: AtomicBool::new(false),
             state: Outlined::new(LogState {
                 hard: parts.hard,

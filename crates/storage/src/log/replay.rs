@@ -10,6 +10,7 @@ use super::kept::dense;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::{EntryKind, FrameFault};
+use crate::scan::FrameScan;
 use crate::segment::Segment;
 
 /// One entry, verified.
@@ -154,17 +155,8 @@ impl Log {
         // The writer may go on meanwhile: one end for the scan and the loop.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
-        let mut start = segment.index().and_then(|i| i.by_index(from));
-        if let Some(entry) = start
-            && !scan
-                .header(entry.pos)?
-                .is_ok_and(|h| entry.confirmed_by(&h))
-        {
-            start = None;
-        }
-        let mut pos = start.map_or(FIRST_FRAME, |e| e.pos);
-        let mut next_offset = start.map_or(segment.first.next_offset, |e| e.offset);
-        let (mut whole, mut last) = (true, start.map_or(segment.first.index, |e| e.index - 1));
+        let (mut pos, mut last, mut next_offset) = self.replay_start(segment, &mut scan, from)?;
+        let mut whole = true;
         while pos < end {
             let fault = scan.frame(pos)?.err();
             if let Some(fault) = fault {
@@ -210,6 +202,31 @@ impl Log {
             (last, next_offset) = (header.index, header.next_offset());
             pos += header.frame_len();
         }
+        *self.replayed.lock() = Some((segment.id, pos));
         Ok(whole)
+    }
+
+    /// A frame at an entry or before it: its position, the index before it, and its offset.
+    fn replay_start(
+        &self,
+        segment: &Segment,
+        scan: &mut FrameScan<'_>,
+        from: u64,
+    ) -> Result<(u64, u64, i64)> {
+        let replayed = *self.replayed.lock();
+        if let Some((_, pos)) = replayed.filter(|(file, _)| *file == segment.id)
+            && let Ok(header) = scan.header(pos)?
+            && header.index == from
+        {
+            return Ok((pos, from - 1, header.base_offset));
+        }
+        if let Some(entry) = segment.index().and_then(|index| index.by_index(from))
+            && scan
+                .header(entry.pos)?
+                .is_ok_and(|h| entry.confirmed_by(&h))
+        {
+            return Ok((entry.pos, entry.index - 1, entry.offset));
+        }
+        Ok((FIRST_FRAME, segment.first.index, segment.first.next_offset))
     }
 }

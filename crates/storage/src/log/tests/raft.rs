@@ -502,3 +502,32 @@ fn files_that_cant_be_sealed_yet_hold_no_others_up() {
     drop(held);
     running.stop().unwrap();
 }
+
+#[test]
+fn a_replay_goes_on_where_the_last_one_ended_also_in_a_file_that_a_start_found() {
+    let disk = FaultDisk::new(1);
+    let (store, log) = created(&disk);
+    commands(&log, 1, 100, 200);
+    commit_all(&store, &log);
+    store.close().unwrap();
+    drop((store, log));
+    let (store, log) = reopened(&disk);
+    log.replay(1, |_| Ok(())).unwrap();
+    // A replay from the file's beginning would have to go around this.
+    let files = disk.files().into_iter().map(|(path, _)| path);
+    let mut files = files.filter(|path| path.extension().is_some_and(|kind| kind == "seg"));
+    disk.bad_sector(&files.next().unwrap(), 2).unwrap();
+    let failed = disk.stats().read_errors;
+    for index in 101..=103 {
+        commands(&log, 1, 1, 200);
+        commit_all(&store, &log);
+        let mut seen = Vec::new();
+        let note = |entry: crate::EntryRef| {
+            seen.push(entry.index);
+            Ok(())
+        };
+        log.replay(index, note).unwrap();
+        assert_eq!(seen, [index]);
+    }
+    assert_eq!(disk.stats().read_errors, failed);
+}
