@@ -579,12 +579,21 @@ impl History {
             self.forgotten_commit[at] = self.replicas[at].log.commit_index();
         }
         self.count("lost tables");
-        Ok(self.restart(at, |disk| {
+        let decided = self.replicas[at].log.compaction().decision.goal;
+        self.restart(at, |disk| {
             names.iter().for_each(|name| {
                 disk.delete_outside(&Path::new(DIR).join(name))
                     .expect("a start makes both tables")
             });
-        })?)
+        })?;
+        if names.len() == 2 && decided.forget > 0 {
+            self.follow(at)?;
+            let found = self.replicas[at].log.compaction().decision.goal;
+            if !found.covers(&decided) {
+                return Err(format!("{decided:?} was decided, {found:?} is known").into());
+            }
+        }
+        Ok(())
     }
 
     fn copy_or_go_back(&mut self, at: usize) -> Step {

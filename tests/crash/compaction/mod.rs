@@ -49,6 +49,10 @@ fn histories_that_found_faults() {
         (266, "retention deletes a file that a pass opens again"),
         (468, "both sources of a repair have lost their tables"),
         (472, "files are further than a pass whose keys do not fit"),
+        (
+            4174,
+            "all replicas lose their tables, and the last decision",
+        ),
     ] {
         assert_eq!(history::run(seed, None, false).err(), None, "{fault}");
     }

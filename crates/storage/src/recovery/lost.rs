@@ -10,10 +10,12 @@ use uuid::Uuid;
 
 use super::files::{Listing, Paths};
 use super::replica::{Replay, empty_row};
+use crate::compaction::Decision;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{Error, Result};
 use crate::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
 use crate::footer::Footer;
+use crate::frame::EntryKind;
 use crate::ids::{FileId, ReplicaId};
 use crate::journal::cycle::Record;
 use crate::journal::ring::Ring;
@@ -145,6 +147,11 @@ pub(crate) fn table(
     let max_id = paths.last_key_value().map_or(0, |(id, _)| id.0);
     let boot = max_id >> super::BOOT_SHIFT;
     let (from, seq, boot) = oldest.unwrap_or((0, 0, boot));
+    let rows = logs.values().map(|files| with_kept(files, chain(files)));
+    let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
+    for row in &mut replicas {
+        find_decision(disk, paths, row)?;
+    }
     Ok(Table {
         generation: 1,
         directory,
@@ -157,11 +164,45 @@ pub(crate) fn table(
         },
         next_file: max_id + 1,
         clean: false,
-        replicas: logs
-            .values()
-            .filter_map(|files| row(&with_kept(files, chain(files))))
-            .collect(),
+        replicas,
     })
+}
+
+/// Gives the row of a compacted log its last decision up to the committed place; later ones are walked. Tombstones may be gone by it, and a
+/// leader that knew nothing of it would let other replicas keep them.
+fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Result<()> {
+    if row.files.iter().all(|file| file.kept.is_none()) {
+        return Ok(());
+    }
+    let dense = row
+        .files
+        .iter()
+        .rev()
+        .take_while(|file| file.kept.is_none());
+    for listed in dense.filter(|file| file.first.index < row.committed.index) {
+        let Some(path) = paths.get(&listed.id) else {
+            continue;
+        };
+        let name = path.display().to_string();
+        let file = disk.open(path, OpenMode::ReadOnly);
+        let file = file.map_err(Error::io(format!("opening {name}")))?;
+        let mut scan = FrameScan::new(&*file, name, listed.end, false).behind(listed.first.index);
+        let mut pos = FIRST_FRAME;
+        while let Ok((header, payload)) = scan.frame(pos)?
+            && header.index <= row.committed.index
+        {
+            if header.kind == EntryKind::Decision
+                && let Some(decision) = Decision::decode(payload)
+            {
+                row.compaction.commit(header.index, &decision);
+            }
+            pos += header.frame_len();
+        }
+        if row.compaction.index > 0 {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// The dense files of the log, in order, of all that are there of one replica.
