@@ -1,65 +1,51 @@
-//! One copy: a prewritten file, and a thread that syncs whatever is written, in one go.
+//! One copy: a file, and a thread that syncs whatever is written, in one go.
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::sync::Arc;
+use std::num::NonZeroU64;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-/// Length of the prewritten file; after its end the beginning is written again.
-const FILE_BYTES: u64 = 256 << 20;
+use rustix::fs::{Advice, fadvise};
+
+use crate::file::CopyFile;
+
 /// Writes that may wait for a sync.
 const UNSYNCED_WRITES: usize = 1024;
 
-/// A new file, zeros already on the disk, so that a sync has no metadata to write.
-pub(crate) fn prewritten(path: &Path) -> io::Result<File> {
-    let file = File::create_new(path)?;
-    let zeros = vec![0; 1 << 20];
-    for at in (0..FILE_BYTES).step_by(zeros.len()) {
-        file.write_all_at(&zeros, at)?;
-    }
-    file.sync_all()?;
-    Ok(file)
-}
+/// Bytes written so far, and where the pages end that may be dropped behind their sync.
+type Written = (u64, Option<NonZeroU64>);
 
-/// A prewritten file, and how far it is written.
+/// A file, and how far it is written.
 pub(crate) struct Copy {
-    file: Arc<File>,
+    file: CopyFile,
     /// Bytes written so far.
     position: u64,
-    written: SyncSender<u64>,
+    written: SyncSender<Written>,
     syncer: JoinHandle<io::Result<()>>,
 }
 
 impl Copy {
     /// `synced` is told how far the file is synced, after each sync.
     pub(crate) fn new(
-        file: File,
+        file: CopyFile,
         synced: impl FnMut(u64) -> io::Result<()> + Send + 'static,
-    ) -> Copy {
-        let file = Arc::new(file);
+    ) -> io::Result<Copy> {
         let (written, positions) = sync_channel(UNSYNCED_WRITES);
-        let theirs = Arc::clone(&file);
-        Copy {
+        let theirs = file.file.try_clone()?;
+        Ok(Copy {
             file,
             position: 0,
             written,
             syncer: std::thread::spawn(move || sync(&theirs, &positions, synced)),
-        }
+        })
     }
 
-    pub(crate) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let at = self.position % FILE_BYTES;
-            let room = bytes.len().min((FILE_BYTES - at) as usize);
-            let (now, later) = bytes.split_at(room);
-            self.file.write_all_at(now, at)?;
-            self.position += room as u64;
-            bytes = later;
-        }
-        self.written.send(self.position).map_err(io::Error::other)
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.append(bytes)?;
+        self.position += bytes.len() as u64;
+        let written = (self.position, self.file.droppable());
+        self.written.send(written).map_err(io::Error::other)
     }
 
     /// Waits until all is synced; gives the bytes that were written.
@@ -73,13 +59,16 @@ impl Copy {
 /// Group commit: each sync covers what was written while the last one ran.
 fn sync(
     file: &File,
-    written: &Receiver<u64>,
+    written: &Receiver<Written>,
     mut synced: impl FnMut(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     while let Ok(first) = written.recv() {
-        let position = written.try_iter().last().unwrap_or(first);
+        let (position, droppable) = written.try_iter().last().unwrap_or(first);
         file.sync_data()?;
         synced(position)?;
+        if droppable.is_some() {
+            fadvise(file, 0, droppable, Advice::DontNeed)?;
+        }
     }
     Ok(())
 }

@@ -11,6 +11,7 @@
 
 mod client;
 mod copy;
+mod file;
 mod process;
 mod replica;
 
@@ -22,6 +23,7 @@ use clap::{Parser, Subcommand};
 use timberline_benches::{MB, bench_dir, say};
 
 use client::{Load, Outcome};
+use file::{Blocks, CopyFile, Writes};
 use process::Replica;
 
 #[global_allocator]
@@ -50,6 +52,12 @@ struct Args {
     /// MB a second; latencies then run from when a batch was due [default: as fast as it goes].
     #[arg(long)]
     rate: Option<f64>,
+    /// What all copies write to.
+    #[arg(long, value_enum, default_value_t = Blocks::Cached, global = true)]
+    blocks: Blocks,
+    /// How followers write; the leader writes into the page cache.
+    #[arg(long, value_enum, default_value_t = Writes::Buffered, global = true)]
+    writes: Writes,
 }
 
 /// What this program starts itself as.
@@ -71,8 +79,11 @@ fn main() -> anyhow::Result<()> {
     };
     process::end_with_parent();
     match role {
-        Role::Lead { file, followers } => replica::lead(file, followers),
-        Role::Follow { file } => replica::follow(file),
+        Role::Lead { file, followers } => replica::lead(
+            CopyFile::create(file, args.blocks, Writes::Buffered)?,
+            followers,
+        ),
+        Role::Follow { file } => replica::follow(CopyFile::create(file, args.blocks, args.writes)?),
     }
 }
 
@@ -87,6 +98,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
     );
     let dir = bench_dir()?;
     let mut replicas = start(dir.path(), args.copies)?;
+    let before = processor_time(&replicas)?;
     let load = Load {
         batch_bytes: args.batch,
         batches: args.bytes.div_ceil(args.batch as u64),
@@ -97,6 +109,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
             .map(|rate| Duration::from_secs_f64(args.batch as f64 / MB / rate)),
     };
     let outcome = load.run(replicas[0].address)?;
+    let spent = processor_time(&replicas)? - before;
     for replica in &mut replicas {
         let bytes = replica.finish()?;
         anyhow::ensure!(
@@ -105,7 +118,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
             outcome.bytes
         );
     }
-    report(&outcome);
+    report(&outcome, spent);
     Ok(())
 }
 
@@ -120,13 +133,18 @@ fn start(dir: &Path, copies: u8) -> anyhow::Result<Vec<Replica>> {
     Ok(replicas)
 }
 
-fn report(outcome: &Outcome) {
+fn processor_time(replicas: &[Replica]) -> anyhow::Result<Duration> {
+    replicas.iter().map(Replica::processor_time).sum()
+}
+
+fn report(outcome: &Outcome, spent: Duration) {
     let ms = |portion| outcome.latency(portion).as_secs_f64() * 1000.0;
     let seconds = outcome.took.as_secs_f64();
     say(&serde_json::json!({
         "bytes": outcome.bytes,
         "seconds": seconds,
         "mb_per_second": outcome.bytes as f64 / MB / seconds,
+        "cpu_us_per_kib": spent.as_secs_f64() * 1e6 / (outcome.bytes as f64 / 1024.0),
         "latency_ms": { "p50": ms(0.5), "p99": ms(0.99), "max": ms(1.0) },
     })
     .to_string());

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::str::FromStr;
+use std::time::Duration;
 
 /// A running replica.
 pub(crate) struct Replica {
@@ -24,6 +25,8 @@ impl Replica {
         followers: &[SocketAddr],
     ) -> anyhow::Result<Replica> {
         let mut child = Command::new(std::env::current_exe()?)
+            // They say how files are written.
+            .args(std::env::args_os().skip(1))
             .arg(role)
             .arg(file)
             .args(followers.iter().map(SocketAddr::to_string))
@@ -42,6 +45,20 @@ impl Replica {
         };
         replica.address = replica.next()?;
         Ok(replica)
+    }
+
+    /// What it has used so far; also once it has ended, until [`Replica::finish`].
+    pub(crate) fn processor_time(&self) -> anyhow::Result<Duration> {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let fields = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace();
+        let ticks = fields.skip(11).take(2).map(str::parse::<f64>);
+        let ticks: f64 = ticks.sum::<Result<_, _>>()?;
+        let per_second = rustix::param::clock_ticks_per_second() as f64;
+        Ok(Duration::from_secs_f64(ticks / per_second))
     }
 
     /// Waits for its end; gives the bytes that it has synced.

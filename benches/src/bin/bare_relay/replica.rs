@@ -2,14 +2,14 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
 use timberline_benches::say;
 
-use crate::copy::{Copy, prewritten};
+use crate::copy::Copy;
+use crate::file::CopyFile;
 
 /// Bytes of one buffer that is read into.
 const BLOCK_BYTES: usize = 1 << 20;
@@ -19,11 +19,10 @@ const CHUNKS: usize = 64;
 const POSITIONS: usize = 1024;
 
 /// Writes what the leader sends and says how much of it is synced.
-pub(crate) fn follow(file: &Path) -> anyhow::Result<()> {
-    let file = prewritten(file)?;
+pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
     let mut leader = listen()?;
     let mut told = leader.try_clone()?;
-    let mut copy = Copy::new(file, move |position| tell(&mut told, position));
+    let mut copy = Copy::new(file, move |position| tell(&mut told, position))?;
     let mut block = vec![0; BLOCK_BYTES];
     loop {
         let read = leader.read(&mut block)?;
@@ -37,8 +36,7 @@ pub(crate) fn follow(file: &Path) -> anyhow::Result<()> {
 }
 
 /// Writes what the client sends, forwards it, and says how much of it a majority has synced.
-pub(crate) fn lead(file: &Path, followers: &[SocketAddr]) -> anyhow::Result<()> {
-    let file = prewritten(file)?;
+pub(crate) fn lead(file: CopyFile, followers: &[SocketAddr]) -> anyhow::Result<()> {
     let followers = followers
         .iter()
         .map(connect)
@@ -47,7 +45,7 @@ pub(crate) fn lead(file: &Path, followers: &[SocketAddr]) -> anyhow::Result<()> 
     let own = synced.clone();
     let copy = Copy::new(file, move |position| {
         own.send((0, position)).map_err(io::Error::other)
-    });
+    })?;
     let client = listen()?;
     let copies_in_all = followers.len() + 1;
     thread::scope(|scope| {

@@ -1,0 +1,128 @@
+//! The file of one copy, and the ways to write it that a broker could choose from.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use clap::ValueEnum;
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate};
+
+/// Length of a file that was written before; after its end the beginning is written again.
+const WRITTEN_BYTES: u64 = 256 << 20;
+/// New blocks are allocated so many at a time, bytes.
+const EXTENT_BYTES: u64 = 32 << 20;
+/// What stays cached behind a sync where pages are dropped, bytes.
+const CACHED_BYTES: u64 = 1 << 20;
+/// Writes past the page cache are whole blocks, from memory at such a boundary.
+const BLOCK: usize = 4096;
+const DIRECT_BYTES: usize = 1 << 20;
+
+/// What a copy writes to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Blocks {
+    /// Allocated and never written, as in a new segment.
+    New,
+    /// Written before, as in a reused segment.
+    Written,
+    /// The same, and still in the page cache.
+    Cached,
+}
+
+/// How a copy writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Writes {
+    /// Into the page cache.
+    Buffered,
+    /// The same, and synced pages are dropped.
+    Dropped,
+    /// Past the page cache; the last block is padded.
+    Direct,
+}
+
+/// A file for one copy.
+pub(crate) struct CopyFile {
+    pub(crate) file: File,
+    blocks: Blocks,
+    writes: Writes,
+    /// Where the next write begins.
+    end: u64,
+    allocated: u64,
+    direct: Vec<u8>,
+}
+
+impl CopyFile {
+    pub(crate) fn create(path: &Path, blocks: Blocks, writes: Writes) -> io::Result<CopyFile> {
+        let mut file = File::create_new(path)?;
+        let zeros = vec![0; DIRECT_BYTES + BLOCK];
+        if blocks != Blocks::New {
+            for at in (0..WRITTEN_BYTES).step_by(DIRECT_BYTES) {
+                file.write_all_at(&zeros[..DIRECT_BYTES], at)?;
+            }
+            file.sync_all()?;
+        }
+        if blocks == Blocks::Written {
+            fadvise(&file, 0, None, Advice::DontNeed)?;
+        }
+        if writes == Writes::Direct {
+            let flags = OFlags::DIRECT.bits() as i32;
+            file = OpenOptions::new()
+                .write(true)
+                .custom_flags(flags)
+                .open(path)?;
+        }
+        Ok(CopyFile {
+            file,
+            blocks,
+            writes,
+            end: 0,
+            allocated: 0,
+            direct: zeros,
+        })
+    }
+
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for piece in bytes.chunks(DIRECT_BYTES) {
+            self.make_room()?;
+            let bytes = match self.writes {
+                Writes::Direct => {
+                    let at = self.direct.as_ptr().align_offset(BLOCK);
+                    let padded = &mut self.direct[at..at + piece.len().next_multiple_of(BLOCK)];
+                    padded[..piece.len()].copy_from_slice(piece);
+                    padded
+                }
+                _ => piece,
+            };
+            self.file.write_all_at(bytes, self.end)?;
+            self.end += bytes.len() as u64;
+        }
+        Ok(())
+    }
+
+    fn make_room(&mut self) -> io::Result<()> {
+        let needed = self.end + DIRECT_BYTES as u64;
+        if self.blocks == Blocks::New && needed > self.allocated {
+            fallocate(
+                &self.file,
+                FallocateFlags::empty(),
+                self.allocated,
+                EXTENT_BYTES,
+            )?;
+            self.allocated += EXTENT_BYTES;
+        } else if self.blocks != Blocks::New && needed > WRITTEN_BYTES {
+            self.end = 0;
+            if self.blocks == Blocks::Written {
+                // A real log's next file is another one, which is not cached.
+                fadvise(&self.file, 0, None, Advice::DontNeed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Pages below this may go once all that is written by now is synced.
+    pub(crate) fn droppable(&self) -> Option<NonZeroU64> {
+        let below = self.end.saturating_sub(CACHED_BYTES) / CACHED_BYTES * CACHED_BYTES;
+        NonZeroU64::new(below).filter(|_| self.writes == Writes::Dropped)
+    }
+}
