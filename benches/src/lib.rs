@@ -1,6 +1,6 @@
 //! Shared pieces of the programs that print the figures of `docs/benchmarks.md`.
 //!
-//! Where a program compares two things ([`compare`]), it does so within one run, in alternation, and prints the medians and their ratio:
+//! Where a program compares two things ([`compare`]), it does so within one run, in the order a b b a, and prints the medians and their ratio:
 //! on a small noisy machine only the ratio means something.
 #![forbid(unsafe_code)]
 
@@ -13,6 +13,8 @@ use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 
 /// Bytes of a MB.
 pub const MB: f64 = 1e6;
+/// Before each run of a comparison.
+const PAUSE: Duration = Duration::from_secs(3);
 
 /// A fresh directory for a benchmark's files: under `BENCH_DIR` if set, else the system's temporary directory.
 ///
@@ -57,7 +59,17 @@ pub fn now_ms() -> i64 {
         .map_or(0, |d| d.as_millis() as i64)
 }
 
-/// Measures two things in alternation and prints both medians, their spread and the ratio of the second to the
+/// Whether the second of two things is to run, for so many rounds in the order a b b a, each after the same pause. Where the host takes free
+/// memory back, a run is faster right behind another one.
+pub fn balanced(rounds: usize) -> impl Iterator<Item = bool> {
+    let order = [false, true, true, false].into_iter().cycle();
+    order.take(2 * rounds).inspect(|_| {
+        rustix::fs::sync();
+        std::thread::sleep(PAUSE);
+    })
+}
+
+/// Measures two things in [`balanced`] order and prints both medians, their spread and the ratio of the second to the
 /// first, each as a rate.
 ///
 /// # Errors
@@ -70,9 +82,11 @@ pub fn compare(
     (name, mut ours): (&str, impl FnMut() -> anyhow::Result<f64>),
 ) -> anyhow::Result<f64> {
     let (mut bases, mut owns) = (Vec::new(), Vec::new());
-    for _ in 0..rounds {
-        bases.push(base()?);
-        owns.push(ours()?);
+    for is_ours in balanced(rounds) {
+        match is_ours {
+            true => owns.push(ours()?),
+            false => bases.push(base()?),
+        }
     }
     let (b, o) = (Spread::of(&mut bases), Spread::of(&mut owns));
     say(&format!(

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use timberline_benches::{MB, Spread, bench_dir, say};
+use timberline_benches::{MB, bench_dir, compare, say};
 
 use crate::process::{self, Cpu};
 use crate::{latencies, number};
@@ -150,30 +150,17 @@ pub(crate) fn idle(partitions: u64, seconds: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same load over few partitions and over many, one after the other.
+/// The same load over few partitions and over many.
 pub(crate) fn spread(few: u64, many: u64, records: u64, rounds: usize) -> anyhow::Result<()> {
-    let mut ratios = Vec::new();
-    for round in 0..rounds {
-        let mut rates = Vec::new();
-        for partitions in [few, many] {
-            let cluster = Cluster::up()?;
-            cluster.create("bench", partitions)?;
-            std::thread::sleep(Duration::from_secs(3));
-            let result = cluster.produce("bench", records)?;
-            rates.push(number(&result, &["mb_per_second"])?);
-            say(&format!(
-                "round {round}, {partitions} partitions: {:.0} MB/s; {}",
-                rates[rates.len() - 1],
-                latencies(&result)
-            ));
-        }
-        ratios.push(rates[1] / rates[0]);
-    }
-    say(&format!(
-        "{many} partitions against {few}: {}",
-        Spread::of(&mut ratios)
-    ));
-    Ok(())
+    let rate = |partitions| {
+        let cluster = Cluster::up()?;
+        cluster.create("bench", partitions)?;
+        std::thread::sleep(Duration::from_secs(3));
+        number(&cluster.produce("bench", records)?, &["mb_per_second"])
+    };
+    let names = [few, many].map(|count| format!("{count} partitions"));
+    let (few, many) = ((&*names[0], || rate(few)), (&*names[1], || rate(many)));
+    compare("produce", "MB/s", rounds, few, many).map(drop)
 }
 
 /// Where the CPU goes while three replicas are written, by thread.

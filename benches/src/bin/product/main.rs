@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use serde_json::Value;
-use timberline_benches::{MB, Spread, bench_dir, say};
+use timberline_benches::{MB, Spread, bench_dir, compare, say};
 
 use broker::Broker;
 
@@ -23,8 +23,8 @@ use broker::Broker;
 struct Args {
     #[command(subcommand)]
     what: What,
-    /// Alternations.
-    #[arg(long, default_value_t = 3, global = true)]
+    /// Runs of each thing that is compared.
+    #[arg(long, default_value_t = 4, global = true)]
     rounds: usize,
 }
 
@@ -158,90 +158,46 @@ fn main() -> anyhow::Result<()> {
 }
 
 fn produce(records: u64, rounds: usize) -> anyhow::Result<()> {
-    let (mut bare, mut ours, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-    for round in 0..rounds {
-        let bytes = (records * 1024).to_string();
+    let (bytes, records) = ((records * 1024).to_string(), records.to_string());
+    let bare = || {
         let output = process::run(&process::beside("bare_stream")?, &["--bytes", &bytes])?;
-        bare.push(number(&output, &["mb_per_second"])?);
+        number(&output, &["mb_per_second"])
+    };
+    let ours = || {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
-        let topic = format!("bench-{round}");
-        broker.client(&["topic", "create", &topic, "--partitions", "4"])?;
-        let result = broker.bench(&[
-            "produce",
-            &topic,
-            "--records",
-            &records.to_string(),
-            "--size",
-            "1KiB",
-        ])?;
-        ours.push(number(&result, &["mb_per_second"])?);
-        ratios.push(ours[round] / bare[round]);
-        say(&format!(
-            "round {round}: bare {:.0}, timberline {:.0} MB/s; {}",
-            bare[round],
-            ours[round],
-            latencies(&result)
-        ));
-    }
-    say(&format!(
-        "bare stream, grouped sync   {} MB/s",
-        Spread::of(&mut bare)
-    ));
-    say(&format!(
-        "timberline bench produce    {} MB/s",
-        Spread::of(&mut ours)
-    ));
-    say(&format!(
-        "ratio                       {:.2}",
-        Spread::of(&mut ratios).median
-    ));
-    Ok(())
+        broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
+        let load = ["produce", "bench", "--records", &records, "--size", "1KiB"];
+        number(&broker.bench(&load)?, &["mb_per_second"])
+    };
+    let (bare, ours) = (("bare stream, grouped sync", bare), ("timberline", ours));
+    compare("produce", "MB/s", rounds, bare, ours).map(drop)
 }
 
 /// Beside it, what one synced copy of the same bytes costs without a broker: the floor that disk and loopback set.
 fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
     const RATE: u64 = 20_000_000 / 1024;
-    let (mut floor, mut ours) = (Vec::new(), Vec::new());
     let records = RATE * seconds;
-    for round in 0..rounds {
-        let bytes = (records * 1024).to_string();
-        let bare = process::run(
-            &process::beside("bare_relay")?,
-            &[
-                "--copies", "1", "--batch", "1024", "--rate", "20", "--bytes", &bytes,
-            ],
-        )?;
-        floor.push(number(&bare, &["latency_ms", "p99"])?);
+    let bytes = (records * 1024).to_string();
+    let (records, rate) = (records.to_string(), RATE.to_string());
+    let bare = || {
+        let load = [
+            "--copies", "1", "--batch", "1024", "--rate", "20", "--bytes", &bytes,
+        ];
+        let told = process::run(&process::beside("bare_relay")?, &load)?;
+        number(&told, &["latency_ms", "p99"])
+    };
+    let ours = || {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
-        let topic = format!("latency-{round}");
-        broker.client(&["topic", "create", &topic, "--partitions", "4"])?;
-        let result = broker.bench(&[
-            "produce",
-            &topic,
-            "--records",
-            &records.to_string(),
-            "--size",
-            "1KiB",
-            "--rate",
-            &RATE.to_string(),
-            "--linger",
-            "0ms",
-        ])?;
-        say(&format!(
-            "round {round}: one bare copy p99 {:.1} ms; {}",
-            floor[round],
-            latencies(&result)
-        ));
-        ours.push(number(&result, &["latency_ms", "p99"])?);
-    }
-    say(&format!(
-        "p99 ack at 20 MB/s, linger 0: {} ms; of one bare copy {} ms",
-        Spread::of(&mut ours),
-        Spread::of(&mut floor)
-    ));
-    Ok(())
+        broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
+        let load = ["produce", "bench", "--records", &records, "--size", "1KiB"];
+        let told = broker.bench(&[&load[..], &["--rate", &rate, "--linger", "0ms"]].concat())?;
+        say(&latencies(&told));
+        number(&told, &["latency_ms", "p99"])
+    };
+    let (bare, ours) = (("one bare copy", bare), ("timberline", ours));
+    compare("p99 at 20 MB/s, linger 0", "ms", rounds, bare, ours).map(drop)
 }
 
 fn consume(records: u64, rounds: usize) -> anyhow::Result<()> {
