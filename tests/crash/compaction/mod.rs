@@ -46,6 +46,10 @@ fn histories() {
 #[test]
 fn histories_that_found_faults() {
     for (seed, fault) in [
+        (
+            9,
+            "files are further than the last decision that is known to be committed",
+        ),
         (266, "retention deletes a file that a pass opens again"),
         (468, "both sources of a repair have lost their tables"),
         (472, "files are further than a pass whose keys do not fit"),

@@ -43,11 +43,14 @@ enum Phase {
 }
 
 impl Log {
-    /// A pass, if one is due and can be made now: none is made around damage, nor before its files are sealed.
+    /// A pass, if one is due and can be made now: none is made around damage, nor before its files are sealed, nor while a later
+    /// decision may follow: after a loss of the tables, files may have been made by that one.
     pub fn begin_pass(self: &Arc<Self>) -> Option<Pass> {
         if !self.compaction().is_due()
             || !self.quarantined().is_empty()
             || self.unproven().is_some()
+            || self.broken().is_some()
+            || self.has_uncommitted_decision()
         {
             return None;
         }
