@@ -200,11 +200,11 @@ fn a_full_disk_takes_the_pool_back_before_a_record_is_refused() {
     let dir = Path::new(DIR);
     let used = disk.total_bytes(dir).unwrap() - disk.free_bytes(dir).unwrap();
     disk.set_capacity(Some(used));
-    // The disk frees a file when its removal is durable, a real one at once.
-    let _ = needs.reserve(1024);
-    assert_eq!(files_in_pool(&disk), 0);
-    disk.sync_dir(&dir.join("pool")).unwrap();
     pooled.write(&needs, b'b', FULL).unwrap();
+    assert!((1..4).contains(&files_in_pool(&disk)), "as many as needed");
+    // Others on the same disk need space, too.
+    while pooled.store.step_pool() {}
+    assert_eq!(files_in_pool(&disk), 0);
 }
 
 #[test]

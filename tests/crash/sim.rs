@@ -555,7 +555,7 @@ impl Sim {
         }
     }
 
-    fn step_seal(&mut self) -> Check {
+    pub(crate) fn step_seal(&mut self) -> Check {
         let store = self.store();
         store.step_pool();
         store.retry_seals();

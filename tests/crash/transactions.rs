@@ -93,6 +93,10 @@ impl Replica {
             "{id}: the stable offset is {}, must be {stable}",
             log.stable_offset()
         );
+        if start == stable {
+            // Nothing can be read. Where a trim went over an open transaction, its uncommitted abort may be told.
+            return Ok(());
+        }
         for (from, to) in [(start, stable), (start.midpoint(stable), stable)] {
             let told = match log.may_have_aborted(from) {
                 true => aborted_in(log, from, to).map_err(|error| format!("{id}: {error}"))?,

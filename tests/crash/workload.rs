@@ -20,6 +20,8 @@ use crate::sim::Sim;
 const REPLICAS_MAX: usize = 4;
 /// Producers that write to a replica.
 const PRODUCERS: u64 = 3;
+/// Percent of the steps in which a log turns over, where there is a pool.
+const TURN_OVER: u64 = 2;
 
 /// A batch of random records.
 pub(crate) fn batch(
@@ -68,6 +70,9 @@ impl Sim {
         if self.replicas[&id].removed {
             return Ok(());
         }
+        if self.options.pool_bytes > 0 && self.rng.chance(TURN_OVER) {
+            return self.turn_over(id);
+        }
         match self
             .rng
             .weighted(&[400, 50, 20, 180, 50, 40, 20, 12, 4, 60, 20, 12, 80])
@@ -86,6 +91,39 @@ impl Sim {
             11 => self.begin_install(id),
             _ => self.transact(id),
         }
+    }
+
+    /// A log fills files and deletes them, as one at its retention limit: by single steps, the next crash comes before a file is reused.
+    fn turn_over(&mut self, id: u64) -> Check {
+        type Step = fn(&mut Sim, u64) -> Check;
+        let append: Step = Sim::append_batch;
+        let commit: Step = |sim, id| sim.commit_up_to(id, sim.replicas[&id].acked);
+        let settle: Step = |sim, _| sim.settle();
+        let seal: Step = |sim, _| sim.step_seal();
+        let trim: Step = |sim, id| sim.trim(id, sim.replicas[&id].high_watermark());
+        let begin: Step = |sim, _| sim.begin_checkpoint();
+        let go_on: Step = |sim, _| sim.step_checkpoint();
+        let steps = [
+            (append, 12),
+            (settle, 1),
+            (commit, 1),
+            (seal, 16),
+            (trim, 1),
+            (settle, 1),
+            (commit, 1),
+        ];
+        let steps = steps
+            .into_iter()
+            .chain([[(begin, 1), (go_on, 8)]; 2].concat());
+        for (step, times) in steps.chain([(seal, 8), (append, 8)]) {
+            for _ in 0..times {
+                if self.disk.crashed() || self.store().poisoned().is_some() {
+                    return Ok(());
+                }
+                step(self, id)?;
+            }
+        }
+        Ok(())
     }
 
     fn create_replica(&mut self) -> Check {
@@ -262,7 +300,11 @@ impl Sim {
             (start..=end).contains(&target),
             "r{id}: retention to {target} outside {start}..={end}"
         );
-        let term = self.leader_term(id)?;
+        self.trim(id, target)
+    }
+
+    fn trim(&mut self, id: u64, target: i64) -> Check {
+        let (log, term) = (self.log(id), self.leader_term(id)?);
         self.stats.log_starts += 1;
         let (kind, payload) = (EntryKind::LogStart, Payload::LogStart(target));
         let outcome = if self.rng.chance(50) {
@@ -323,6 +365,15 @@ impl Sim {
         } else {
             self.rng.within(from + 1, top)
         };
+        self.commit_up_to(id, to)
+    }
+
+    fn commit_up_to(&mut self, id: u64, to: u64) -> Check {
+        let replica = &self.replicas[&id];
+        let (acked, last) = (replica.acked, replica.last());
+        if to <= replica.committed || self.installs.contains_key(&id) {
+            return Ok(());
+        }
         self.note(format!("r{id} commit {to} (durable {acked}, last {last})"));
         let log = self.log(id);
         log.commit_to(to);
