@@ -340,9 +340,30 @@ impl Admin {
         group: &'a str,
         topics: &'a [TopicSelection],
     ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
+        self.fetch_group_offsets(group, topics, false)
+    }
+
+    /// As [`group_offsets`](Self::group_offsets), once no open transaction has offsets of these partitions.
+    ///
+    /// # Errors
+    /// `CONCURRENT_TRANSACTIONS` while such a transaction has not ended; `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.
+    pub fn settled_group_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: &'a [TopicSelection],
+    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
+        self.fetch_group_offsets(group, topics, true)
+    }
+
+    fn fetch_group_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: &'a [TopicSelection],
+        settled: bool,
+    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
         Box::pin(async move {
             let request = v1::FetchOffsetsRequest {
-                settled: false,
+                settled,
                 group_id: group.to_owned(),
                 topics: topics.iter().map(selection).collect(),
             };

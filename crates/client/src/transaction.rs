@@ -13,9 +13,9 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 
-use crate::client::Client;
+use crate::client::{Client, by_name};
 use crate::error::{Error, Result};
-use crate::group::{GroupConsumer, OffsetCommit};
+use crate::group::{GroupConsumer, MemberState, OffsetCommit};
 use crate::options::{ProducerOptions, builders, ensure};
 use crate::producer::core::Epoch;
 use crate::producer::{Producer, ProducerRecord};
@@ -290,6 +290,37 @@ impl Transaction<'_> {
     ) -> Result<()> {
         let offsets = offsets.into_iter().collect();
         let offsets = consumer.commit_request(Some(offsets))?;
+        self.add_offsets(offsets).await
+    }
+
+    /// As [`commit_these_offsets`](Self::commit_these_offsets), from a task that does not have the consumer: `member` is what
+    /// [`GroupConsumer::membership`] says now.
+    ///
+    /// Cancel-safe: the offsets may be part of the transaction.
+    ///
+    /// # Errors
+    /// `MEMBER_FENCED`, `NOT_ASSIGNED`: the member does not hold the partitions, and the transaction is to be aborted. Those of every call.
+    pub async fn commit_member_offsets(
+        &mut self,
+        group: &str,
+        member: &MemberState,
+        offsets: impl IntoIterator<Item = OffsetCommit>,
+    ) -> Result<()> {
+        let item = |one: OffsetCommit| v1::CommitItem {
+            topic: Some(by_name(&one.topic)),
+            partition: one.partition,
+            offset: one.offset,
+            leader_epoch: None,
+            metadata: one.metadata,
+            rewind: one.rewind,
+            anywhere: false,
+        };
+        let offsets = v1::CommitRequest {
+            group_id: group.to_owned(),
+            member_id: Some(member.member_id.clone().unwrap_or_default()),
+            member_epoch: Some(member.epoch),
+            items: offsets.into_iter().map(item).collect(),
+        };
         self.add_offsets(offsets).await
     }
 
