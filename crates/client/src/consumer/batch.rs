@@ -91,6 +91,17 @@ pub struct BatchRecord {
 }
 
 impl BatchRecord {
+    /// A record without headers, for tests of code that takes records.
+    pub fn new(offset: i64, timestamp_ms: i64, key: Option<Bytes>, value: Option<Bytes>) -> Self {
+        BatchRecord {
+            offset,
+            timestamp_ms,
+            key,
+            value,
+            headers: Vec::new(),
+        }
+    }
+
     /// The headers in order, duplicates possible. Keys are UTF-8 by convention only.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.headers
