@@ -37,6 +37,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["record", "proto", "tls", "login"]),
+    ("worker", &["client"]),
     ("workload", &["client", "kafka", "record"]),
     ("mirror", &["client", "kafka", "record", "login", "tls"]),
     (

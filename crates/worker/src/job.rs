@@ -1,0 +1,233 @@
+//! A job: the topic that it reads, how records become events, and what it does with them. It does no I/O.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::Record;
+use crate::error::{BoxError, Result, ensure};
+use crate::keyed::{Keyed, Process};
+use crate::output::DeadLetterKind;
+use crate::scope::Scope;
+use crate::value::State;
+use crate::watermark::{Timing, millis};
+use crate::window::{Window, Windowed, Windows};
+
+/// Of an event's key.
+pub(crate) const KEY_BYTES_MAX: usize = 16 << 10;
+/// Event times and window sizes within this distance from 0 can be added without overflow.
+pub(crate) const TIME_MS_MAX: i64 = 1 << 60;
+
+/// What a record means to a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event<T> {
+    /// Whose state it concerns; at most 16 KiB. State belongs to a partition, so all records of a key must be in the same one.
+    pub key: Bytes,
+    /// When it happened, milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// What the job's logic gets.
+    pub value: T,
+}
+
+impl<T> Event<T> {
+    /// An event with the key and the timestamp of the record. A null key counts as an empty one.
+    pub fn of(record: &Record, value: T) -> Event<T> {
+        Event {
+            key: record.key.clone().unwrap_or_default(),
+            time_ms: record.timestamp_ms,
+            value,
+        }
+    }
+
+    /// Sets the time, milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn at(self, time_ms: i64) -> Event<T> {
+        Event { time_ms, ..self }
+    }
+}
+
+type Parser<T> = Box<dyn Fn(&Record) -> Result<Event<T>, BoxError> + Send + Sync>;
+
+/// The input of a job, from [`Job::read`].
+pub struct Source<T> {
+    name: String,
+    topic: String,
+    timing: Timing,
+    parse: Parser<T>,
+}
+
+/// What workers run. `O` is what it emits: records for topics, or rows for a database.
+///
+/// Its functions run on one thread for each partition and may block. After a failure they see the records since the last
+/// checkpoint again, so effects other than state and output happen at least once.
+pub struct Job<O> {
+    pub(crate) name: String,
+    pub(crate) topic: String,
+    pub(crate) timing: Timing,
+    /// How state is laid out. Snapshots of another layout are refused.
+    pub(crate) layout: String,
+    pub(crate) state_version: u8,
+    windows: Option<Windows>,
+    pub(crate) logic: Arc<dyn Logic<O>>,
+}
+
+/// A job's functions without their types of events and state.
+pub(crate) trait Logic<O>: Send + Sync {
+    fn record(&self, record: &Record, scope: &mut Scope<O>) -> Result<()>;
+    fn timer(&self, time_ms: i64, key: &[u8], scope: &mut Scope<O>) -> Result<()>;
+}
+
+/// What a job does with parsed events.
+pub(crate) trait Operator<T, O>: Send + Sync {
+    /// False: the event came too late to be used.
+    fn event(&self, event: Event<T>, scope: &mut Scope<O>) -> Result<bool>;
+    fn timer(&self, time_ms: i64, key: &[u8], scope: &mut Scope<O>) -> Result<()>;
+}
+
+impl Job<()> {
+    /// Begins a job that reads the committed records of `topic`. `name` is also the consumer group of its workers. A record for which
+    /// `parse` fails becomes a dead letter with the error as its reason.
+    pub fn read<T>(
+        name: impl Into<String>,
+        topic: impl Into<String>,
+        parse: impl Fn(&Record) -> Result<Event<T>, BoxError> + Send + Sync + 'static,
+    ) -> Source<T> {
+        Source {
+            name: name.into(),
+            topic: topic.into(),
+            timing: Timing::default(),
+            parse: Box::new(parse),
+        }
+    }
+}
+
+impl<O> Job<O> {
+    pub(crate) fn check(&self) -> Result<()> {
+        let length = (1..=200).contains(&self.name.len());
+        ensure(length, "name", "must have 1 to 200 bytes")?;
+        self.windows.as_ref().map_or(Ok(()), Windows::check)
+    }
+}
+
+impl<T: 'static> Source<T> {
+    /// How far the watermark stays behind the newest event of a partition. Default zero.
+    #[must_use]
+    pub fn out_of_order(mut self, by: Duration) -> Self {
+        self.timing.out_of_order_ms = millis(by);
+        self
+    }
+
+    /// When a partition has had no records for this long, its watermark advances by the time that passes. Default: it waits for records.
+    #[must_use]
+    pub fn idle_after(mut self, quiet: Duration) -> Self {
+        self.timing.idle_after = Some(quiet);
+        self
+    }
+
+    /// An event that is further ahead of the worker's clock is processed, but does not move the watermark. Default 1 min.
+    #[must_use]
+    pub fn clock_skew(mut self, skew: Duration) -> Self {
+        self.timing.clock_skew_ms = millis(skew);
+        self
+    }
+
+    /// Calls `on_event` for each event, late ones too, with the state of its key.
+    pub fn process<S: State, O: 'static>(
+        self,
+        on_event: impl Fn(&mut Keyed<'_, S, O>, T) + Send + Sync + 'static,
+    ) -> Job<O> {
+        self.process_with_timers(on_event, |_| {})
+    }
+
+    /// As [`process`](Self::process), and calls `on_timer` when the watermark reaches a timer that was [set](Keyed::set_timer).
+    pub fn process_with_timers<S: State, O: 'static>(
+        self,
+        on_event: impl Fn(&mut Keyed<'_, S, O>, T) + Send + Sync + 'static,
+        on_timer: impl Fn(&mut Keyed<'_, S, O>) + Send + Sync + 'static,
+    ) -> Job<O> {
+        let process = Process {
+            on_event: Box::new(on_event),
+            on_timer: Box::new(on_timer),
+        };
+        self.finish::<S, O>(None, process)
+    }
+
+    /// Folds the events of each key and window with `add`. When the watermark reaches a window's end, what `close` returns is
+    /// emitted and the state is deleted. An event whose windows are all closed becomes a dead letter.
+    pub fn windows<S: State, O: 'static, I: IntoIterator<Item = O>>(
+        self,
+        windows: Windows,
+        add: impl Fn(&mut S, &T) + Send + Sync + 'static,
+        close: impl Fn(Window<'_>, S) -> I + Send + Sync + 'static,
+    ) -> Job<O> {
+        let windowed = Windowed {
+            windows,
+            add: Box::new(add),
+            close: Box::new(move |window, state, scope| {
+                close(window, state)
+                    .into_iter()
+                    .for_each(|one| scope.emit(one));
+            }),
+        };
+        self.finish::<S, O>(Some(windows), windowed)
+    }
+
+    fn finish<S: State, O>(
+        self,
+        windows: Option<Windows>,
+        operator: impl Operator<T, O> + 'static,
+    ) -> Job<O> {
+        let scope = windows.map_or("key".to_owned(), |windows| windows.describe());
+        let parse = self.parse;
+        Job {
+            name: self.name,
+            topic: self.topic,
+            timing: self.timing,
+            layout: format!("{} by {scope}", S::NAME),
+            state_version: S::VERSION,
+            windows,
+            logic: Arc::new(Parsed { parse, operator }),
+        }
+    }
+}
+
+struct Parsed<T, P> {
+    parse: Parser<T>,
+    operator: P,
+}
+
+impl<T, P> Parsed<T, P> {
+    fn event(&self, record: &Record) -> Result<Event<T>, BoxError> {
+        let event = (self.parse)(record)?;
+        if event.key.len() > KEY_BYTES_MAX {
+            return Err(format!("the key has more than {KEY_BYTES_MAX} bytes").into());
+        }
+        if !(-TIME_MS_MAX..=TIME_MS_MAX).contains(&event.time_ms) {
+            return Err(format!("the event time {} is out of range", event.time_ms).into());
+        }
+        Ok(event)
+    }
+}
+
+impl<T, O, P: Operator<T, O>> Logic<O> for Parsed<T, P> {
+    fn record(&self, record: &Record, scope: &mut Scope<O>) -> Result<()> {
+        match self.event(record) {
+            Ok(event) => {
+                let (time_ms, watermark_ms) = (event.time_ms, scope.watermark.ms);
+                if !self.operator.event(event, scope)? {
+                    let reason =
+                        format!("its time is {time_ms}, and the watermark is at {watermark_ms}");
+                    scope.reject(record, DeadLetterKind::Late, reason);
+                }
+                scope.observe(time_ms);
+            }
+            Err(error) => scope.reject(record, DeadLetterKind::Invalid, error.to_string()),
+        }
+        Ok(())
+    }
+
+    fn timer(&self, time_ms: i64, key: &[u8], scope: &mut Scope<O>) -> Result<()> {
+        self.operator.timer(time_ms, key, scope)
+    }
+}

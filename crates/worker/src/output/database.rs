@@ -1,0 +1,85 @@
+//! Output into a database that keeps each partition's checkpoint beside the rows.
+
+use std::sync::Arc;
+
+use super::{Checkpoint, DeadLetter, Ledger, Pending};
+use crate::error::{BoxError, Error, Result};
+
+/// One transaction of a [`Database`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Commit<'a, R> {
+    /// Of the job's input.
+    pub partition: i32,
+    /// What the database must have for the partition; `None`: nothing.
+    pub previous: Option<&'a Checkpoint>,
+    /// What it has afterwards.
+    pub next: &'a Checkpoint,
+    /// What the job emitted, in order.
+    pub rows: Vec<R>,
+    /// Records that the job could not use.
+    pub dead_letters: Vec<DeadLetter>,
+}
+
+/// A database with transactions, which all workers of a job share.
+///
+/// Each partition calls it from its own thread, inside the context of the worker's runtime: it may block, also with
+/// `Handle::current().block_on`. Give its calls a time limit, because the worker can't interrupt them.
+pub trait Database: Send + Sync + 'static {
+    /// What the job emits.
+    type Row;
+
+    /// The partition's last committed checkpoint.
+    ///
+    /// # Errors
+    /// The worker tries again, for [`patience`](crate::Options#structfield.patience).
+    fn checkpoint(&self, partition: i32) -> Result<Option<Checkpoint>, BoxError>;
+
+    /// In one durable transaction: if the partition's checkpoint equals `previous`, replaces it with `next`, writes rows and dead letters,
+    /// and returns true. Otherwise changes nothing and returns false; this is what fences a worker that has lost the partition.
+    ///
+    /// # Errors
+    /// The transaction may have been committed or not. The worker continues from what [`checkpoint`](Self::checkpoint) says.
+    fn commit(&self, commit: Commit<'_, Self::Row>) -> Result<bool, BoxError>;
+
+    /// The memory that a row takes, for [`output_bytes`](crate::Options#structfield.output_bytes). The default allows 64 bytes on the heap.
+    fn size_bytes(row: &Self::Row) -> usize {
+        size_of_val(row) + 64
+    }
+}
+
+pub(crate) struct DatabaseLedger<D> {
+    pub(crate) database: Arc<D>,
+    pub(crate) partition: i32,
+    /// Is told each committed offset.
+    pub(crate) report: Box<dyn Fn(i64)>,
+}
+
+impl<D: Database> Ledger<D::Row> for DatabaseLedger<D> {
+    fn read(&mut self) -> Result<Option<Checkpoint>> {
+        self.database
+            .checkpoint(self.partition)
+            .map_err(Error::Database)
+    }
+
+    fn commit(
+        &mut self,
+        previous: Option<&Checkpoint>,
+        next: &Checkpoint,
+        pending: Pending<D::Row>,
+    ) -> Result<()> {
+        let partition = self.partition;
+        let commit = Commit {
+            partition,
+            previous,
+            next,
+            rows: pending.outputs,
+            dead_letters: pending.dead_letters,
+        };
+        if !self.database.commit(commit).map_err(Error::Database)? {
+            return Err(Error::Fenced { partition });
+        }
+        (self.report)(next.offset);
+        Ok(())
+    }
+}

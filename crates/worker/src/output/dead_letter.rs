@@ -1,0 +1,109 @@
+//! Records that a job can't use, with the reason.
+
+use bytes::Bytes;
+
+use crate::Record;
+
+/// Of key, value and headers together. A dead letter that its topic refused would stop the partition.
+const CONTENT_BYTES_MAX: usize = 256 << 10;
+const REASON_CHARS_MAX: usize = 1_024;
+/// Memory of a header beside its bytes.
+const HEADER_BYTES: usize = 64;
+
+/// Why a record was not used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeadLetterKind {
+    /// The job's parser refused it, or its key or time is out of range.
+    Invalid,
+    /// All its windows were closed.
+    Late,
+}
+
+impl DeadLetterKind {
+    /// `invalid` or `late`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DeadLetterKind::Invalid => "invalid",
+            DeadLetterKind::Late => "late",
+        }
+    }
+}
+
+/// A record that was not used. It is committed exactly once, like output.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetter {
+    /// Why.
+    pub kind: DeadLetterKind,
+    /// The parser's error, or the event's time and the watermark; at most 1,024 characters.
+    pub reason: String,
+    /// Of the record in its partition.
+    pub offset: i64,
+    /// Of the record, milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// The record's key.
+    pub key: Option<Bytes>,
+    /// The record's value.
+    pub value: Option<Bytes>,
+    /// The record's headers.
+    pub headers: Vec<(String, Option<Bytes>)>,
+    /// Key, value and headers had more than 256 KiB, and what exceeded that is left out.
+    pub is_truncated: bool,
+}
+
+impl DeadLetter {
+    pub(crate) fn new(record: &Record, kind: DeadLetterKind, reason: String) -> DeadLetter {
+        let (mut room, mut is_truncated) = (CONTENT_BYTES_MAX, false);
+        // Copies, because a slice would keep its whole batch in memory.
+        let mut copy = |bytes: &[u8]| {
+            let length = bytes.len().min(room);
+            is_truncated |= length < bytes.len();
+            room -= length;
+            Bytes::copy_from_slice(&bytes[..length])
+        };
+        let key = record.key.as_deref().map(&mut copy);
+        let value = record.value.as_deref().map(&mut copy);
+        let mut headers = Vec::new();
+        for (name, value) in record.headers() {
+            let name = String::from_utf8_lossy(name).into_owned();
+            let Some(left) =
+                room.checked_sub(HEADER_BYTES + name.len() + value.map_or(0, <[u8]>::len))
+            else {
+                is_truncated = true;
+                break;
+            };
+            room = left;
+            headers.push((name, value.map(Bytes::copy_from_slice)));
+        }
+        DeadLetter {
+            kind,
+            reason: reason.chars().take(REASON_CHARS_MAX).collect(),
+            offset: record.offset,
+            timestamp_ms: record.timestamp_ms,
+            key,
+            value,
+            headers,
+            is_truncated,
+        }
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        size_of::<DeadLetter>()
+            + self.reason.len()
+            + content_bytes(&self.key, &self.value, &self.headers)
+    }
+}
+
+/// The memory behind a record's key, value and headers.
+pub(super) fn content_bytes(
+    key: &Option<Bytes>,
+    value: &Option<Bytes>,
+    headers: &[(String, Option<Bytes>)],
+) -> usize {
+    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    let headers = headers
+        .iter()
+        .map(|(name, value)| HEADER_BYTES + name.len() + length(value));
+    length(key) + length(value) + headers.sum::<usize>()
+}

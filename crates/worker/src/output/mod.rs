@@ -1,0 +1,116 @@
+//! Where output goes, and with it each partition's checkpoint. This commit is the only one that counts.
+
+mod database;
+mod dead_letter;
+mod topics;
+
+use std::sync::Arc;
+
+#[cfg(test)]
+pub(crate) use database::DatabaseLedger;
+pub use database::{Commit, Database};
+pub use dead_letter::{DeadLetter, DeadLetterKind};
+use timberline_client::{Client, Committer, MemberState, OffsetCommit, ProducerRecord};
+use tokio::sync::watch;
+
+use crate::error::Result;
+use crate::io::Io;
+
+/// How far a partition is committed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// The next record to read.
+    pub offset: i64,
+    /// Names the snapshot and the partition's owner, in less than 128 bytes. Only the worker reads it.
+    pub snapshot: String,
+}
+
+/// What waits for the next checkpoint.
+pub(crate) struct Pending<O> {
+    pub(crate) outputs: Vec<O>,
+    pub(crate) dead_letters: Vec<DeadLetter>,
+    pub(crate) bytes: usize,
+}
+
+impl<O> Default for Pending<O> {
+    fn default() -> Self {
+        Pending {
+            outputs: Vec::new(),
+            dead_letters: Vec::new(),
+            bytes: 0,
+        }
+    }
+}
+
+/// The checkpoints of one partition, as one would-be owner sees them.
+pub(crate) trait Ledger<O> {
+    fn read(&mut self) -> Result<Option<Checkpoint>>;
+
+    /// Commits all or nothing, and nothing if another ledger has committed since `previous` was read or committed here. After an
+    /// error the outcome is unknown.
+    fn commit(
+        &mut self,
+        previous: Option<&Checkpoint>,
+        next: &Checkpoint,
+        pending: Pending<O>,
+    ) -> Result<()>;
+}
+
+/// A worker's place in its job's group.
+#[derive(Clone)]
+pub(crate) struct Member {
+    pub(crate) client: Client,
+    pub(crate) group: String,
+    pub(crate) topic: Arc<str>,
+    pub(crate) state: watch::Receiver<MemberState>,
+    pub(crate) committer: Committer,
+}
+
+type OpenLedger<O> = dyn Fn(&Member, i32, &Io) -> Result<Box<dyn Ledger<O>>> + Send + Sync;
+
+/// Where a job's output and dead letters are committed.
+pub struct Output<O> {
+    pub(crate) open: Box<OpenLedger<O>>,
+    pub(crate) weigh: fn(&O) -> usize,
+    /// A topic that must exist when the worker starts.
+    pub(crate) needs_topic: Option<Arc<str>>,
+}
+
+impl Output<ProducerRecord> {
+    /// Writes each record to the topic that it names, and dead letters to this topic, in transactions. The checkpoints are the offsets
+    /// of the job's group. Partition 3 of the job `billing` has the transactional id `billing/3`.
+    pub fn topics(dead_letters: impl Into<Arc<str>>) -> Self {
+        let dead_letters = dead_letters.into();
+        Output {
+            needs_topic: Some(Arc::clone(&dead_letters)),
+            open: Box::new(move |member, partition, io| {
+                let ledger = topics::TopicLedger::open(member, partition, &dead_letters, io)?;
+                Ok(Box::new(ledger))
+            }),
+            weigh: topics::size_bytes,
+        }
+    }
+}
+
+impl<O: 'static> Output<O> {
+    /// Writes rows, dead letters and checkpoints to a database. The group's offsets follow, only so that its lag is known.
+    pub fn database<D: Database<Row = O>>(database: D) -> Self {
+        let database = Arc::new(database);
+        Output {
+            needs_topic: None,
+            open: Box::new(move |member, partition, _| {
+                let (topic, committer) = (Arc::clone(&member.topic), member.committer.clone());
+                let report = move |offset| {
+                    let commit = OffsetCommit::new(Arc::clone(&topic), partition, offset);
+                    drop(committer.commit_async([commit.rewind()]));
+                };
+                Ok(Box::new(database::DatabaseLedger {
+                    database: Arc::clone(&database),
+                    partition,
+                    report: Box::new(report),
+                }))
+            }),
+            weigh: D::size_bytes,
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! The thread of one partition: it reads records into a task, says when checkpoints are due, and opens the task again after a failure.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use timberline_client::{Consumer, ConsumerOptions, Isolation, Position, RecordBatch, TopicId};
+
+use crate::error::{Error, Result};
+use crate::io::{Io, Order};
+use crate::metrics::Recorder;
+use crate::output::{Member, Output};
+use crate::task::{Setup, Task};
+use crate::watermark::now_ms;
+
+/// The longest wait for records.
+const TICK: Duration = Duration::from_millis(100);
+/// Between two advances of an idle partition's watermark; each asks the leader.
+const IDLE_STEP: Duration = Duration::from_millis(500);
+/// Records and timers between two looks at the clock and the worker's orders.
+const STEPS: u32 = 16;
+const PREFETCH_BYTES: usize = 4 << 20;
+const CACHE_BYTES_MIN: usize = 64 << 10;
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// What a worker's threads share.
+pub(crate) struct Shared<O> {
+    pub(crate) setup: Arc<Setup<O>>,
+    pub(crate) output: Output<O>,
+    pub(crate) member: Member,
+    pub(crate) topic_id: TopicId,
+    /// Partitions that share the cache now.
+    pub(crate) partitions: AtomicUsize,
+}
+
+/// Runs a partition until the worker orders otherwise, or an error lasts.
+pub(crate) fn run<O>(shared: &Shared<O>, io: &Io, recorder: &Recorder) -> Result<()> {
+    let (mut failing_since, mut backoff) = (None, BACKOFF_MIN);
+    loop {
+        let mut has_progressed = false;
+        let ended =
+            Runner::open(shared, io, recorder).and_then(|runner| runner.run(&mut has_progressed));
+        let error = match ended {
+            Ok(()) | Err(Error::Stopped) => return Ok(()),
+            Err(error) if !error.is_transient() => return Err(error),
+            Err(error) => error,
+        };
+        recorder.update(|metrics| {
+            metrics.failures += 1;
+            metrics.is_reading = false;
+        });
+        if has_progressed {
+            (failing_since, backoff) = (None, BACKOFF_MIN);
+        }
+        if failing_since.get_or_insert_with(Instant::now).elapsed() >= shared.setup.options.patience
+        {
+            return Err(error);
+        }
+        tracing::warn!(partition = recorder.partition, %error, "the partition goes back to its last checkpoint");
+        // With jitter, so that two would-be owners do not keep fencing each other.
+        let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
+        if io.wait_running(tokio::time::sleep(pause)).is_err() {
+            return Ok(());
+        }
+        backoff = BACKOFF_MAX.min(backoff * 2);
+    }
+}
+
+struct Runner<'a, O> {
+    shared: &'a Shared<O>,
+    io: &'a Io,
+    recorder: &'a Recorder,
+    consumer: Consumer,
+    task: Task<O>,
+    cache_bytes: usize,
+    checkpoint_due: Instant,
+    steps: u32,
+    /// Since the metrics took them.
+    records: u64,
+    /// Time without records, and how much of it the watermark has not had. Counted in ticks, so that a pause of the process adds nothing.
+    quiet: Duration,
+    quiet_unused: Duration,
+    /// A checkpoint has committed something, or found that nothing is left to read.
+    has_progressed: bool,
+}
+
+impl<'a, O> Runner<'a, O> {
+    fn open(shared: &'a Shared<O>, io: &'a Io, recorder: &'a Recorder) -> Result<Self> {
+        let (member, options, partition) =
+            (&shared.member, &shared.setup.options, recorder.partition);
+        if io
+            .wait_running(member.client.metadata(&member.topic))??
+            .topic_id
+            != shared.topic_id
+        {
+            return Err(Error::Incompatible(format!(
+                "the topic {} was deleted and created again",
+                member.topic
+            )));
+        }
+        let ledger = (shared.output.open)(member, partition, io)?;
+        let start = || offset_of(member, partition, options.start, io);
+        let task = Task::open(&shared.setup, ledger, start, io, recorder)?;
+        let fetch = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+        let mut consumer =
+            io.wait_running(member.client.consumer(fetch.prefetch_bytes(PREFETCH_BYTES)))??;
+        io.wait_running(consumer.assign(
+            &member.topic,
+            partition,
+            Position::Offset(task.offset()),
+        ))??;
+        tracing::info!(
+            partition,
+            offset = task.offset(),
+            "the partition is restored"
+        );
+        recorder.update(|metrics| metrics.is_reading = true);
+        Ok(Runner {
+            shared,
+            io,
+            recorder,
+            consumer,
+            task,
+            cache_bytes: cache_share(shared),
+            checkpoint_due: Instant::now() + options.checkpoint_interval,
+            steps: 0,
+            records: 0,
+            quiet: Duration::ZERO,
+            quiet_unused: Duration::ZERO,
+            has_progressed: false,
+        })
+    }
+
+    fn run(mut self, has_progressed: &mut bool) -> Result<()> {
+        let Err(ended) = self.read();
+        *has_progressed = self.has_progressed;
+        if !matches!(ended, Error::Stopped) {
+            return Err(ended);
+        }
+        // A checkpoint that was interrupted ends this one as well: the orders are gone.
+        self.io.wait(async {})?;
+        self.checkpoint()?;
+        if self.io.order() == Order::Release {
+            self.task.release();
+        }
+        Ok(())
+    }
+
+    fn read(&mut self) -> Result<std::convert::Infallible> {
+        // A checkpoint may lie between two timers.
+        self.fire_timers()?;
+        loop {
+            let wait = TICK.min(
+                self.checkpoint_due
+                    .saturating_duration_since(Instant::now()),
+            );
+            let batch = tokio::time::timeout(wait, self.consumer.recv_batch());
+            match self.io.wait_running(batch)? {
+                Ok(batch) => self.process(&batch?)?,
+                Err(_) => self.idle(wait)?,
+            }
+            self.look_up()?;
+        }
+    }
+
+    fn process(&mut self, batch: &RecordBatch) -> Result<()> {
+        let now_ms = now_ms();
+        for record in batch.records() {
+            self.task.record(&record?, now_ms)?;
+            self.records += 1;
+            (self.quiet, self.quiet_unused) = (Duration::ZERO, Duration::ZERO);
+            self.step()?;
+            self.fire_timers()?;
+        }
+        self.task.skip_to(batch.next_offset());
+        Ok(())
+    }
+
+    fn fire_timers(&mut self) -> Result<()> {
+        while self.task.fire_timer()? {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn idle(&mut self, waited: Duration) -> Result<()> {
+        let Some(idle_after) = self.shared.setup.job.timing.idle_after else {
+            return Ok(());
+        };
+        // While the partition has no leader, producers hold their records back.
+        if self.consumer.outages().borrow().is_some() || !self.task.has_timers()? {
+            (self.quiet, self.quiet_unused) = (Duration::ZERO, Duration::ZERO);
+            return Ok(());
+        }
+        self.quiet += waited;
+        self.quiet_unused += waited;
+        if self.quiet < idle_after || self.quiet_unused < IDLE_STEP {
+            return Ok(());
+        }
+        let passed = std::mem::take(&mut self.quiet_unused);
+        // Records that are on their way, or in an open transaction, would be late.
+        let end = offset_of(
+            &self.shared.member,
+            self.recorder.partition,
+            Position::Latest,
+            self.io,
+        )?;
+        if end <= self.task.offset() {
+            self.task.pass(passed, now_ms());
+            self.fire_timers()?;
+        }
+        Ok(())
+    }
+
+    /// After each record and timer.
+    fn step(&mut self) -> Result<()> {
+        if self.task.is_full(self.cache_bytes) {
+            self.checkpoint()?;
+        }
+        self.steps += 1;
+        match self.steps >= STEPS {
+            true => self.look_up(),
+            false => Ok(()),
+        }
+    }
+
+    fn look_up(&mut self) -> Result<()> {
+        self.steps = 0;
+        self.cache_bytes = cache_share(self.shared);
+        self.report();
+        if self.io.order() != Order::Run {
+            return Err(Error::Stopped);
+        }
+        match Instant::now() >= self.checkpoint_due {
+            true => self.checkpoint(),
+            false => Ok(()),
+        }
+    }
+
+    fn lag(&self) -> Option<u64> {
+        let end = self
+            .consumer
+            .high_watermark(&self.shared.member.topic, self.recorder.partition)?;
+        Some(u64::try_from(end - self.task.offset()).unwrap_or(0))
+    }
+
+    fn report(&mut self) {
+        let lag = self.lag();
+        self.recorder.update(|metrics| {
+            metrics.records += std::mem::take(&mut self.records);
+            metrics.lag_records = lag;
+            metrics.watermark_ms = Some(self.task.watermark_ms()).filter(|ms| *ms != i64::MIN);
+        });
+    }
+
+    fn checkpoint(&mut self) -> Result<()> {
+        self.report();
+        let has_committed = self.task.checkpoint(self.cache_bytes)?;
+        self.has_progressed |= has_committed || self.lag() == Some(0);
+        self.checkpoint_due = Instant::now() + self.shared.setup.options.checkpoint_interval;
+        Ok(())
+    }
+}
+
+fn cache_share<O>(shared: &Shared<O>) -> usize {
+    let partitions = shared.partitions.load(Ordering::Relaxed).max(1);
+    (shared.setup.options.cache_bytes / partitions).max(CACHE_BYTES_MIN)
+}
+
+fn offset_of(member: &Member, partition: i32, position: Position, io: &Io) -> Result<i64> {
+    if let Position::Offset(offset) = position {
+        return Ok(offset);
+    }
+    let (admin, items) = (member.client.admin(), [(partition, position)]);
+    let found = io
+        .wait_running(admin.list_offsets(&member.topic, &items))??
+        .pop();
+    let message = "an offset was asked for and not told".to_owned();
+    Ok(found
+        .ok_or(timberline_client::Error::Protocol { message })?
+        .offset)
+}

@@ -1,0 +1,37 @@
+//! What a job's logic changes between two checkpoints of a partition.
+
+use crate::Record;
+use crate::output::{DeadLetter, DeadLetterKind, Pending};
+use crate::state::Store;
+use crate::watermark::Watermark;
+
+pub(crate) struct Scope<O> {
+    pub(crate) store: Store,
+    pub(crate) watermark: Watermark,
+    pub(crate) pending: Pending<O>,
+    /// The memory that an output takes.
+    pub(crate) weigh: fn(&O) -> usize,
+    /// The worker's clock when the batch at hand came.
+    pub(crate) now_ms: i64,
+    /// Events that were too far ahead of that clock, since the metrics took them.
+    pub(crate) future_events: u64,
+}
+
+impl<O> Scope<O> {
+    pub(crate) fn emit(&mut self, output: O) {
+        self.pending.bytes += (self.weigh)(&output).max(1);
+        self.pending.outputs.push(output);
+    }
+
+    pub(crate) fn reject(&mut self, record: &Record, kind: DeadLetterKind, reason: String) {
+        let letter = DeadLetter::new(record, kind, reason);
+        self.pending.bytes += letter.size_bytes();
+        self.pending.dead_letters.push(letter);
+    }
+
+    pub(crate) fn observe(&mut self, time_ms: i64) {
+        if !self.watermark.observe(time_ms, self.now_ms) {
+            self.future_events += 1;
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The local store: one redb file with a committed snapshot of a partition, and a label that says which.
+//!
+//! It is a copy. A file that can't be opened or read is deleted, and filled again from the snapshot store.
+
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+
+use redb::{Database, DatabaseError, ReadOnlyTable, StorageError, TableDefinition, TableError};
+
+use super::Put;
+use crate::error::{BoxError, Error, Result};
+use crate::snapshot::FileId;
+
+const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("entries");
+const LABEL: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("label");
+
+/// For redb's inner pages; the system's page cache has the rest.
+const PAGE_CACHE_BYTES: usize = 16 << 20;
+
+/// Which snapshot a local store has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Label {
+    /// Checkpoints with the same history follow each other.
+    pub(crate) history: u64,
+    /// The last checkpoint whose changes it has.
+    pub(crate) newest: FileId,
+}
+
+pub(crate) struct Local {
+    path: PathBuf,
+    /// `None` while the store is empty.
+    content: Option<(Label, ReadOnlyTable<&'static [u8], &'static [u8]>)>,
+    database: Database,
+}
+
+fn failed(path: &Path, cause: impl Into<BoxError>) -> Error {
+    Error::LocalStore {
+        path: path.to_owned(),
+        cause: cause.into(),
+    }
+}
+
+impl Local {
+    pub(crate) fn open(path: &Path) -> Result<Local> {
+        // redb asserts some of what it reads.
+        let opened = std::panic::catch_unwind(|| Local::try_open(path));
+        let cause = match opened.unwrap_or_else(|_| Err("it is damaged".into())) {
+            Ok(local) => return Ok(local),
+            Err(cause) => cause,
+        };
+        let is_in_use = matches!(
+            cause.downcast_ref(),
+            Some(DatabaseError::DatabaseAlreadyOpen)
+        );
+        if is_in_use || !path.is_file() {
+            return Err(failed(path, cause));
+        }
+        tracing::warn!(path = %path.display(), %cause, "the local store is built again");
+        Local::replace(path)
+    }
+
+    /// An empty store in the place of the file.
+    pub(crate) fn replace(path: &Path) -> Result<Local> {
+        std::fs::remove_file(path).map_err(|cause| failed(path, cause))?;
+        Local::try_open(path).map_err(|cause| failed(path, cause))
+    }
+
+    fn try_open(path: &Path) -> Result<Local, BoxError> {
+        if let Some(directory) = path.parent() {
+            std::fs::create_dir_all(directory)?;
+        }
+        let database = Database::builder()
+            .create_with_file_format_v3(true)
+            .set_cache_size(PAGE_CACHE_BYTES)
+            .create(path)?;
+        let mut local = Local {
+            path: path.to_owned(),
+            content: None,
+            database,
+        };
+        local.read_content()?;
+        Ok(local)
+    }
+
+    fn read_content(&mut self) -> Result<(), BoxError> {
+        let transaction = self.database.begin_read()?;
+        let label = match transaction.open_table(LABEL) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(()),
+            table => table?.get(())?.ok_or("it has no label")?,
+        };
+        let (history, epoch, number) = label.value();
+        let newest = FileId { epoch, number };
+        self.content = Some((Label { history, newest }, transaction.open_table(ENTRIES)?));
+        Ok(())
+    }
+
+    pub(crate) fn label(&self) -> Option<Label> {
+        self.content.as_ref().map(|(label, _)| *label)
+    }
+
+    pub(super) fn get<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
+        let Some((_, entries)) = &self.content else {
+            return Ok(None);
+        };
+        let value = entries.get(key).map_err(|cause| self.unreadable(cause))?;
+        Ok(value.map(|value| read(value.value())))
+    }
+
+    /// At most `limit` entries in the order of their keys.
+    pub(crate) fn scan(&self, from: Bound<&[u8]>, limit: usize, put: Put<'_>) -> Result<()> {
+        let Some((_, entries)) = &self.content else {
+            return Ok(());
+        };
+        let range = entries.range::<&[u8]>((from, Bound::Unbounded));
+        for entry in range.map_err(|cause| self.unreadable(cause))?.take(limit) {
+            let (key, value) = entry.map_err(|cause| self.unreadable(cause))?;
+            put(key.value(), Some(value.value()))?;
+        }
+        Ok(())
+    }
+
+    fn unreadable(&self, cause: StorageError) -> Error {
+        self.delete();
+        failed(&self.path, cause)
+    }
+
+    /// Applies entries and the label, all or nothing. After an error the store must be opened again.
+    pub(crate) fn write(
+        &mut self,
+        label: Label,
+        entries: impl FnOnce(Put<'_>) -> Result<()>,
+    ) -> Result<()> {
+        // An open reader would keep the pages that this write replaces.
+        self.content = None;
+        let path = &self.path;
+        let mut transaction = self
+            .database
+            .begin_write()
+            .map_err(|cause| failed(path, cause))?;
+        // Otherwise the start after a kill reads the whole file.
+        transaction.set_quick_repair(true);
+        {
+            let mut table = transaction
+                .open_table(ENTRIES)
+                .map_err(|cause| failed(path, cause))?;
+            entries(&mut |key, value| {
+                let written = match value {
+                    Some(value) => table.insert(key, value).map(drop),
+                    None => table.remove(key).map(drop),
+                };
+                written.map_err(|cause| failed(path, cause))
+            })?;
+        }
+        let commit = || -> Result<(), BoxError> {
+            let row = (label.history, label.newest.epoch, label.newest.number);
+            transaction.open_table(LABEL)?.insert((), row)?;
+            transaction.commit()?;
+            Ok(())
+        };
+        let committed = commit().and_then(|()| self.read_content());
+        committed.map_err(|cause| failed(&self.path, cause))
+    }
+
+    pub(crate) fn delete(&self) {
+        if let Err(error) = std::fs::remove_file(&self.path) {
+            tracing::warn!(path = %self.path.display(), %error, "the local store was not deleted");
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! Single stories: what a snapshot costs, and snapshots or stores that are not as they should be.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use object_store::ObjectStoreExt;
+use object_store::path::Path;
+
+use super::world::{NOW_MS, ROOMY, World, parse, record, text};
+use crate::task::Task;
+use crate::{BoxError, Error, Job, Keyed, Metrics, Result, SnapshotStore, State, Windows};
+
+fn sums() -> Job<String> {
+    Job::read("job", "input", parse).process(|key: &mut Keyed<'_, u64, String>, value| {
+        *key.state() += value;
+        let sum = *key.state();
+        key.emit(format!("{}={sum}", text(key.key())));
+    })
+}
+
+/// Adds 1 to each of these keys, and takes a checkpoint.
+fn add(task: &mut Task<String>, keys: Range<u32>) -> Result<()> {
+    for key in keys {
+        task.record(
+            &record(task.offset(), 0, &format!("k{key:04}"), "1"),
+            NOW_MS,
+        )?;
+    }
+    task.checkpoint(ROOMY).map(drop)
+}
+
+/// A world in which machine 0 has added 1 to so many keys.
+fn world_with(keys: u32) -> World {
+    let world = World::new(0);
+    add(&mut world.open(0, sums()).unwrap(), 0..keys).unwrap();
+    world
+}
+
+/// The row that a machine commits for adding 1 to the first key.
+fn next_row(world: &World, machine: usize) -> String {
+    add(&mut world.open(machine, sums()).unwrap(), 0..1).unwrap();
+    world.committed().rows.pop().unwrap()
+}
+
+fn file(world: &World, ending: &str) -> Path {
+    let mut paths = world.files().into_iter().map(|file| file.location);
+    paths.find(|path| path.as_ref().ends_with(ending)).unwrap()
+}
+
+fn refusal(world: &World, job: Job<String>) -> Error {
+    world.open(1, job).err().unwrap()
+}
+
+#[test]
+fn a_snapshot_has_only_what_changed_and_a_restore_only_what_is_missing() {
+    let world = world_with(1_000);
+    let whole = world.recorder.read().snapshot_bytes;
+    add(&mut world.open(1, sums()).unwrap(), 500..510).unwrap();
+    let metrics = world.recorder.read();
+    assert_eq!(
+        (metrics.restored_bytes, metrics.snapshot_changed_bytes),
+        (whole, whole / 100)
+    );
+    drop(world.open(0, sums()).unwrap());
+    assert_eq!(world.recorder.read().restored_bytes, whole + whole / 100);
+    drop(world.open(0, sums()).unwrap());
+    assert_eq!(world.recorder.read().restored_bytes, whole + whole / 100);
+}
+
+#[test]
+fn files_stay_bounded() {
+    let world = World::new(0);
+    let mut task = world.open(0, sums()).unwrap();
+    for _ in 0..100 {
+        add(&mut task, 0..2).unwrap();
+        // The runs at their bound, one that is being merged, and a manifest.
+        assert!(world.files().len() <= 34, "{:?}", world.files());
+    }
+    drop(task);
+    assert_eq!(next_row(&world, 1), "k0000=101");
+}
+
+#[test]
+fn an_owner_that_was_replaced_commits_nothing_and_its_files_are_deleted() {
+    let world = world_with(1);
+    let mut old = world.open(0, sums()).unwrap();
+    let new = world.open(1, sums()).unwrap();
+    let before = world.files();
+    assert!(matches!(add(&mut old, 0..1), Err(Error::Fenced { .. })));
+    assert_ne!(world.files(), before);
+    drop((new, world.open(2, sums()).unwrap()));
+    assert_eq!(
+        (world.files(), world.committed().rows),
+        (before, vec!["k0000=1".to_owned()])
+    );
+}
+
+#[test]
+fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
+    let mut world = world_with(1);
+    let patient = world.options.clone();
+    for (fault, said) in [
+        (&world.faults.is_full, "no space left"),
+        (&world.faults.hangs, "no answer within"),
+    ] {
+        let mut task = loop {
+            world.options.store_timeout = Duration::from_millis(200);
+            // A busy machine may exceed that limit without a fault.
+            if let Ok(task) = world.open(0, sums()) {
+                break task;
+            }
+        };
+        fault.store(true, Ordering::Relaxed);
+        let error = add(&mut task, 0..1).unwrap_err();
+        assert!(
+            error.is_transient() && error.to_string().contains(said),
+            "{error}"
+        );
+        fault.store(false, Ordering::Relaxed);
+    }
+    world.options = patient;
+    assert_eq!(
+        (next_row(&world, 0), world.committed().rows.len()),
+        ("k0000=2".to_owned(), 2)
+    );
+}
+
+#[test]
+fn a_damaged_or_missing_file_is_named() {
+    for ending in [".1", ".manifest"] {
+        let world = world_with(100);
+        let path = file(&world, ending);
+        let bytes = world
+            .runtime
+            .block_on(async { world.files.get(&path).await?.bytes().await })
+            .unwrap();
+        let mut flipped = bytes.to_vec();
+        flipped[9] ^= 1;
+        for damaged in [Some(flipped), Some(bytes[..3].to_vec()), None] {
+            match damaged {
+                Some(bytes) => world
+                    .runtime
+                    .block_on(world.files.put(&path, bytes.into()))
+                    .map(drop),
+                None => world.runtime.block_on(world.files.delete(&path)),
+            }
+            .unwrap();
+            let error = refusal(&world, sums());
+            assert!(
+                matches!(&error, Error::SnapshotDamaged { path: named, .. } if named == path.as_ref()),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_merge_that_misses_a_file_is_replaced_by_the_local_store() {
+    let world = world_with(20);
+    let lost = file(&world, ".0");
+    world.runtime.block_on(world.files.delete(&lost)).unwrap();
+    let mut task = world.open(0, sums()).unwrap();
+    // At the latest the bound on runs makes a checkpoint wait for the merge.
+    (0..34).for_each(|_| add(&mut task, 1..11).unwrap());
+    assert_eq!(next_row(&world, 1), "k0000=2");
+}
+
+#[test]
+fn a_local_store_that_is_damaged_or_of_another_history_is_built_again() {
+    let (world, other) = (world_with(5), world_with(0));
+    add(&mut other.open(0, sums()).unwrap(), 1..2).unwrap();
+    let good = std::fs::read(world.local(0)).unwrap();
+    let foreign = std::fs::read(other.local(0)).unwrap();
+    for (round, bytes) in [&b"no database"[..], &good[..good.len() / 2], &foreign]
+        .into_iter()
+        .enumerate()
+    {
+        std::fs::write(world.local(0), bytes).unwrap();
+        assert_eq!(next_row(&world, 0), format!("k0000={}", round + 2));
+    }
+}
+
+#[test]
+fn a_local_store_in_use_is_left_alone() {
+    let world = world_with(1);
+    let first = world.open(0, sums()).unwrap();
+    assert!(matches!(
+        world.open(0, sums()).err().unwrap(),
+        Error::LocalStore { .. }
+    ));
+    drop(first);
+    assert_eq!(
+        (next_row(&world, 0), world.recorder.read().restored_bytes),
+        ("k0000=2".to_owned(), 0)
+    );
+}
+
+/// The second version of a sum: it counts, too.
+#[derive(Default)]
+struct SumAndCount(u64, u64);
+
+impl State for SumAndCount {
+    const NAME: &'static str = u64::NAME;
+    const VERSION: u8 = 2;
+
+    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
+        self.0.encode(bytes)?;
+        self.1.encode(bytes)
+    }
+
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, BoxError> {
+        let count = if version == 1 {
+            0
+        } else {
+            u64::decode(1, &bytes[8..])?
+        };
+        Ok(SumAndCount(u64::decode(1, &bytes[..8])?, count))
+    }
+}
+
+#[test]
+fn a_new_version_reads_old_state_and_the_old_version_is_refused() {
+    let world = world_with(2);
+    let job = || {
+        Job::read("job", "input", parse).process(
+            |key: &mut Keyed<'_, SumAndCount, String>, value| {
+                let state = key.state();
+                *state = SumAndCount(state.0 + value, state.1 + 1);
+                let row = format!("{} in {}", state.0, state.1);
+                key.emit(row);
+            },
+        )
+    };
+    add(&mut world.open(0, job()).unwrap(), 0..1).unwrap();
+    add(&mut world.open(2, job()).unwrap(), 0..2).unwrap();
+    assert_eq!(world.committed().rows[2..], ["2 in 1", "3 in 2", "2 in 1"]);
+    assert!(
+        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("version 2"))
+    );
+}
+
+#[test]
+fn other_state_other_windows_and_a_moved_offset_are_refused() {
+    let world = world_with(1);
+    let floats = Job::read("job", "input", parse).process(|_: &mut Keyed<'_, f64, String>, _| {});
+    let minute = Windows::tumbling(Duration::from_secs(60));
+    let windows =
+        Job::read("job", "input", parse).windows(minute, |_: &mut u64, _| {}, |_, _| None);
+    for (job, said) in [(floats, "f64 by key"), (windows, "windows of 60000 ms")] {
+        assert!(matches!(refusal(&world, job), Error::Incompatible(why) if why.contains(said)));
+    }
+    assert_eq!(next_row(&world, 0), "k0000=2");
+    world
+        .table
+        .committed
+        .lock()
+        .checkpoint
+        .as_mut()
+        .unwrap()
+        .offset = 0;
+    assert!(
+        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("moved to 0"))
+    );
+    world
+        .table
+        .committed
+        .lock()
+        .checkpoint
+        .as_mut()
+        .unwrap()
+        .snapshot = "worker-2 a b".to_owned();
+    assert!(
+        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("newer worker"))
+    );
+}
+
+#[test]
+fn keys_and_times_out_of_range_are_dead_letters() {
+    let world = World::new(0);
+    let mut task = world.open(0, sums()).unwrap();
+    task.record(&record(0, 0, &"k".repeat(70_000), "1"), NOW_MS)
+        .unwrap();
+    task.record(&record(1, i64::MAX, "k", "1"), NOW_MS).unwrap();
+    task.record(&record(2, NOW_MS + 3_600_000, "ahead", "1"), NOW_MS)
+        .unwrap();
+    task.checkpoint(ROOMY).unwrap();
+    let committed = world.committed();
+    assert_eq!(committed.dead_letters, [(0, "invalid"), (1, "invalid")]);
+    assert_eq!(
+        (committed.rows, task.watermark_ms()),
+        (vec!["ahead=1".to_owned()], i64::MIN)
+    );
+    assert_eq!(world.recorder.read().future_records, 1);
+}
+
+#[test]
+fn a_full_cache_is_emptied_by_a_checkpoint() {
+    let world = World::new(0);
+    let mut task = world.open(0, sums()).unwrap();
+    let mut early = 0;
+    for offset in 0..900 {
+        task.record(
+            &record(offset, 0, &format!("k{}", offset % 300), "1"),
+            NOW_MS,
+        )
+        .unwrap();
+        if task.is_full(8 << 10) {
+            task.checkpoint(8 << 10).unwrap();
+            assert!(!task.is_full(8 << 10));
+            early += 1;
+        }
+    }
+    task.checkpoint(8 << 10).unwrap();
+    assert!(
+        early >= 4
+            && world.committed().rows[600..]
+                .iter()
+                .all(|row| row.ends_with("=3"))
+    );
+}
+
+/// A change of these bytes needs a new format in `snapshot/store.rs`.
+#[test]
+fn the_files_have_format_1() {
+    let world = world_with(1);
+    let read = |ending| {
+        let path = file(&world, ending);
+        world
+            .runtime
+            .block_on(async { world.files.get(&path).await?.bytes().await })
+            .unwrap()
+    };
+    let (part, manifest) = (read("0/0000000001-0000000001.0"), read(".manifest"));
+    assert_eq!(
+        &part[..part.len() - 4],
+        b"\x06\x0a\0k0000\x01\x01\0\0\0\0\0\0\0\x01"
+    );
+    let id = r#"{"epoch":1,"number":1}"#;
+    let run = format!(r#"{{"id":{id},"newest":{id},"parts":1,"entries":1,"bytes":17}}"#);
+    let expected = format!(
+        r#"{{"layout":"u64 by key","state_version":1,"offset":1,"watermark_ms":0,"runs":[{run}]}}"#
+    );
+    assert_eq!(text(&manifest[..manifest.len() - 5]), expected);
+}
+
+#[test]
+fn locations_that_make_no_sense_are_refused() {
+    for location in ["ftp://127.0.0.1/job", "s3://", "hdfs:///job"] {
+        assert!(
+            matches!(
+                SnapshotStore::open(location),
+                Err(Error::InvalidOption { .. })
+            ),
+            "{location}"
+        );
+    }
+}
+
+#[test]
+fn the_page_names_each_metric() {
+    let page = include_str!("../../../../docs/worker.md");
+    let metrics = Metrics::new("job");
+    metrics
+        .add(3)
+        .update(|one| (one.lag_records, one.watermark_ms) = (Some(7), Some(0)));
+    let encoded = metrics.encode();
+    assert!(
+        encoded.contains("timberline_worker_lag_records{group=\"job\",partition=\"3\"} 7\n"),
+        "{encoded}"
+    );
+    for (name, ..) in crate::metrics::FAMILIES {
+        assert!(
+            page.contains(&format!("`{name}`")) && encoded.contains(name),
+            "{name}"
+        );
+    }
+}

@@ -1,0 +1,92 @@
+//! The state of a key as bytes, and how a new version of a job reads that of an old one.
+
+use std::ops::{Deref, DerefMut};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::BoxError;
+
+/// What a job keeps for a key or a window. It is decoded for each event, and encoded again when it has changed.
+pub trait State: Default + 'static {
+    /// Names the encoding. Snapshots with another name are refused.
+    const NAME: &'static str;
+
+    /// Is stored with each value. Raise it when the encoding changes; snapshots of a higher version are refused.
+    const VERSION: u8 = 1;
+
+    /// Appends the value in the encoding of [`VERSION`](Self::VERSION); at most 64 MiB.
+    ///
+    /// # Errors
+    /// Any error ends the worker with [`Error::State`](crate::Error::State).
+    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError>;
+
+    /// Reads a value of this or any earlier version: a value keeps its version until it changes.
+    ///
+    /// # Errors
+    /// Any error ends the worker with [`Error::State`](crate::Error::State).
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, BoxError>;
+}
+
+macro_rules! numbers {
+    ($($type:ty),*) => {$(
+        impl State for $type {
+            const NAME: &'static str = stringify!($type);
+
+            fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
+                bytes.extend_from_slice(&self.to_le_bytes());
+                Ok(())
+            }
+
+            fn decode(_: u8, bytes: &[u8]) -> Result<Self, BoxError> {
+                Ok(<$type>::from_le_bytes(bytes.try_into()?))
+            }
+        }
+    )*};
+}
+
+numbers!(u64, i64, f64);
+
+impl State for Vec<u8> {
+    const NAME: &'static str = "bytes";
+
+    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
+        bytes.extend_from_slice(self);
+        Ok(())
+    }
+
+    fn decode(_: u8, bytes: &[u8]) -> Result<Self, BoxError> {
+        Ok(bytes.to_vec())
+    }
+}
+
+/// State in JSON. A new version of the job may add fields with `#[serde(default)]`. JSON has no NaN and no infinity, and floats
+/// keep their last bit only with serde_json's feature `float_roundtrip`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Json<T>(pub T);
+
+impl<T: Default + Serialize + DeserializeOwned + 'static> State for Json<T> {
+    const NAME: &'static str = "json";
+
+    fn encode(&self, bytes: &mut Vec<u8>) -> Result<(), BoxError> {
+        Ok(serde_json::to_writer(bytes, &self.0)?)
+    }
+
+    fn decode(_: u8, bytes: &[u8]) -> Result<Self, BoxError> {
+        Ok(Json(serde_json::from_slice(bytes)?))
+    }
+}
+
+impl<T> Deref for Json<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for Json<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
