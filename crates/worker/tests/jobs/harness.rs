@@ -1,0 +1,339 @@
+//! A broker and examples as processes, and what tests write to topics and read from them.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+use timberline_client::{
+    Client, ClientOptions, ConsumedRecord, ConsumerOptions, GroupDescription, Isolation, NewTopic,
+    Position, ProducerOptions, ProducerRecord,
+};
+
+/// Nothing that a test waits for may take longer.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Asks again until the answer is yes.
+pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let began = Instant::now();
+    while !holds().await {
+        assert!(began.elapsed() < PATIENCE, "waited too long until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Where the build puts binaries: this test is in `deps` below.
+fn target() -> PathBuf {
+    std::env::current_exe()
+        .unwrap()
+        .ancestors()
+        .nth(2)
+        .unwrap()
+        .to_owned()
+}
+
+/// `TIMBERLINE`, or the binary that a test of the whole workspace has built. A test of this crate alone may have to build it.
+fn timberline() -> PathBuf {
+    let binary = std::env::var_os("TIMBERLINE").map_or(target().join("timberline"), PathBuf::from);
+    if !binary.exists() {
+        let mut build = Command::new(env!("CARGO"));
+        build.args(["build", "--locked", "-p", "timberline-cli"]);
+        build.args(target().ends_with("release").then_some("--release"));
+        assert!(
+            build.status().unwrap().success() && binary.exists(),
+            "no {binary:?}"
+        );
+    }
+    binary
+}
+
+pub(crate) fn example(name: &str) -> PathBuf {
+    let binary = target().join("examples").join(name);
+    assert!(
+        binary.exists(),
+        "a plain `cargo test` builds the examples; here: cargo build -p timberline-worker --examples"
+    );
+    binary
+}
+
+/// A process whose output goes to a file. Killed when dropped.
+pub(crate) struct Process {
+    child: Child,
+    out: PathBuf,
+    /// It has processes of its own, which only it can stop.
+    pub(crate) is_parent: bool,
+}
+
+impl Process {
+    fn start(
+        binary: &Path,
+        args: &[&str],
+        variables: &[(&str, &str)],
+        directory: &Path,
+    ) -> Process {
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        let out = directory.join(format!("{}.out", STARTED.fetch_add(1, Ordering::Relaxed)));
+        let file = File::create(&out).unwrap();
+        let mut command = Command::new(binary);
+        command
+            .args(args)
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap())
+            .envs(variables.iter().copied());
+        command
+            .current_dir(directory)
+            .stdin(Stdio::null())
+            .stderr(file.try_clone().unwrap())
+            .stdout(file);
+        Process {
+            child: command.spawn().unwrap(),
+            out,
+            is_parent: false,
+        }
+    }
+
+    pub(crate) fn said(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.out).unwrap()).into_owned()
+    }
+
+    pub(crate) fn signal(&mut self, signal: &str) {
+        assert!(
+            self.child.try_wait().unwrap().is_none(),
+            "it has ended: {}",
+            self.said()
+        );
+        let sent = Command::new("kill")
+            .args(["-s", signal, &self.child.id().to_string()])
+            .status();
+        assert!(sent.unwrap().success());
+    }
+
+    /// SIGKILL.
+    pub(crate) fn kill(mut self) {
+        self.signal("KILL");
+    }
+
+    /// SIGTERM, after which it must end well.
+    pub(crate) async fn stop(mut self) {
+        self.signal("TERM");
+        until("a process ends", async || {
+            self.child.try_wait().unwrap().is_some()
+        })
+        .await;
+        assert!(self.child.wait().unwrap().success(), "{}", self.said());
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if self.is_parent && matches!(self.child.try_wait(), Ok(None)) {
+            self.signal("TERM");
+        } else {
+            let _ = self.child.kill();
+        }
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}:\n{}", self.out.display(), self.said());
+        }
+    }
+}
+
+/// A broker in a temporary directory, in which the examples run too. A killed worker holds its partitions for 2 s.
+pub(crate) struct Broker {
+    process: Option<Process>,
+    address: String,
+    pub(crate) client: Client,
+    pub(crate) directory: TempDir,
+}
+
+async fn serve(directory: &Path, address: &str) -> (Process, String) {
+    let args = [
+        "server",
+        "--data-dir",
+        "data",
+        "--grpc-listen",
+        address,
+        "--http-listen",
+        "127.0.0.1:0",
+        "--kafka-listen",
+        "127.0.0.1:0",
+    ];
+    let process = Process::start(
+        &timberline(),
+        &args,
+        &[("TIMBERLINE_GROUPS__SESSION_TIMEOUT", "2s")],
+        directory,
+    );
+    until("the broker serves", async || {
+        process.said().contains("  data ")
+    })
+    .await;
+    let said = process.said();
+    let line = said
+        .lines()
+        .find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
+    (
+        process,
+        line.unwrap().split_whitespace().nth(1).unwrap().to_owned(),
+    )
+}
+
+impl Broker {
+    /// With these topics and their numbers of partitions.
+    pub(crate) async fn start(topics: &[(&str, i32)]) -> Broker {
+        let directory = TempDir::new().unwrap();
+        let (process, address) = serve(directory.path(), "127.0.0.1:0").await;
+        let client = Client::connect(ClientOptions::default().bootstrap([&address]))
+            .await
+            .unwrap();
+        for (name, partitions) in topics {
+            client
+                .admin()
+                .create_topic(NewTopic::new(*name, *partitions))
+                .await
+                .unwrap();
+        }
+        Broker {
+            process: Some(process),
+            address,
+            client,
+            directory,
+        }
+    }
+
+    /// SIGKILL, and up again on the same port.
+    pub(crate) async fn kill_and_restart(&mut self) {
+        self.process.take().unwrap().kill();
+        self.process = Some(serve(self.directory.path(), &self.address).await.0);
+    }
+
+    /// Starts an example with frequent checkpoints into `snapshots`; other arguments are separated by spaces.
+    pub(crate) fn worker(&self, name: &str, args: &str) -> Process {
+        let args = format!("--snapshots snapshots --checkpoint-ms 50 {args}");
+        self.run(name, &args.split(' ').collect::<Vec<_>>())
+    }
+
+    pub(crate) fn run(&self, name: &str, args: &[&str]) -> Process {
+        Process::start(
+            &example(name),
+            args,
+            &[("TIMBERLINE_BOOTSTRAP", &self.address)],
+            self.directory.path(),
+        )
+    }
+
+    pub(crate) async fn write(&self, records: impl IntoIterator<Item = ProducerRecord>) {
+        let producer = self
+            .client
+            .producer(ProducerOptions::default())
+            .await
+            .unwrap();
+        for record in records {
+            drop(producer.send(record).await.unwrap());
+        }
+        producer.flush().await.unwrap();
+    }
+
+    /// All committed records of a topic, partition by partition.
+    pub(crate) async fn read(&self, topic: &str) -> Vec<ConsumedRecord> {
+        let mut records = Vec::new();
+        for partition in 0..self.client.metadata(topic).await.unwrap().partitions.len() as i32 {
+            let end = self
+                .client
+                .admin()
+                .list_offsets(topic, &[(partition, Position::Latest)])
+                .await
+                .unwrap()[0]
+                .offset;
+            let options = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
+            let mut consumer = self.client.consumer(options).await.unwrap();
+            consumer
+                .assign(topic, partition, Position::Offset(0))
+                .await
+                .unwrap();
+            until("a topic is read", async || {
+                // The last offset may be a transaction's marker, behind which no record comes.
+                while let Ok(record) =
+                    tokio::time::timeout(Duration::from_millis(10), consumer.recv()).await
+                {
+                    records.push(record.unwrap());
+                }
+                consumer.position(topic, partition) >= Some(end)
+            })
+            .await;
+        }
+        records
+    }
+
+    pub(crate) async fn group(&self, name: &str) -> GroupDescription {
+        self.client
+            .admin()
+            .describe_group(name, true)
+            .await
+            .unwrap_or_default()
+    }
+
+    /// The sum of a group's offsets.
+    pub(crate) async fn committed(&self, group: &str) -> i64 {
+        self.group(group)
+            .await
+            .partitions
+            .iter()
+            .filter_map(|one| one.committed)
+            .sum()
+    }
+
+    /// Waits until the group has committed its whole input.
+    pub(crate) async fn caught_up(&self, group: &str) {
+        until("the group has no lag", async || {
+            let partitions = self.group(group).await.partitions;
+            let topic = match partitions.first() {
+                Some(first) => self.client.metadata(&first.topic).await.unwrap(),
+                None => return false,
+            };
+            partitions.len() == topic.partitions.len()
+                && partitions
+                    .iter()
+                    .all(|one| one.committed.is_some() && one.lag == Some(0))
+        })
+        .await;
+    }
+
+    /// Waits until so many members hold partitions.
+    pub(crate) async fn shared_by(&self, group: &str, members: usize) {
+        until("the partitions are shared", async || {
+            let all = self.group(group).await.members;
+            all.len() == members
+                && all
+                    .iter()
+                    .all(|one| !one.assigned.is_empty() && one.assigned == one.target)
+        })
+        .await;
+    }
+}
+
+pub(crate) fn text(bytes: &Option<bytes::Bytes>) -> String {
+    String::from_utf8_lossy(bytes.as_deref().unwrap_or_default()).into_owned()
+}
+
+/// `KEY:VALUE` of each record, sorted.
+pub(crate) fn lines(records: &[ConsumedRecord]) -> Vec<String> {
+    let mut lines: Vec<String> = records
+        .iter()
+        .map(|one| format!("{}:{}", text(&one.key), text(&one.value)))
+        .collect();
+    lines.sort();
+    lines
+}
+
+/// A header that a dead letter got from the worker.
+pub(crate) fn header(record: &ConsumedRecord, name: &str) -> Option<String> {
+    let name = format!("dead-letter.{name}");
+    record
+        .headers
+        .iter()
+        .find(|(key, _)| *key == name)
+        .map(|(_, value)| text(value))
+}
