@@ -221,6 +221,10 @@ def consumers():
     check("both scale the same", keda["scaleTargetRef"] == hpa["spec"]["scaleTargetRef"] and
           keda["triggers"][0]["metadata"]["threshold"] == metric["target"]["averageValue"] and
           keda["maxReplicaCount"] == hpa["spec"]["maxReplicas"])
+    worker = yaml.safe_load((folder / "worker.yaml").read_text())
+    valid(worker)
+    check("they scale the worker", hpa["spec"]["scaleTargetRef"] ==
+          {"apiVersion": worker["apiVersion"], "kind": worker["kind"], "name": worker["metadata"]["name"]})
     # The adapter puts the selector of the HPA where its template says.
     query = rule["metricsQuery"].replace("<<.LabelMatchers>>", 'group="billing"')
     check("both ask the same", query.replace("max by (group) ", "").replace(" ", "") ==
