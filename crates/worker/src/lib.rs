@@ -22,6 +22,7 @@
 //! failure leads back to the last one. Nothing here knows the broker's internals. `docs/adr/0040` has the protocol.
 #![forbid(unsafe_code)]
 
+mod entry;
 mod error;
 mod io;
 mod job;

@@ -1,15 +1,13 @@
 //! Runs as files. A run is cut into parts, so that no store needs multipart uploads and memory stays bounded.
-//!
-//! An entry is: the key's length, the value's length plus one or 0 for a deletion (both LEB128), the key, the value.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
 use super::manifest::{FileId, Run};
 use super::store::{Folder, failed};
+use crate::entry::Entry;
 use crate::error::Result;
 use crate::state::Put;
 
@@ -52,10 +50,7 @@ pub(super) fn write(
     };
     let mut part = Vec::new();
     entries(&mut |key, value| {
-        put_length(&mut part, key.len());
-        put_length(&mut part, value.map_or(0, |value| value.len() + 1));
-        part.extend_from_slice(key);
-        part.extend_from_slice(value.unwrap_or_default());
+        Entry::append(&mut part, key, value);
         run.entries += 1;
         match part.len() >= PART_BYTES {
             true => upload(&mut run, std::mem::take(&mut part)),
@@ -107,10 +102,8 @@ struct Cursor<'a> {
     downloads: VecDeque<JoinHandle<Result<Bytes>>>,
     requested: u32,
     part: Bytes,
-    key: Range<usize>,
-    /// One after the entry in `part`.
-    end: usize,
-    is_deleted: bool,
+    /// In `part`.
+    entry: Entry,
 }
 
 impl<'a> Cursor<'a> {
@@ -123,9 +116,7 @@ impl<'a> Cursor<'a> {
             downloads: VecDeque::new(),
             requested: 0,
             part: Bytes::new(),
-            key: 0..0,
-            end: 0,
-            is_deleted: false,
+            entry: Entry::default(),
         };
         cursor.request();
         cursor
@@ -142,60 +133,30 @@ impl<'a> Cursor<'a> {
 
     /// False at the end of the run.
     fn advance(&mut self) -> Result<bool> {
-        if self.end == self.part.len() {
+        if self.entry.end == self.part.len() {
             let Some(download) = self.downloads.pop_front() else {
                 return Ok(false);
             };
-            (self.part, self.end) = (join(self.folder, self.run.id, download)?, 0);
+            (self.part, self.entry) = (join(self.folder, self.run.id, download)?, Entry::default());
             self.request();
         }
-        let malformed = |cursor: &Self| {
-            cursor
-                .folder
-                .damaged(&cursor.run.id.to_string(), "has a malformed entry")
+        let malformed = || {
+            self.folder
+                .damaged(&self.run.id.to_string(), "has a malformed entry")
         };
-        self.parse().map(|()| true).ok_or_else(|| malformed(self))
-    }
-
-    fn parse(&mut self) -> Option<()> {
-        let key_bytes = get_length(&self.part, &mut self.end)?;
-        let value_bytes = get_length(&self.part, &mut self.end)?;
-        self.key = self.end..self.end.checked_add(key_bytes)?;
-        self.end = self.key.end.checked_add(value_bytes.saturating_sub(1))?;
-        self.is_deleted = value_bytes == 0;
-        (self.end <= self.part.len()).then_some(())
+        self.entry = Entry::parse(&self.part, self.entry.end).ok_or_else(malformed)?;
+        Ok(true)
     }
 
     fn key(&self) -> &[u8] {
-        &self.part[self.key.clone()]
+        self.entry.key(&self.part)
     }
 
     fn value(&self) -> Option<&[u8]> {
-        (!self.is_deleted).then(|| &self.part[self.key.end..self.end])
+        self.entry.value(&self.part)
     }
 
     fn rank(&self) -> (&[u8], std::cmp::Reverse<usize>) {
         (self.key(), std::cmp::Reverse(self.place))
     }
-}
-
-fn put_length(bytes: &mut Vec<u8>, mut length: usize) {
-    while length >= 0x80 {
-        bytes.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    bytes.push(length as u8);
-}
-
-fn get_length(bytes: &[u8], at: &mut usize) -> Option<usize> {
-    let mut length = 0;
-    for shift in [0, 7, 14, 21] {
-        let byte = *bytes.get(*at)?;
-        *at += 1;
-        length |= usize::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(length);
-        }
-    }
-    None
 }

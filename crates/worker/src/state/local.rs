@@ -1,17 +1,19 @@
 //! The local store: one redb file with a committed snapshot of a partition, and a label that says which.
 //!
-//! It is a copy. A file that can't be opened or read is deleted, and filled again from the snapshot store.
+//! It is a copy. A file that can't be opened, read or written is deleted, and filled again from the snapshot store.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 
 use redb::{Database, DatabaseError, ReadOnlyTable, StorageError, TableDefinition, TableError};
 
 use super::Put;
+use super::rows::{RowWriter, verified};
+use crate::entry::Entry;
 use crate::error::{BoxError, Error, Result};
 use crate::snapshot::FileId;
 
-const ENTRIES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("entries");
+const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const LABEL: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("label");
 
 /// For redb's inner pages; the system's page cache has the rest.
@@ -37,6 +39,18 @@ fn failed(path: &Path, cause: impl Into<BoxError>) -> Error {
     Error::LocalStore {
         path: path.to_owned(),
         cause: cause.into(),
+    }
+}
+
+/// Deletes the file, so that the next attempt does not meet the same damage.
+fn unusable(path: &Path, cause: StorageError) -> Error {
+    delete(path);
+    failed(path, cause)
+}
+
+fn delete(path: &Path) {
+    if let Err(error) = std::fs::remove_file(path) {
+        tracing::warn!(path = %path.display(), %error, "the local store was not deleted");
     }
 }
 
@@ -90,7 +104,7 @@ impl Local {
         };
         let (history, epoch, number) = label.value();
         let newest = FileId { epoch, number };
-        self.content = Some((Label { history, newest }, transaction.open_table(ENTRIES)?));
+        self.content = Some((Label { history, newest }, transaction.open_table(ROWS)?));
         Ok(())
     }
 
@@ -98,30 +112,43 @@ impl Local {
         self.content.as_ref().map(|(label, _)| *label)
     }
 
-    pub(super) fn get<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
-        let Some((_, entries)) = &self.content else {
+    pub(crate) fn get<T>(&self, key: &[u8], read: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
+        let Some((_, rows)) = &self.content else {
             return Ok(None);
         };
-        let value = entries.get(key).map_err(|cause| self.unreadable(cause))?;
-        Ok(value.map(|value| read(value.value())))
+        let find = || {
+            let Some((_, row)) = rows.range(key..)?.next().transpose()? else {
+                return Ok(None);
+            };
+            let bytes = verified(row.value())?;
+            let entry = Entry::all(bytes).find(|entry| entry.key(bytes) == key);
+            Ok(entry.and_then(|entry| entry.value(bytes)).map(read))
+        };
+        find().map_err(|cause| unusable(&self.path, cause))
     }
 
     /// At most `limit` entries in the order of their keys.
-    pub(crate) fn scan(&self, from: Bound<&[u8]>, limit: usize, put: Put<'_>) -> Result<()> {
-        let Some((_, entries)) = &self.content else {
+    pub(crate) fn scan(&self, from: Bound<&[u8]>, mut limit: usize, put: Put<'_>) -> Result<()> {
+        let Some((_, rows)) = &self.content else {
             return Ok(());
         };
-        let range = entries.range::<&[u8]>((from, Bound::Unbounded));
-        for entry in range.map_err(|cause| self.unreadable(cause))?.take(limit) {
-            let (key, value) = entry.map_err(|cause| self.unreadable(cause))?;
-            put(key.value(), Some(value.value()))?;
+        let (keys, unusable) = ((from, Bound::Unbounded), |cause| {
+            unusable(&self.path, cause)
+        });
+        for row in rows.range::<&[u8]>(keys).map_err(unusable)? {
+            let (_, row) = row.map_err(unusable)?;
+            let bytes = verified(row.value()).map_err(unusable)?;
+            for entry in Entry::all(bytes)
+                .filter(|entry| RangeBounds::<[u8]>::contains(&keys, entry.key(bytes)))
+            {
+                if limit == 0 {
+                    return Ok(());
+                }
+                limit -= 1;
+                put(entry.key(bytes), entry.value(bytes))?;
+            }
         }
         Ok(())
-    }
-
-    fn unreadable(&self, cause: StorageError) -> Error {
-        self.delete();
-        failed(&self.path, cause)
     }
 
     /// Applies entries and the label, all or nothing. After an error the store must be opened again.
@@ -139,18 +166,14 @@ impl Local {
             .map_err(|cause| failed(path, cause))?;
         // Otherwise the start after a kill reads the whole file.
         transaction.set_quick_repair(true);
-        {
-            let mut table = transaction
-                .open_table(ENTRIES)
-                .map_err(|cause| failed(path, cause))?;
-            entries(&mut |key, value| {
-                let written = match value {
-                    Some(value) => table.insert(key, value).map(drop),
-                    None => table.remove(key).map(drop),
-                };
-                written.map_err(|cause| failed(path, cause))
-            })?;
-        }
+        let mut rows = RowWriter::new(
+            transaction
+                .open_table(ROWS)
+                .map_err(|cause| failed(path, cause))?,
+        );
+        entries(&mut |key, value| rows.put(key, value).map_err(|cause| unusable(path, cause)))?;
+        rows.close().map_err(|cause| unusable(path, cause))?;
+        drop(rows);
         let commit = || -> Result<(), BoxError> {
             let row = (label.history, label.newest.epoch, label.newest.number);
             transaction.open_table(LABEL)?.insert((), row)?;
@@ -162,8 +185,6 @@ impl Local {
     }
 
     pub(crate) fn delete(&self) {
-        if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "the local store was not deleted");
-        }
+        delete(&self.path);
     }
 }

@@ -9,6 +9,7 @@
 
 mod cache;
 mod local;
+mod rows;
 mod timers;
 
 use cache::Cache;
@@ -94,7 +95,7 @@ impl Store {
             true => Ok(()),
             false => Err(unusable(
                 key,
-                "one event changes more than 2 GiB of state".into(),
+                "one event takes the cache beyond 3 GiB".into(),
             )),
         }
     }

@@ -2,5 +2,6 @@
 
 mod faults;
 mod histories;
+mod local;
 mod snapshots;
 mod world;

@@ -182,6 +182,25 @@ fn a_local_store_that_is_damaged_or_of_another_history_is_built_again() {
 }
 
 #[test]
+fn a_changed_byte_in_the_local_store_is_found_and_not_counted() {
+    let world = world_with(1);
+    let mut bytes = std::fs::read(world.local(0)).unwrap();
+    let entry = b"k0000\x01\x01\0\0";
+    let at = bytes
+        .windows(entry.len())
+        .position(|one| one == entry)
+        .unwrap();
+    bytes[at + 6] = 9;
+    std::fs::write(world.local(0), bytes).unwrap();
+    let error = add(&mut world.open(0, sums()).unwrap(), 0..1).unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("checksum"),
+        "{error}"
+    );
+    assert_eq!(next_row(&world, 0), "k0000=2");
+}
+
+#[test]
 fn a_local_store_in_use_is_left_alone() {
     let world = world_with(1);
     let first = world.open(0, sums()).unwrap();
