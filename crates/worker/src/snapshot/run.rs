@@ -71,17 +71,9 @@ pub(super) fn read(folder: &Folder, runs: &[Run], put: Put<'_>) -> Result<()> {
     let cursor = |(age, run): (usize, &Run)| Cursor::new(folder, *run, age);
     let started: Vec<_> = runs.iter().enumerate().map(cursor).collect();
     // Sorted so that the last one has the lowest key, and among equal keys the newest entry.
-    let mut cursors: Vec<Box<Cursor<'_>>> = Vec::new();
-    let requeue = |cursors: &mut Vec<_>, mut cursor: Box<_>| -> Result<()> {
-        if Cursor::advance(&mut cursor)? {
-            let at =
-                cursors.partition_point(|other: &Box<Cursor<'_>>| other.rank() > cursor.rank());
-            cursors.insert(at, cursor);
-        }
-        Ok(())
-    };
+    let mut cursors = Vec::new();
     for cursor in started {
-        requeue(&mut cursors, Box::new(cursor))?;
+        requeue(&mut cursors, cursor)?;
     }
     while let Some(first) = cursors.pop() {
         put(first.key(), first.value())?;
@@ -89,6 +81,15 @@ pub(super) fn read(folder: &Folder, runs: &[Run], put: Put<'_>) -> Result<()> {
             requeue(&mut cursors, older)?;
         }
         requeue(&mut cursors, first)?;
+    }
+    Ok(())
+}
+
+/// Advances a cursor and sorts it in, unless its run has ended.
+fn requeue<'a>(cursors: &mut Vec<Cursor<'a>>, mut cursor: Cursor<'a>) -> Result<()> {
+    if cursor.advance()? {
+        let at = cursors.partition_point(|other| other.rank() > cursor.rank());
+        cursors.insert(at, cursor);
     }
     Ok(())
 }

@@ -19,6 +19,8 @@ const LABEL: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("la
 /// For redb's inner pages; the system's page cache has the rest.
 const PAGE_CACHE_BYTES: usize = 16 << 20;
 
+type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
 /// Which snapshot a local store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Label {
@@ -31,7 +33,7 @@ pub(crate) struct Label {
 pub(crate) struct Local {
     path: PathBuf,
     /// `None` while the store is empty.
-    content: Option<(Label, ReadOnlyTable<&'static [u8], &'static [u8]>)>,
+    content: Option<(Label, Rows)>,
     database: Database,
 }
 
