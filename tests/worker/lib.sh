@@ -49,6 +49,7 @@ start_brokers() { # COUNT
     "$TIMBERLINE" dev up --brokers "$1" --base-port "$BASE" --set groups.session_timeout=3s --detach >/dev/null
 }
 finish() { # STATUS
+    trap '' INT TERM
     jobs -p | xargs -r kill -9 2>/dev/null || true
     wait 2>/dev/null || true
     "$TIMBERLINE" dev down >/dev/null 2>&1 || true
