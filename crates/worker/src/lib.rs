@@ -19,7 +19,7 @@
 //! ```
 //!
 //! **Architecture invariants.** Partitions share nothing. State, position and output of a partition change in one commit, and every
-//! failure leads back to the last one. Nothing here knows the broker's internals. `docs/adr/0040` has the protocol.
+//! failure leads back to the last one. Nothing here knows the broker's internals. `docs/adr/0038` has the protocol.
 #![forbid(unsafe_code)]
 
 mod entry;
