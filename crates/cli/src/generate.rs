@@ -111,6 +111,7 @@ const KUBERNETES: &[Carried] = files![
     "kubernetes/consumer/hpa.yaml",
     "kubernetes/consumer/keda.yaml",
     "kubernetes/consumer/prometheus-adapter.yaml",
+    "kubernetes/consumer/worker.yaml",
     "kubernetes/timberline/.helmignore",
     "kubernetes/timberline/Chart.yaml",
     "kubernetes/timberline/files/timberline.rules.yml",
