@@ -220,6 +220,8 @@ impl Sim {
             pool_step_bytes: 2 << 10,
             follower_cache_bytes: (seed % 4 == 3).then_some(1 << 10),
             directory_id: Some(Uuid::from_u128(1)),
+            // Several would sync the files of a recovery in any order.
+            sync_threads: 1,
             bug: settings.bug,
             ..StoreOptions::default()
         };
