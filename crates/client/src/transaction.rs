@@ -306,14 +306,9 @@ impl Transaction<'_> {
         member: &MemberState,
         offsets: impl IntoIterator<Item = OffsetCommit>,
     ) -> Result<()> {
-        let item = |one: OffsetCommit| v1::CommitItem {
-            topic: Some(by_name(&one.topic)),
-            partition: one.partition,
-            offset: one.offset,
-            leader_epoch: None,
-            metadata: one.metadata,
-            rewind: one.rewind,
-            anywhere: false,
+        let item = |one: OffsetCommit| {
+            let topic = by_name(&one.topic);
+            one.into_member_item(topic)
         };
         let offsets = v1::CommitRequest {
             group_id: group.to_owned(),

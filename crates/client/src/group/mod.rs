@@ -349,15 +349,7 @@ impl GroupConsumer {
         let item = |one: OffsetCommit| {
             let slot = self.slot(&one.topic, one.partition);
             let slot = slot.ok_or_else(|| not_assigned(&one.topic, one.partition))?;
-            Ok(v1::CommitItem {
-                topic: Some(by_id(slot.topic_id)),
-                partition: one.partition,
-                offset: one.offset,
-                leader_epoch: None,
-                metadata: one.metadata,
-                rewind: one.rewind,
-                anywhere: false,
-            })
+            Ok(one.into_member_item(by_id(slot.topic_id)))
         };
         let offsets = offsets.unwrap_or_else(|| self.positions());
         let state = self.state.borrow();

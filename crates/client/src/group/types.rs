@@ -4,6 +4,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
+use timberline_proto::v1;
 
 use crate::consumer::{ConsumedRecord, Position, RecordBatch};
 use crate::group::Committer;
@@ -50,6 +51,19 @@ pub struct OffsetCommit {
 }
 
 impl OffsetCommit {
+    /// As a member commits it in a transaction.
+    pub(crate) fn into_member_item(self, topic: v1::TopicRef) -> v1::CommitItem {
+        v1::CommitItem {
+            topic: Some(topic),
+            partition: self.partition,
+            offset: self.offset,
+            leader_epoch: None,
+            metadata: self.metadata,
+            rewind: self.rewind,
+            anywhere: false,
+        }
+    }
+
     /// The group is to go on at this offset.
     pub fn new(topic: impl Into<Arc<str>>, partition: i32, offset: i64) -> OffsetCommit {
         OffsetCommit {
