@@ -14,6 +14,8 @@
 //!   behind the place where a file begins.
 //! - Nothing here outlives the process. What a start finds is removed and never written: a power loss may have left it as a second name of
 //!   a live file.
+//!
+//! Not here: which files are dead (`checkpoint`), and when a log asks for one (`log/append`).
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;

@@ -3,7 +3,7 @@
 //!
 //! One journal record of 17 bytes says so, in a cycle before anything that is told under the new id. Until that cycle is
 //! synced a crash finds the log under the old id, afterwards under the new one; never under both, and never half of it.
-//! Headers of files that it had keep the old id: no position in a file is ever given new content.
+//! Headers of files that it had keep the old id: no position in a live file is ever given new content.
 //!
 //! Not here: why. Who may take a log over from whom is the caller's.
 

@@ -1,6 +1,6 @@
 //! After an unclean stop: whether a log may go on in its last file.
 //!
-//! No position of a file is ever given new content, and bytes may lie behind the last proven entry. Where none do, on the device
+//! No position of a live file is ever given new content, and bytes may lie behind the last proven entry. Where none do, on the device
 //! and in the page cache, nothing was ever written there that could still turn up: recovery has put back what the journal has of
 //! the file. So a log that gets an entry after every crash, an election's, does not get a file each time.
 //!
