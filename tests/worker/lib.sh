@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# What `run` and `measure` have in common: brokers, an S3 store and HDFS on loopback, and the end of all that they started.
+# What `run` and `measure` have in common: brokers on loopback, and the end of all that they started.
 
 readonly HERE=$PWD/tests/worker
-readonly TARGET=${CARGO_TARGET_DIR:-$PWD/target}
-readonly HOMES=$TARGET/worker
+# shellcheck source=tests/common/packages.sh
+. tests/common/packages.sh
+# shellcheck source=tests/common/stores.sh
+. tests/common/stores.sh
 
-missing() {
-    echo "SKIPPED: tests/worker: $*" >&2
-    exit 77
-}
 fail() {
     echo "FAILED: $*" >&2
     exit 1
@@ -22,21 +20,6 @@ within() {
         sleep 0.1
     done
 }
-
-need_minio() {
-    command -v curl >/dev/null || missing "no curl"
-    MINIO=$(command -v minio || echo "$HOMES/minio/bin/minio")
-    [ -x "$MINIO" ] || micromamba create -q -y -p "$HOMES/minio" -c conda-forge minio-server >"$HOMES/log" 2>&1 ||
-        missing "no minio, and micromamba does not install it: $(tail -n 1 "$HOMES/log")"
-}
-need_jars() { # PROFILE
-    command -v javac >/dev/null || missing "no JDK"
-    [ -e "$HOMES/$1/ready" ] ||
-        mvn -q -B -f "$HERE/pom.xml" -P "$1" dependency:copy-dependencies "-DoutputDirectory=$HOMES/$1" >"$HOMES/log" 2>&1 ||
-        missing "no jars of $1: $(grep . "$HOMES/log" | tail -n 1)"
-    touch "$HOMES/$1/ready"
-}
-mkdir -p "$HOMES"
 
 start_brokers() { # COUNT
     [ -x "$TIMBERLINE" ] || fail "there is no $TIMBERLINE; build it, or name another with TIMBERLINE"
@@ -65,27 +48,3 @@ end_process() {
     kill "-$2" "$1"
     wait "$1" || [ "$2" = KILL ]
 } 2>/dev/null
-
-# Sets STORE_PID. Workers find the bucket `snapshots` there; with credentials and an endpoint they ask nobody else.
-start_s3() {
-    unset "${!AWS_@}"
-    export AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=testtest AWS_REGION=us-east-1 AWS_ALLOW_HTTP=true
-    export AWS_ENDPOINT=http://127.0.0.1:$((BASE + 7))
-    MINIO_ROOT_USER=test MINIO_ROOT_PASSWORD=testtest MINIO_UPDATE=off MINIO_BROWSER=off \
-        "$MINIO" server --address "127.0.0.1:$((BASE + 7))" --certs-dir "$WORK/certs" "$WORK/s3" >"$WORK/s3.log" 2>&1 &
-    export STORE_PID=$!
-    within 60 s3 snapshots -X PUT
-}
-s3() { # PATH [OPTION…]
-    curl -sf --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 --user test:testtest -H x-amz-content-sha256:UNSIGNED-PAYLOAD \
-        "${@:2}" "$AWS_ENDPOINT/$1"
-}
-
-# Sets STORE_PID. The name node listens on BASE + 8.
-start_hdfs() {
-    unset HADOOP_CONF_DIR HADOOP_HOME
-    java -Xmx600m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$HOMES/hdfs/*" \
-        "$HERE/Hdfs.java" "$WORK/hdfs" $((BASE + 8)) >"$WORK/hdfs.log" 2>&1 &
-    export STORE_PID=$!
-    within 180 grep -qsx serving "$WORK/hdfs.log"
-}

@@ -6,7 +6,6 @@
   <packaging>pom</packaging>
   <properties>
     <flink.version>2.2.1</flink.version>
-    <hadoop.version>3.4.2</hadoop.version>
   </properties>
   <dependencies>
     <dependency>
@@ -16,26 +15,6 @@
     </dependency>
   </dependencies>
   <profiles>
-    <profile>
-      <id>hdfs</id>
-      <dependencies>
-        <dependency>
-          <groupId>org.apache.hadoop</groupId>
-          <artifactId>hadoop-client-api</artifactId>
-          <version>${hadoop.version}</version>
-        </dependency>
-        <dependency>
-          <groupId>org.apache.hadoop</groupId>
-          <artifactId>hadoop-client-runtime</artifactId>
-          <version>${hadoop.version}</version>
-        </dependency>
-        <dependency>
-          <groupId>org.apache.hadoop</groupId>
-          <artifactId>hadoop-client-minicluster</artifactId>
-          <version>${hadoop.version}</version>
-        </dependency>
-      </dependencies>
-    </profile>
     <profile>
       <id>flink</id>
       <dependencies>
