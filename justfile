@@ -64,6 +64,11 @@ churn MIB="1024":
     cargo build --release -p timberline-client --example sink_sqlite
     bash tests/churn/run {{MIB}}
 
+# Flink, Kafka Streams, Spark and Connect while brokers and workers are killed, for instance `just engines flink s3`.
+engines *ARGS:
+    cargo build --bin timberline
+    bash tests/engines/run {{ARGS}}
+
 # One of the programs behind docs/benchmarks.md, for instance `just bench disk_sync`.
 bench NAME *ARGS:
     cargo run --release -p timberline-benches --bin {{NAME}} -- {{ARGS}}

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# What the clients and the engines of tests/kafka/run have in common: a cluster of three, brokers that go away, and counting.
-# `run` reads it with HERE, HOMES and TIMBERLINE set.
+# What tests/kafka and tests/engines have in common: a cluster of three, brokers that go away, and counting.
+# Read from the repository's root, with TIMBERLINE set.
 
 readonly PAUSE_S=5              # how long a paused broker does not answer
 
 WORK=$(mktemp -d)
-BASE=$(python3 "$HERE/free_port.py")
+BASE=$(python3 tests/kafka/free_port.py)
 readonly WORK BASE
-export TIMBERLINE_DEV_DIR=$WORK/cluster XDG_STATE_HOME=$WORK/state
-export TIMBERLINE_BOOTSTRAP=127.0.0.1:$BASE,127.0.0.1:$((BASE + 10)),127.0.0.1:$((BASE + 20))
-export KAFKA=127.0.0.1:$((BASE + 3)),127.0.0.1:$((BASE + 13)),127.0.0.1:$((BASE + 23))
 export ENGINE_PORT=$((BASE + 9))    # for what an engine serves itself
 
 start_cluster() {
+    export TIMBERLINE_DEV_DIR=$WORK/cluster XDG_STATE_HOME=$WORK/state
+    export TIMBERLINE_BOOTSTRAP=127.0.0.1:$BASE,127.0.0.1:$((BASE + 10)),127.0.0.1:$((BASE + 20))
+    export KAFKA=127.0.0.1:$((BASE + 3)),127.0.0.1:$((BASE + 13)),127.0.0.1:$((BASE + 23))
     trap 'finish $?' EXIT
     "$TIMBERLINE" dev up --brokers 3 --racks a,b,c --base-port "$BASE" --set log.housekeeping_interval=2s --detach >/dev/null
 }
@@ -20,7 +20,7 @@ finish() { # STATUS
     trap '' INT TERM
     jobs -p | xargs -r kill 2>/dev/null || true
     for cluster in "$WORK"/cluster*; do
-        "$TIMBERLINE" dev --dir "$cluster" down >/dev/null 2>&1 || true
+        [ ! -d "$cluster" ] || "$TIMBERLINE" dev --dir "$cluster" down >/dev/null 2>&1 || true
     done
     rm -rf "$WORK"/cluster* "$WORK/state"
     if [ "$1" -eq 0 ]; then
@@ -75,26 +75,6 @@ fault() {
     within 60 healthy || failed "the cluster is not healthy 60 s after broker $2 was $1"
 }
 
-# kill_with_brokers ENGINE TOPIC LAST: writes the numbers from 0 to LAST. Three times meanwhile the engine is killed and goes on, while a broker
-# is away too. ENGINE_start starts it and sets ENGINE_PID; ENGINE_steps says how many steps it has kept.
-kill_with_brokers() {
-    local round writer broker part=$((($3 + 1) / 3))
-    "$1_start"
-    for round in 0 1 2; do
-        java -Xmx128m -cp "$HOMES/$1/lib/*:$HOMES/$1/classes" Client write "$KAFKA" "$2" $((round * part)) $(((round + 1) * part - 1)) 2>>"$WORK/$1.log" &
-        writer=$!
-        within 90 went_on "$1" $(($("$1_steps") + 2)) || failed "$1: it does not go on"
-        broker=$(leader "$2")
-        "$TIMBERLINE" dev kill "$broker" >/dev/null
-        end_process "$ENGINE_PID" KILL
-        "$1_start"
-        wait $writer || failed "$1: writing"
-        "$TIMBERLINE" dev restart "$broker" >/dev/null
-        within 60 healthy || failed "the cluster is not healthy 60 s after broker $broker was killed"
-    done
-}
-went_on() { [ "$("$1_steps")" -ge "$2" ]; }
-
 # compact TOPIC…: nobody writes to them. Has them compacted to their ends.
 compact() {
     local topic before
@@ -106,9 +86,11 @@ compact() {
     [ -z "$(keys "$@" | sort | uniq -d)" ] || failed "keys are there twice: $*"
     echo "    compacted from $before to $(keys "$@" | wc -l) records: $*"
 }
-keys() { # TOPIC…
+keys() { # TOPIC…: a line for each record, also when its key is no text
     local topic
-    for topic; do "$TIMBERLINE" consume "$topic" -e -f "$topic %p %k\n" 2>/dev/null; done
+    for topic; do "$TIMBERLINE" consume "$topic" -e -o jsonl 2>/dev/null; done | python3 -c 'import json, sys
+for one in map(json.loads, sys.stdin):
+    print([value for name, value in one.items() if name.startswith(("topic", "partition", "key"))])'
 }
 is_compacted() { "$TIMBERLINE" topic describe "$1" -o json | python3 -c 'import json, sys
 sys.exit(any((one.get("compaction") or {}).get("compacted_offset", 0) != one["high_watermark"] for one in json.load(sys.stdin)["partitions"]))'; }

@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# What happens to Kafka Connect.
+
+part_postgres() {
+    local worker
+    begin
+    goes_on "it runs"
+    fault killed "$(leader "$NAME-numbers")"
+    goes_on "it goes on, a leader was killed"
+
+    worker=$(worker_of source)
+    without_broker 1 "the worker with Debezium is lost" end_workers KILL "$worker"
+    start "$worker"
+    await "the worker is back" rest "$worker" connectors -o /dev/null
+    without_broker 2 "the worker with a task of the sink too" kill_and_start "$(worker_of sink)"
+    without_broker 3 "both workers too" kill_and_start worker-1 worker-2
+    check
+}
+worker_of() { # CONNECTOR: the one with its first task
+    if rest worker-1 "connectors/$NAME-$1/tasks/0/status" | grep -qF ":$(port worker-1)\""; then echo worker-1; else echo worker-2; fi
+}
+
+# Lines of a file go through a topic into another file, without transactions. A line may come again after a broker or the worker was killed;
+# when the worker is ended in order, each comes once.
+part_files() {
+    local strings=({key,value}.converter=org.apache.kafka.connect.storage.StringConverter) broker
+    export EXACTLY_ONCE=disabled
+    touch "$WORK"/tmp/{in,out}
+    start worker-1
+    connector in connector.class=FileStreamSource "file=$WORK/tmp/in" topic=lines "${strings[@]}" \
+        topic.creation.default.{partitions=3,replication.factor=3}
+    connector out connector.class=FileStreamSink "file=$WORK/tmp/out" topics=lines "${strings[@]}"
+    start_writing append
+    goes_on "it runs"
+    end_writing
+    exact "each line comes once" numbers cat "$WORK/tmp/out"
+
+    end_workers TERM worker-1
+    compact "$NAME"-{configs,offsets,status}
+    start worker-1
+    start_writing append
+    goes_on "it goes on, the worker was ended and its topics were compacted"
+    end_writing
+    exact "each line comes once" numbers cat "$WORK/tmp/out"
+
+    start_writing append
+    for broker in "leader lines" "coordinator $NAME" "coordinator connect-$NAME-out"; do
+        fault killed "$($broker)"
+        goes_on "it goes on, a broker was killed ($broker)"
+    done
+    kill_and_start worker-1
+    goes_on "it goes on, the worker was killed"
+    end_writing
+    exact "no line is lost" numbers distinct cat "$WORK/tmp/out"
+    echo "    $(($(wc -l <"$WORK/tmp/out") - $(written))) of them came again"
+}
+append() { seq "$1" "$2" >>"$WORK/tmp/in"; }

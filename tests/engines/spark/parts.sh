@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# What happens to Spark: three times its driver is killed together with a broker, and goes on from the checkpoints in the store.
+
+part_s3() { through_failures s3; }
+part_hdfs() { through_failures hdfs; }
+
+through_failures() { # STORE
+    local broker
+    start_spark "$1"
+    goes_on "it runs"
+    for broker in 1 2 3; do
+        await "a new batch in the files" has_more_batches_than "$(batches)"
+        without_broker $broker "the driver too" kill_and_start driver
+    done
+    check
+}
+batches() { find "$FILES/sums/_spark_metadata" -name '[0-9]*' | wc -l; }
+has_more_batches_than() { [ "$(batches)" -gt "$1" ]; }

@@ -1,0 +1,90 @@
+#!/usr/bin/env bash
+# What happens to Kafka Streams. An instance with a new name has an empty state directory, as on another machine.
+
+part_exactly_once() { through_failures 9; }
+part_at_least_once() {
+    export GUARANTEE=at_least_once
+    through_failures 3
+}
+part_short() {
+    topics numbers totals windows pairs
+    start instance-1
+    await "tasks" grep -q '^restored' "$WORK/instance-1.log"
+    start_writing
+    goes_on "it runs"
+    without_broker "$(coordinator "$NAME")" "was its coordinator" true
+    check
+}
+
+through_failures() { # TASKS_WITH_STATE
+    local changelogs
+    begin
+    holds "two instances share the tasks, and each stands by for the other" share "$1" instance-1 instance-2
+    goes_on "it runs"
+    fault killed "$(leader "$NAME-numbers")"
+    goes_on "it goes on, a leader was killed"
+    fault paused "$(coordinator "$NAME")"
+    goes_on "it goes on, the coordinator was paused"
+
+    await "standby tasks" share "$1" instance-1 instance-2
+    without_broker "$(coordinator "$NAME")" "an instance too" end_workers KILL instance-1
+    holds "the other instance has made its standby tasks active" has_no_standby instance-2
+
+    start instance-3
+    holds "tasks move to a new instance" share "$1" instance-2 instance-3
+    holds "it has restored their stores from the changelogs" has_restored instance-3
+    without_broker 1 "an instance was started again with its state" kill_and_start instance-2
+    without_broker 2 "an instance was ended and has lost its state" lose_state instance-3
+    without_broker 3 "both instances were started again" kill_and_start instance-2 instance-3
+    check
+
+    end_workers TERM instance-2 instance-3
+    mapfile -t changelogs < <("$TIMBERLINE" topic list -o json | grep -o "$NAME-[^\"]*-changelog")
+    compact "${changelogs[@]}"
+    start instance-4
+    start_writing
+    goes_on "it goes on, all state was restored from compacted changelogs"
+    check
+}
+lose_state() { # INSTANCE
+    end_workers TERM "$1"
+    rm -r "$WORK/tmp/$1"
+    start "$1"
+}
+tasks() { awk '$1 == "tasks" { active = $2; standby = $3 } END { print active + 0, standby + 0 }' "$WORK/$1.log"; }
+share() { # TASKS_WITH_STATE INSTANCE INSTANCE
+    { tasks "$2" && tasks "$3"; } | awk -v all="$1" '$1 > 0 && $2 > 0 { both++; standby += $2 } END { exit both != 2 || standby != all }'
+}
+has_no_standby() { [[ $(tasks "$1") == [1-9]*" 0" ]]; }
+has_restored() { grep -q '^restored .* [1-9][0-9]*$' "$WORK/$1.log"; }
+
+# Kafka's own system test: its driver writes for 90 s, and then verifies twelve topics.
+part_smoke() {
+    local topic broker
+    for topic in data echo max min min-suppressed min-raw dif sum sws-raw sws-suppressed cnt avg tagg fk; do
+        "$TIMBERLINE" topic create $topic --partitions 3 >/dev/null
+    done
+    smoke client-1 process
+    smoke client-2 process
+    await "two clients" grep -q SMOKE-TEST-CLIENT-STARTED "$WORK/client-1.log"
+    await "two clients" grep -q SMOKE-TEST-CLIENT-STARTED "$WORK/client-2.log"
+    smoke driver run
+    unset 'PIDS[driver]' # it ends by itself
+    for broker in 1 2 3; do
+        await "more records" has_echoed $((broker * 1000))
+        "$TIMBERLINE" dev kill $broker >/dev/null
+        end_workers KILL client-$broker
+        smoke client-$((broker + 2)) process
+        "$TIMBERLINE" dev restart $broker >/dev/null
+        await "a healthy cluster" healthy
+    done
+    await "the driver's verdict" grep -qxE 'SUCCESS|FAILURE|FAILED' "$WORK/driver.log"
+    { grep -qx ALL-RECORDS-DELIVERED "$WORK/driver.log" && grep -qx SUCCESS "$WORK/driver.log"; } || give_up "see driver.log"
+    passed "StreamsSmokeTest says ALL-RECORDS-DELIVERED and SUCCESS, three brokers and three clients were killed"
+}
+smoke() { # NAME COMMAND
+    printf '%s\n' "bootstrap.servers=$KAFKA" processing.guarantee=exactly_once_v2 "state.dir=$WORK/tmp/$1" num.standby.replicas=1 \
+        session.timeout.ms=10000 commit.interval.ms=1000 >"$WORK/$1.properties"
+    launch "$1" "${JAVA[@]}" -Xmx384m -cp "$HOMES/streams/*" org.apache.kafka.streams.tests.StreamsSmokeTest "$WORK/$1.properties" "$2"
+}
+has_echoed() { [ "$("$TIMBERLINE" consume echo -e -f '%o\n' 2>/dev/null | wc -l)" -ge "$1" ]; }
