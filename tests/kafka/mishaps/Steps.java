@@ -57,7 +57,8 @@ class Steps {
                     one.get();
                 }
             }
-            case "visit" -> visit(bootstrap, step);
+            case "visit" -> join(bootstrap, step).close();
+            case "join" -> stay(join(bootstrap, step));
             case "offsets" -> producer.sendOffsetsToTransaction(Map.of(new TopicPartition(step[1], 0), new OffsetAndMetadata(1)), member);
             case "commit" -> producer.commitTransaction();
             case "abort" -> producer.abortTransaction();
@@ -65,17 +66,27 @@ class Steps {
         }
     }
 
-    static void visit(String bootstrap, String[] step) {
+    static KafkaConsumer<String, String> join(String bootstrap, String[] step) {
         Map<String, Object> options = new HashMap<>(Map.of("bootstrap.servers", bootstrap, "group.id", step[1], "enable.auto.commit", false));
         if (step.length > 2) {
             options.put("group.instance.id", step[2]);
         }
-        try (KafkaConsumer<String, String> consumer = new KafkaConsumer<>(options, new StringDeserializer(), new StringDeserializer())) {
-            consumer.subscribe(List.of(step[1]));
-            while (consumer.assignment().isEmpty()) {
-                consumer.poll(Duration.ofMillis(50));
-            }
+        KafkaConsumer<String, String> consumer = new KafkaConsumer<>(options, new StringDeserializer(), new StringDeserializer());
+        consumer.subscribe(List.of(step[1]));
+        do {
+            consumer.poll(Duration.ofMillis(50));
             member = consumer.groupMetadata();
-        }
+        } while (member.generationId() < 0);
+        return consumer;
+    }
+
+    static void stay(KafkaConsumer<String, String> consumer) {
+        Thread polling = new Thread(() -> {
+            while (true) {
+                consumer.poll(Duration.ofSeconds(1));
+            }
+        });
+        polling.setDaemon(true);
+        polling.start();
     }
 }

@@ -1,6 +1,7 @@
 """steps.py BOOTSTRAP: librdkafka takes the steps that stories.py describes."""
 
 import sys
+import threading
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
@@ -30,14 +31,27 @@ class Steps:
         if error := next(filter(None, fates), None):
             raise KafkaException(error)
 
-    def visit(self, topic: str, instance: str | None = None) -> None:
+    def consumer(self, topic: str, instance: str | None = None) -> Consumer:
         options = {"group.id": topic, "group.instance.id": instance, "enable.auto.commit": False}
         consumer = Consumer({**self.options, **options})
-        consumer.subscribe([topic])
-        while not consumer.assignment():
+        joined = threading.Event()
+        consumer.subscribe([topic], on_assign=lambda *_: joined.set())
+        while not joined.is_set():
             consumer.poll(0.05)
         self.member = consumer.consumer_group_metadata()
-        consumer.close()
+        return consumer
+
+    def visit(self, topic: str, instance: str | None = None) -> None:
+        self.consumer(topic, instance).close()
+
+    def join(self, topic: str) -> None:
+        consumer = self.consumer(topic)
+
+        def stay() -> None:
+            while True:
+                consumer.poll(1)
+
+        threading.Thread(target=stay, daemon=True).start()
 
     def offsets(self, topic: str) -> None:
         self.producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1)], self.member, PATIENCE_S)

@@ -7,6 +7,7 @@ The command takes steps from standard input, and answers each with a line, `ok` 
     begin, commit, abort
     send TOPIC PARTITIONS VALUE    to so many partitions; waits for the acknowledgements
     visit TOPIC [INSTANCE]         a consumer joins the group of the topic's name, and is closed
+    join TOPIC                     the same, but it stays; `offsets` names the generation in which it joined
     offsets TOPIC                  commits an offset in the transaction, as that member
 """
 
@@ -23,6 +24,8 @@ from collections.abc import Callable
 PATIENCE_S = 90
 # Longer than a broker holds a call, so that clients are refused and ask again.
 AWAY_S = 3
+# Longer than a decision takes, and shorter than its answer is held.
+DECIDED_S = 0.4
 # franz-go commits offsets only for its own consumer, and goes on writing to the id of a deleted topic.
 NOT_FRANZ = ("offsets", "topic_made_again", "topic_missing")
 
@@ -188,6 +191,13 @@ def offsets_of_a_replaced_instance(story: Story) -> None:
     story.go_on(f"offsets {story.name}", "commit")
 
 
+def offsets_of_an_old_generation(story: Story) -> None:
+    story.open()
+    story.client.take(f"join {story.name}")
+    story.rival.take(f"visit {story.name}")
+    story.go_on(f"offsets {story.name}", "commit")
+
+
 def topic_deleted(story: Story) -> None:
     other = f"{story.name}-other"
     timberline("topic", "create", other, "--partitions", "3")
@@ -247,6 +257,26 @@ def init_while_ending(story: Story) -> None:
     story.go_on()
 
 
+def offsets_while_ending(story: Story) -> None:
+    story.client.take(f"join {story.name}")
+    story.without([story.open_on_lone_replicas()], "commit", "begin", f"offsets {story.name}")
+    story.go_on("commit")
+
+
+def commit_repeated(story: Story) -> None:
+    """The coordinator dies between its decision and its answer, which waits for a partition that is away."""
+    away, coordinator = story.open_on_lone_replicas(), story.coordinator()
+    timberline("dev", "kill", away)
+    story.client.start("commit")
+    time.sleep(DECIDED_S)
+    timberline("dev", "kill", coordinator)
+    for broker in away, coordinator:
+        timberline("dev", "restart", broker)
+    committed = story.client.finish()
+    until(is_healthy)
+    story.go_on(*([] if committed else [story.init()]))
+
+
 STORIES = [
     timeout_too_long,
     abort_of_nothing,
@@ -258,6 +288,7 @@ STORIES = [
     offsets_late,
     offsets_of_a_member_that_left,
     offsets_of_a_replaced_instance,
+    offsets_of_an_old_generation,
     topic_deleted,
     topic_made_again,
     topic_missing_for_a_while,
@@ -266,6 +297,8 @@ STORIES = [
     coordinator_without_majority,
     send_while_ending,
     init_while_ending,
+    offsets_while_ending,
+    commit_repeated,
 ]
 
 
