@@ -1,7 +1,7 @@
 //! `timberline drill slow-link`: a cluster whose brokers have links that carry so much and no more, over a distance, under more load
 //! than fits.
 //!
-//! One producer writes as fast as it goes; beside it another one writes a few records a second to a topic of its own. Clients are
+//! One producer writes as fast as it goes; beside it another client writes a few records a second to a topic of its own. Clients are
 //! near, unless they get a distance of their own.
 
 use std::collections::BTreeMap;
@@ -149,11 +149,12 @@ async fn run_unboxed(
         None => None,
     };
     let near = cluster.client_options();
-    let client = Client::connect(match &distance {
+    let reach = match &distance {
         Some(distance) => near.bootstrap(distance.bootstrap()),
         None => near,
-    });
-    let client = client.await?;
+    };
+    let client = Client::connect(reach.clone()).await?;
+    let other = Client::connect(reach).await?;
     for (name, partitions) in [(TOPIC, options.partitions), (SMALL_TOPIC, 1)] {
         let topic = NewTopic::new(name, partitions).replication_factor(replicas as i32);
         client.admin().create_topic(topic).await?;
@@ -168,7 +169,7 @@ async fn run_unboxed(
     let elected = elections(&cluster).await;
     let carried = links.carried();
     let ids: Vec<i32> = cluster.specs().map(|spec| spec.id).collect();
-    let (large, small, pings) = load(options, &client, &links, &ids).await?;
+    let (large, small, pings) = load(options, [&client, &other], &links, &ids).await?;
     let carried = links.carried() - carried;
     let written_small = small.acknowledged * SMALL_BYTES as u64;
     let copies = (large.bytes + written_small) * (replicas as u64 - 1);
@@ -301,7 +302,7 @@ struct Small {
 /// Both producers, and what a byte waits for, as long as the first one has something to write.
 async fn load(
     options: &SlowLinkOptions,
-    client: &Client,
+    [client, other]: [&Client; 2],
     links: &Links,
     brokers: &[i32],
 ) -> Result<(BenchReport, Small, Latencies)> {
@@ -315,7 +316,7 @@ async fn load(
     };
     let (large, small, pings) = tokio::join!(
         large,
-        write_little(client, is_over.clone()),
+        write_little(other, is_over.clone()),
         ping(links, brokers, is_over)
     );
     Ok((large?, small?, pings))
