@@ -28,6 +28,7 @@ mod generate;
 mod group;
 mod json;
 mod last_resort;
+mod memory;
 mod mirror;
 mod output;
 mod partition;
@@ -51,10 +52,6 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 
 use failure::Failure;
-
-/// Allocates less memory and faster than the system's under the broker's load of many short-lived buffers.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)

@@ -3,7 +3,6 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use timberline_broker::config::{
@@ -184,7 +183,7 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
         }
     };
     announce(&announced, &broker);
-    tokio::spawn(return_memory());
+    tokio::spawn(crate::memory::return_when_idle());
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),
         () = broker.wait() => tracing::warn!("the broker stopped by itself"),
@@ -204,14 +203,6 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
             telemetry::finish_logging();
             std::process::exit(1)
         }
-    }
-}
-
-/// The allocator gives back what is free when something is freed a moment later. A start needs much that an idle broker never needs again.
-async fn return_memory() {
-    for _ in 0..3 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        drop(std::hint::black_box(vec![0u8; 4 << 20]));
     }
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use serde_json::json;
 
-use crate::harness::{Broker, alone, segments};
+use crate::harness::{Broker, alone, segments, wait_for};
 
 #[test]
 fn it_says_where_it_is_and_stops_cleanly() {
@@ -163,4 +163,24 @@ fn damage_is_found_offline_told_to_readers_and_stepped_over() {
         "{}",
         read.err
     );
+}
+
+#[test]
+fn an_idle_broker_returns_what_a_burst_took() {
+    const KEPT_KIB_MAX: u64 = 20 << 10;
+    let broker = Broker::start();
+    let own_kib = || {
+        let status = fs::read_to_string(format!("/proc/{}/status", broker.pid())).unwrap();
+        let mut words = status.split_once("RssAnon:").unwrap().1.split_whitespace();
+        words.next().unwrap().parse::<u64>().unwrap()
+    };
+    broker
+        .run(&["topic", "create", "t", "--partitions", "8"])
+        .ok();
+    let before = own_kib();
+    let burst = "bench produce t --records 200 --size 900000 --producers 8";
+    broker.run(&burst.split(' ').collect::<Vec<_>>()).ok();
+    wait_for("the memory to be returned", || {
+        (own_kib() < before + KEPT_KIB_MAX).then_some(())
+    });
 }
