@@ -11,6 +11,9 @@ use crate::frame::{FRAME_HEADER_LEN, FrameFault, FrameHeader};
 
 /// Bytes read at a time.
 const READ_AHEAD: usize = 1 << 20;
+/// The same in files up to [`SMALL_FILE_BYTES`]. A start reads many of those side by side, and the allocator keeps what their buffers took.
+const SMALL_READ_AHEAD: usize = 64 << 10;
+const SMALL_FILE_BYTES: u64 = 4 << 20;
 const EIO: i32 = 5;
 
 /// Reads frames of one file.
@@ -129,7 +132,11 @@ impl<'a> FrameScan<'a> {
     fn load(&mut self, pos: u64, len: usize) -> Result<Option<&[u8]>> {
         let have = self.buf_at..self.buf_at + self.buf.len() as u64;
         if !(have.contains(&pos) && pos + len as u64 <= have.end) {
-            let ahead = (self.end - pos).min(READ_AHEAD.max(len) as u64) as usize;
+            let ahead = match self.end <= SMALL_FILE_BYTES {
+                true => SMALL_READ_AHEAD,
+                false => READ_AHEAD,
+            };
+            let ahead = (self.end - pos).min(ahead.max(len) as u64) as usize;
             if !self.fill(pos, ahead)? && !self.fill(pos, len)? {
                 self.buf.clear();
                 return Ok(None);

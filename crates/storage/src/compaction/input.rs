@@ -60,7 +60,7 @@ impl Input {
         self.before.is_some_and(|(_, next, _)| next >= offset)
     }
 
-    /// Calls `each` with the frames of about a MiB; returns their bytes.
+    /// Calls `each` with the frames of one read, a MiB at most unless one is larger; returns their bytes.
     pub(super) fn read(
         &mut self,
         log: &Log,
