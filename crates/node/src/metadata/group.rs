@@ -73,7 +73,8 @@ pub(crate) fn metadata_spec() -> ReplicaSpec {
 /// to it.
 pub(crate) fn metadata_log_config() -> LogConfig {
     LogConfig {
-        segment_bytes: 4 << 20,
+        // A start reads the newest files whole, to find the last image.
+        segment_bytes: 1 << 20,
         segment_ms: u64::MAX,
         retention_bytes: None,
         retention_ms: None,

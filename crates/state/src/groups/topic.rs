@@ -6,8 +6,8 @@ use std::collections::HashMap;
 pub const TOPIC: &str = "__groups";
 /// Its partitions, for ever: a group's place is a hash modulo their number.
 pub const PARTITIONS: i32 = 16;
-/// Small segments: what is behind an image goes with whole ones.
-const SEGMENT_BYTES: &str = "16777216";
+/// The smallest segments there are: what is behind an image goes with whole ones, and a start reads the newest one through.
+const SEGMENT_BYTES: &str = "1048576";
 
 /// How the topic is configured.
 pub fn config() -> HashMap<String, String> {
