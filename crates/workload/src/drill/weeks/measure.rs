@@ -157,24 +157,26 @@ impl Stage<'_> {
             .collect()
     }
 
-    /// Processor time of a start until the broker serves, ms, and its memory once it is at rest, 10⁶ bytes.
+    /// Processor time of a start until the broker serves, ms, and its memory once it is at rest, 10⁶ bytes. The least of each counts: what
+    /// the allocator keeps differs by a tenth between two starts.
     async fn start_again(&mut self, starts: u32) -> Result<(f64, f64)> {
         let others = self.others();
         let id = *others
             .first()
             .ok_or_else(|| Error::Invalid("there is one broker".to_owned()))?;
-        let mut least = f64::INFINITY;
+        let (mut least, mut memory) = (f64::INFINITY, u64::MAX);
         for _ in 0..starts {
             self.cluster.terminate(id, STOP_PATIENCE).await?;
             self.cluster.restart(id)?;
             let process = self.cluster.process(id)?;
             process.wait_ready(START_PATIENCE).await?;
-            let spent = ProcessorTime::of(process.pid())?.since(&ProcessorTime::default());
+            let pid = process.pid();
+            let spent = ProcessorTime::of(pid)?.since(&ProcessorTime::default());
             least = least.min(ms(spent));
             self.wait_whole().await?;
+            tokio::time::sleep(SETTLE).await;
+            memory = memory.min(memory_bytes(pid)?);
         }
-        tokio::time::sleep(SETTLE).await;
-        let pid = self.cluster.process(id)?.pid();
-        Ok((least, mb(memory_bytes(pid)?)))
+        Ok((least, mb(memory)))
     }
 }

@@ -46,8 +46,8 @@ pub const DAYS_MIN: u32 = 3;
 const FIRST_WEEK: u32 = 7;
 /// What expires is gone after so many times as long: offsets first, then groups, which are looked at once a minute.
 const REST: u32 = 3;
-/// How long a cluster is left alone before anything is measured.
-const SETTLE: Duration = Duration::from_secs(3);
+/// How long a cluster is left alone before anything is measured: leaders are back where they belong, and free memory is returned.
+const SETTLE: Duration = Duration::from_secs(5);
 
 /// How it is rehearsed.
 #[derive(Clone, Debug)]
