@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::process;
@@ -98,6 +99,15 @@ impl Broker {
     /// Resident memory, by what backs it.
     pub(crate) fn memory(&self) -> anyhow::Result<String> {
         process::memory(self.child.id())
+    }
+
+    /// Does something while the broker is stopped by a signal.
+    pub(crate) fn paused<T>(&self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let pid = Pid::from_child(&self.child);
+        kill_process(pid, Signal::STOP)?;
+        let done = work();
+        kill_process(pid, Signal::CONT)?;
+        done
     }
 
     /// `kill -9`.

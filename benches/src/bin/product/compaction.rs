@@ -19,6 +19,8 @@ const KEY_BYTES: usize = 12;
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Longer than the broker takes to decide.
 const DECIDED_WITHIN: Duration = Duration::from_secs(1);
+/// Turns of each broker that a median needs.
+const TURNS_MIN: usize = 6;
 
 #[derive(clap::Args)]
 pub(crate) struct Load {
@@ -33,6 +35,9 @@ pub(crate) struct Load {
     size: u16,
     #[arg(long, default_value = "lz4")]
     codec: Codec,
+    /// The topic's `segment.bytes`.
+    #[arg(long, default_value_t = 128 << 20)]
+    segment_bytes: u64,
     /// Compact while records come, with the topic's default settings, and tell the size at rest. Otherwise all is compacted at the end.
     #[arg(long)]
     steady: bool,
@@ -52,10 +57,10 @@ impl<'a> Writer<'a> {
         let client =
             Client::connect(ClientOptions::default().bootstrap([broker.grpc().to_owned()])).await?;
         let policy = if load.steady { "compact" } else { "delete" };
-        client
-            .admin()
-            .create_topic(NewTopic::new(TOPIC, 1).config("cleanup.policy", policy))
-            .await?;
+        let topic = NewTopic::new(TOPIC, 1)
+            .config("cleanup.policy", policy)
+            .config("segment.bytes", load.segment_bytes.to_string());
+        client.admin().create_topic(topic).await?;
         Ok(Writer {
             load,
             client,
@@ -220,39 +225,53 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The latency of 20 MB/s to another topic: alone, twice beside a compaction at the default rate, and alone again.
+/// The p99 of 20 MB/s to another topic, on a broker that compacts at the default rate and on one that does not. They take turns in the
+/// order a b b a for as long as the pass lasts, and the first is paused in the other's turns: a shared disk has slow minutes.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
-    let dir = bench_dir()?;
-    let broker = Broker::start_with(dir.path(), &["log.housekeeping_interval=100ms"])?;
-    let mut writer = Writer::begin(load, &broker).await?;
+    let (dir, other_dir) = (bench_dir()?, bench_dir()?);
+    let settings = ["log.housekeeping_interval=100ms"];
+    let compacting = Broker::start_with(dir.path(), &settings)?;
+    let alone = Broker::start_with(other_dir.path(), &settings)?;
+    let mut writer = Writer::begin(load, &compacting).await?;
+    // Replaced files are freed during the measurement, not five minutes later.
+    let frees = [ConfigChange::set("segment.reuse", "false")];
+    let admin = writer.client.admin();
+    admin.alter_config(TOPIC, &frees, false).await?;
     writer.write(load.records).await?;
-    broker.client(&["topic", "create", "other"])?;
-    let measure = |what: &str| {
-        std::thread::sleep(DECIDED_WITHIN);
-        let told = broker.bench(&[
-            "produce",
-            "other",
-            "--records",
-            "400000",
-            "--rate",
-            "20000",
-            "--linger",
-            "0",
-        ])?;
-        say(&format!("{what:<12} {}", told["latency_ms"]));
-        anyhow::Ok(())
-    };
-    measure("alone")?;
+    for broker in [&compacting, &alone] {
+        broker.client(&["topic", "create", "other"])?;
+        p99_of_a_turn(broker)?;
+    }
     writer.compact().await?;
-    measure("compacting")?;
-    measure("compacting")?;
+    tokio::time::sleep(DECIDED_WITHIN).await;
+    let (mut without, mut with) = (Vec::new(), Vec::new());
+    while writer.status().await?.2 {
+        without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
+        with.push(p99_of_a_turn(&compacting)?);
+        with.push(p99_of_a_turn(&compacting)?);
+        without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
+    }
     anyhow::ensure!(
-        writer.status().await?.2,
+        with.len() >= TURNS_MIN,
         "the compaction ended too early: give it more records"
     );
-    while writer.status().await?.2 {
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-    measure("alone")
+    let [without, with] = [("alone", without), ("compacting", with)].map(|(what, mut turns)| {
+        say(&format!("{what:<10} p99 of each turn, ms: {turns:.1?}"));
+        turns.sort_by(f64::total_cmp);
+        turns[turns.len() / 2]
+    });
+    let ratio = with / without;
+    say(&format!(
+        "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times"
+    ));
+    Ok(())
+}
+
+/// Of three seconds, ms.
+fn p99_of_a_turn(broker: &Broker) -> anyhow::Result<f64> {
+    let load = "produce other --records 60000 --rate 20000 --linger 0";
+    let told = broker.bench(&load.split(' ').collect::<Vec<_>>())?;
+    let p99 = told["latency_ms"]["p99"].as_f64();
+    p99.ok_or_else(|| anyhow::anyhow!("no p99 in {told}"))
 }
