@@ -72,6 +72,16 @@ connector() { # NAME KEY=VALUE…
     settings=$(python3 -c 'import json, sys; print(json.dumps(dict(one.split("=", 1) for one in sys.argv[1:])))' "${@:2}")
     await "the connector $1" rest worker-1 "connectors/$NAME-$1/config" -X PUT -d "$settings" -o /dev/null
 }
+# Connect does not start a task again that has failed, for example when the brokers were away for minutes.
+revive_tasks() {
+    local connector
+    for connector in source sink; do
+        if rest worker-1 "connectors/$NAME-$connector/status" -m 2 | grep -q '"state":"FAILED"' &&
+            rest worker-1 "connectors/$NAME-$connector/restart?includeTasks=true&onlyFailed=true" -X POST -o /dev/null; then
+            echo "a task of the $connector had failed, and is started again"
+        fi
+    done
+}
 
 begin() {
     mkdir "$WORK/tmp/plugins"
