@@ -1,17 +1,23 @@
 //! The bound on open segment files and maps: the host allows about 65,000 maps and a limited number of descriptors.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
 use crate::segment::Segment;
 
+/// Among fewer than these, deleted segments are not looked for.
+const PRUNED_FROM: usize = 128;
+
 /// Segments with an open handle, in the order in which they are considered for closing.
 #[derive(Debug)]
 pub(crate) struct Handles {
     open_files_max: usize,
     open: Mutex<VecDeque<Weak<Segment>>>,
+    /// The length at which deleted segments are taken out: each keeps its memory, and counts as open. Changed with `open` locked.
+    prune_at: AtomicUsize,
 }
 
 impl Handles {
@@ -19,6 +25,7 @@ impl Handles {
         Handles {
             open_files_max,
             open: Mutex::default(),
+            prune_at: AtomicUsize::new(PRUNED_FROM),
         }
     }
 
@@ -26,6 +33,11 @@ impl Handles {
     /// ones stay. Returns how many are open then.
     pub(crate) fn register(&self, segment: &Arc<Segment>) -> usize {
         let mut open = self.open.lock();
+        if open.len() >= self.prune_at.load(Ordering::Relaxed) {
+            open.retain(|one| one.strong_count() > 0);
+            let next = PRUNED_FROM.max(2 * open.len());
+            self.prune_at.store(next, Ordering::Relaxed);
+        }
         open.push_back(Arc::downgrade(segment));
         let surplus = open.len().saturating_sub(self.open_files_max);
         close(&mut open, surplus, Some(segment));
@@ -89,4 +101,29 @@ fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, but: Option<&Arc<Segm
         }
     }
     closed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::FileId;
+    use crate::position::LogPosition;
+
+    fn segment() -> Arc<Segment> {
+        let first = LogPosition::default();
+        Arc::new(Segment::found(FileId(1), first, "x".into(), 0, true, 0))
+    }
+
+    #[test]
+    fn deleted_segments_are_forgotten_long_before_the_bound() {
+        let handles = Handles::new(8_000);
+        let living: Vec<_> = (0..200).map(|_| segment()).collect();
+        for one in &living {
+            handles.register(one);
+        }
+        for _ in 0..10_000 {
+            assert!(handles.register(&segment()) <= 2 * living.len() + 1);
+        }
+        assert_eq!(handles.take(usize::MAX, None).len(), living.len());
+    }
 }
