@@ -11,6 +11,7 @@ readonly HERE=$PWD/tests/engines
 . tests/common/packages.sh
 # shellcheck source=tests/common/stores.sh
 . tests/common/stores.sh
+command -v python3 >/dev/null || missing "no Python"
 # shellcheck source=tests/kafka/lib.sh
 . tests/kafka/lib.sh
 
@@ -22,6 +23,7 @@ readonly PATIENCE_S=150         # for anything that an engine has to do
 readonly JAVA=(java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData "-Djava.io.tmpdir=$WORK/tmp"
     -Dorg.slf4j.simpleLogger.showDateTime=true -Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS)
 declare -A PIDS=()              # of the workers, by name
+WRITER=                         # the process that writes numbers
 MEANWHILE=all_run               # a command that runs while something is waited for
 
 mkdir "$WORK/tmp"
@@ -30,7 +32,8 @@ trap 'exit 130' INT TERM
 end_all() { # STATUS
     local status=$1
     trap '' INT TERM
-    touch "$WORK/enough"
+    # The writer's client would wait an hour for brokers that are gone.
+    [ -z "$WRITER" ] || { kill -STOP "$WRITER" && pkill -KILL -P "$WRITER"; } 2>/dev/null || true
     ! declare -F end_servers >/dev/null || end_servers
     { jobs -p | xargs -r kill -9 && wait; } 2>/dev/null || true
     rm -rf "$WORK"/{tmp,s3,hdfs}
@@ -132,6 +135,7 @@ start_writing() { # [COMMAND]
 end_writing() {
     touch "$WORK/enough"
     wait "$WRITER"
+    WRITER=
 }
 written() { tail -n 1 "$WORK/written" 2>/dev/null || echo 0; }
 

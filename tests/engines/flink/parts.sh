@@ -59,8 +59,9 @@ rescale() { # PARALLELISM
 part_source_suite() { suite Source 16; }
 part_sink_suite() { suite Sink 20; }
 suite() { # CLASS TESTS
-    launch suite timeout 600 "${JAVA[@]}" -Xmx1g "${OPENS[@]}" -cp "$HOMES/flink-suites/*" \
+    launch suite "${JAVA[@]}" -Xmx1g "${OPENS[@]}" -cp "$HOMES/flink-suites/*" \
         org.junit.platform.console.ConsoleLauncher execute --disable-banner --disable-ansi-colors -c "Suites\$$1"
+    within 600 grep -qs '^Test run finished' "$WORK/suite.log" || give_up "the suite does not end"
     { wait "${PIDS[suite]}" && grep -qE "^\[ +$2 tests successful" "$WORK/suite.log"; } || give_up "see suite.log"
     passed "the $2 tests of ${1}TestSuiteBase pass"
 }
