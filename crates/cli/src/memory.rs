@@ -11,7 +11,7 @@ const RETURN_EVERY: Duration = Duration::from_secs(2);
 
 /// Has free memory returned while the program is idle, too. Never ends.
 ///
-/// mimalloc returns memory only when it frees a page, or when a thread that has allocated ends. An idle program does neither, and would
+/// mimalloc returns memory while the program allocates and frees, and when a thread that has allocated ends. An idle program would
 /// keep all that its start or its last burst needed. The crate has no safe call that asks for it, so a thread is made to end.
 pub(crate) async fn return_when_idle() {
     loop {

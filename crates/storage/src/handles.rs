@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::segment::Segment;
 
-/// Among fewer than these, deleted segments are not looked for.
+/// Deleted segments are taken out of the list only when it has at least this length.
 const PRUNED_FROM: usize = 128;
 
 /// Segments with an open handle, in the order in which they are considered for closing.

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use timberline_benches::{MB, bench_dir, random_bytes, say};
+use timberline_benches::{MB, Spread, bench_dir, random_bytes, say};
 use timberline_client::{
     Client, ClientOptions, ConfigChange, ConsumerOptions, NewTopic, Position, ProducerOptions,
     ProducerRecord,
@@ -258,8 +258,7 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     );
     let [without, with] = [("alone", without), ("compacting", with)].map(|(what, mut turns)| {
         say(&format!("{what:<10} p99 of each turn, ms: {turns:.1?}"));
-        turns.sort_by(f64::total_cmp);
-        turns[turns.len() / 2]
+        Spread::of(&mut turns).median
     });
     let ratio = with / without;
     say(&format!(
