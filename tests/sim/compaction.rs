@@ -226,6 +226,15 @@ fn histories() {
 }
 
 #[test]
+fn a_full_disk_is_told_as_such_when_a_file_of_the_pool_gets_its_header() {
+    let settings = Settings {
+        compaction: true,
+        ..Settings::default()
+    };
+    assert_eq!(world::run(4079, &settings).failure, None);
+}
+
+#[test]
 fn planted_mistakes_are_found() {
     for bug in [Bug::DropNewest, Bug::MapTellsResult, Bug::ExchangeUnsynced] {
         let settings = Settings {

@@ -171,7 +171,8 @@ impl Segment {
         let rest = rest_of_page(shared, 0, encoded.len() as u64);
         if let Err(e) = file.write_at(0, &[&encoded, rest]) {
             let _ = shared.disk.remove_file(&path);
-            return Err(what()(e));
+            // A file of the pool has no reservation: on a file system that copies on write, its first page takes new space.
+            return Err(full_or(e, PAGE, what()));
         }
         shared.dirs.changed(&dir);
         let segment = Segment {

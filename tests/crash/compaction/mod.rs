@@ -53,6 +53,7 @@ fn histories_that_found_faults() {
         (266, "retention deletes a file that a pass opens again"),
         (468, "both sources of a repair have lost their tables"),
         (472, "files are further than a pass whose keys do not fit"),
+        (1741, "the disk is full when a reused file gets its header"),
         (
             4174,
             "all replicas lose their tables, and the last decision",

@@ -371,7 +371,7 @@ impl Log {
         let mut wrote = false;
         if FileHeader::decode(&head[..read]) == Err(HeaderFault::Bad) {
             file.write_at(0, &[&self.header_of(segment).encode()])
-                .map_err(io())?;
+                .map_err(|error| full_or(error, FIRST_FRAME, io()))?;
             wrote = true;
         }
         let footer = match segment.is_sealed() {
