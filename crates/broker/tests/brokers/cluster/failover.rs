@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
 
 use crate::cluster::support::*;
+use crate::e2e::support::Answer;
 
 #[tokio::test]
 async fn what_a_dead_leader_acknowledged_is_read_at_the_next_one() {
@@ -154,6 +156,21 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
     assert_eq!(cluster.read("t", 0).await, read);
 }
 
+/// The answer of whoever leads `t`: the preferred leader may take over at any moment.
+async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> Answer {
+    until("a leader's answer", async || {
+        let leader = cluster.leader("t", 0).await.leader_id.unwrap();
+        let mut producing = Producing::open(cluster.at(leader).producer()).await;
+        match producing.put(topic, batch.clone()).await {
+            Answer::Failure(_, error) if ["NOT_LEADER", "NO_LEADER"].contains(&&*error.reason) => {
+                None
+            }
+            answer => Some(answer),
+        }
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
     let mut cluster = Cluster::start(3).await;
@@ -161,8 +178,6 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
     let id = cluster.at(1).new_producer().await;
     let mut sequence = 0;
     for round in 0..2 {
-        let leader = cluster.leader("t", 0).await.leader_id.unwrap();
-        let mut producing = Producing::open(cluster.at(leader).producer()).await;
         let batches: Vec<_> = (0..5)
             .map(|n| {
                 batch(
@@ -172,27 +187,26 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
             })
             .collect();
         for one in &batches {
-            let ack = producing.put(&topic, one.clone()).await.ack();
+            let ack = put_at_leader(&cluster, &topic, one).await.ack();
             assert!(!ack.duplicate);
         }
         // Its answers are as if they had been lost: the same bytes go to the next leader.
+        let leader = cluster.leader("t", 0).await.leader_id.unwrap();
         cluster.at_mut(leader).crash(false).await;
         let next = cluster.leader("t", 0).await.leader_id.unwrap();
         assert_ne!(next, leader);
-        let mut producing = Producing::open(cluster.at(next).producer()).await;
         for (n, one) in batches.iter().enumerate() {
-            let ack = producing.put(&topic, one.clone()).await.ack();
+            let ack = put_at_leader(&cluster, &topic, one).await.ack();
             let base_offset = i64::from(sequence) + n as i64 * 2;
             assert_eq!((ack.duplicate, ack.base_offset), (true, base_offset));
         }
         sequence += 10;
         // What the producer may send next is known there, too: neither a gap nor an older epoch.
         let gap = batch(&["gap"], Some((id, 0, sequence + 1)));
-        let refused = producing.put(&topic, gap).await.error();
+        let refused = put_at_leader(&cluster, &topic, &gap).await.error();
         assert_eq!(refused.reason, "OUT_OF_ORDER_SEQUENCE");
-        let mut producing = Producing::open(cluster.at(next).producer()).await;
         let on = batch(&["on"], Some((id, 0, sequence)));
-        let ack = producing.put(&topic, on).await.ack();
+        let ack = put_at_leader(&cluster, &topic, &on).await.ack();
         assert_eq!(ack.base_offset, i64::from(sequence));
         sequence += 1;
         cluster.start_all().await;
@@ -200,16 +214,16 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
     }
     let read = cluster.read("t", 0).await;
     assert_eq!(read.len(), sequence as usize);
-    let newer = cluster.leader("t", 0).await.leader_id.unwrap();
-    let mut producing = Producing::open(cluster.at(newer).producer()).await;
     let epoch = batch(&["next epoch"], Some((id, 1, 0)));
-    producing.put(&topic, epoch).await.ack();
+    put_at_leader(&cluster, &topic, &epoch).await.ack();
+    let newer = cluster.leader("t", 0).await.leader_id.unwrap();
     cluster.at_mut(newer).crash(false).await;
-    let next = cluster.leader("t", 0).await.leader_id.unwrap();
-    let mut producing = Producing::open(cluster.at(next).producer()).await;
     let fenced = batch(&["older"], Some((id, 0, sequence)));
     assert_eq!(
-        producing.put(&topic, fenced).await.error().reason,
+        put_at_leader(&cluster, &topic, &fenced)
+            .await
+            .error()
+            .reason,
         "PRODUCER_FENCED"
     );
 }
