@@ -129,8 +129,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             for asked in queue.asked.drain(..) {
                 asked.answer();
             }
-            let has_work =
-                !queue.dirty.is_empty() || !queue.named.is_empty() || !queue.removed.is_empty();
+            let has_work = queue.has_work();
             if shared.poisoned().is_some() || (queue.stop && (!has_work || wait_for_ring)) {
                 if queue.stop {
                     return;
@@ -141,7 +140,10 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             if !has_work || wait_for_ring {
                 closing = shared.wake.wait_for(&mut queue, CLOSING_AFTER).timed_out();
                 if closing && store.inner.journal.lock().closed && !wait_for_ring {
-                    shared.wake.wait(&mut queue);
+                    // Work that came between the time-out and the lock has woken nobody.
+                    if !queue.has_work() && queue.asked.is_empty() && !queue.stop {
+                        shared.wake.wait(&mut queue);
+                    }
                     closing = false;
                 }
             }

@@ -89,6 +89,13 @@ pub(crate) struct Queue {
     pub(crate) stop: bool,
 }
 
+impl Queue {
+    /// Whether the next cycle has something to write.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.dirty.is_empty() || !self.named.is_empty() || !self.removed.is_empty()
+    }
+}
+
 /// Shared by the store, its logs and its threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
