@@ -28,7 +28,6 @@ mod generate;
 mod group;
 mod json;
 mod last_resort;
-mod memory;
 mod mirror;
 mod output;
 mod partition;
@@ -37,6 +36,7 @@ mod produce;
 mod progress;
 mod quota;
 mod runbook;
+mod runtime;
 mod server;
 mod signals;
 mod telemetry;
@@ -74,34 +74,22 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Probe(args) => probe::run(&args),
         Command::Generate(args) => generate::run(&args),
         Command::Server(args) => server::run(&args),
-        Command::Demo(args) => client(Box::pin(demo::run(args))),
-        Command::Dev(args) => client(Box::pin(dev::run(args))),
-        Command::Drill(args) => client(drill::run(args)),
-        Command::Topic(args) => client(topic::run(args)),
-        Command::Produce(args) => client(Box::pin(produce::run(args))),
-        Command::Consume(args) => client(Box::pin(consume::run(args))),
-        Command::Group(args) => client(Box::pin(group::run(args))),
-        Command::Transaction(args) => client(Box::pin(transaction::run(args))),
-        Command::Cluster(args) => client(Box::pin(cluster::run(args))),
-        Command::Mirror(args) => client(Box::pin(mirror::run(args))),
-        Command::Partition(args) => client(Box::pin(partition::run(args))),
-        Command::User(args) => client(Box::pin(user::run(args))),
-        Command::Quota(args) => client(Box::pin(quota::run(args))),
-        Command::Acl(args) => client(Box::pin(acl::run(args))),
-        Command::Broker(args) => client(Box::pin(broker::run(args))),
-        Command::Debug(args) => client(Box::pin(debug::run(args))),
-        Command::Bench(args) => client(Box::pin(bench::run(args))),
+        Command::Demo(args) => runtime::run(Box::pin(demo::run(args))),
+        Command::Dev(args) => runtime::run(Box::pin(dev::run(args))),
+        Command::Drill(args) => runtime::run(Box::pin(drill::run(args))),
+        Command::Topic(args) => runtime::run(Box::pin(topic::run(args))),
+        Command::Produce(args) => runtime::run(Box::pin(produce::run(args))),
+        Command::Consume(args) => runtime::run(Box::pin(consume::run(args))),
+        Command::Group(args) => runtime::run(Box::pin(group::run(args))),
+        Command::Transaction(args) => runtime::run(Box::pin(transaction::run(args))),
+        Command::Cluster(args) => runtime::run(Box::pin(cluster::run(args))),
+        Command::Mirror(args) => runtime::run(Box::pin(mirror::run(args))),
+        Command::Partition(args) => runtime::run(Box::pin(partition::run(args))),
+        Command::User(args) => runtime::run(Box::pin(user::run(args))),
+        Command::Quota(args) => runtime::run(Box::pin(quota::run(args))),
+        Command::Acl(args) => runtime::run(Box::pin(acl::run(args))),
+        Command::Broker(args) => runtime::run(Box::pin(broker::run(args))),
+        Command::Debug(args) => runtime::run(Box::pin(debug::run(args))),
+        Command::Bench(args) => runtime::run(Box::pin(bench::run(args))),
     }
-}
-
-/// Does a client's command.
-fn client(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;
-    let outcome = runtime.block_on(work);
-    // Nothing that still runs is waited for: a load that was interrupted, and its brokers with it, would try on for minutes.
-    runtime.shutdown_background();
-    outcome
 }

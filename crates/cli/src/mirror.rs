@@ -50,7 +50,6 @@ pub(crate) struct MirrorArgs {
 }
 
 pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
-    tokio::spawn(crate::memory::return_when_idle());
     let access = args.from.access()?;
     let mut signals = Signals::listen()?;
     let client = args.common.client.connect().await?;

@@ -160,13 +160,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
     for (name, meant) in misspelt_variables(std::env::vars().map(|(name, _)| name)) {
         tracing::warn!("the environment variable {name} has no effect; {meant} is a key's");
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;
-    let outcome = runtime.block_on(Box::pin(serve(config)));
-    // Nothing that still runs is waited for: everything that matters was stopped.
-    runtime.shutdown_background();
+    let outcome = crate::runtime::run(Box::pin(serve(config)));
     telemetry::finish_logging();
     outcome
 }
@@ -183,7 +177,6 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
         }
     };
     announce(&announced, &broker);
-    tokio::spawn(crate::memory::return_when_idle());
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),
         () = broker.wait() => tracing::warn!("the broker stopped by itself"),

@@ -31,6 +31,7 @@ mod error;
 mod file_header;
 mod footer;
 mod frame;
+pub mod free_memory;
 mod handles;
 mod ids;
 mod index;

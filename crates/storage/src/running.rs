@@ -2,8 +2,8 @@
 //! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals and checkpoints),
 //! one for the pool of segments, and those that compact.
 //!
-//! Idle is idle: all wait on condition variables; the only timer is the flusher's, which writes one closing mark a
-//! moment after the last cycle and then sleeps until there is work.
+//! All wait on condition variables or channels. The flusher writes one closing mark a moment after the last cycle; beyond that,
+//! idle threads wake only to return [free memory](crate::free_memory).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use crate::checkpoint::CheckpointSync;
 use crate::cycles::{DirectSync, WriteBack};
 use crate::error::{Error, Result};
+use crate::free_memory::{self, RETURN_EVERY};
 use crate::shared::Listener;
 use crate::store::Store;
 
@@ -124,6 +125,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
     // When the next cycle may begin.
     let mut next = Instant::now();
     loop {
+        free_memory::return_if_due();
         {
             let mut queue = shared.queue.lock();
             for asked in queue.asked.drain(..) {
@@ -142,7 +144,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                 if closing && store.inner.journal.lock().closed && !wait_for_ring {
                     // Work that came between the time-out and the lock has woken nobody.
                     if !queue.has_work() && queue.asked.is_empty() && !queue.stop {
-                        shared.wake.wait(&mut queue);
+                        shared.wake.wait_for(&mut queue, RETURN_EVERY);
                     }
                     closing = false;
                 }
@@ -216,6 +218,7 @@ fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
     // When those seals are tried again that were refused.
     let mut retry_at = None;
     loop {
+        free_memory::return_if_due();
         let checkpoint = {
             let mut queue = shared.queue.lock();
             if queue.stop {
@@ -229,7 +232,7 @@ fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
                 retry_at = None;
             }
             if shared.poisoned().is_some() || idle && queue.refused_seals.is_empty() {
-                shared.wake_upkeep.wait(&mut queue);
+                shared.wake_upkeep.wait_for(&mut queue, RETURN_EVERY);
                 continue;
             }
             if idle {

@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use timberline_storage::free_memory::{self, RETURN_EVERY};
 use timberline_storage::{ReplicaId, Store};
 use tokio::sync::{oneshot, watch};
 
@@ -164,10 +165,11 @@ impl Committed {
                 return !inbox.stop;
             }
             match until {
-                None => self.filled.wait(&mut inbox),
+                None => drop(self.filled.wait_for(&mut inbox, RETURN_EVERY)),
                 Some(at) if at <= Instant::now() => return true,
                 Some(at) => drop(self.filled.wait_until(&mut inbox, at)),
             }
+            MutexGuard::unlocked(&mut inbox, free_memory::return_if_due);
         }
     }
 }

@@ -197,7 +197,7 @@ impl Inbox {
     }
 
     /// Waits for something, or until `deadline`, and exchanges it for `empty`, whose buffers are used again.
-    pub(super) fn take(&self, empty: &mut Burst, deadline: Option<Instant>) {
+    pub(super) fn take(&self, empty: &mut Burst, deadline: Instant) {
         debug_assert!(empty.is_empty());
         let mut state = self.state.lock();
         if std::mem::take(&mut state.taken_bytes) > 0 {
@@ -205,13 +205,8 @@ impl Inbox {
         }
         while state.burst.is_empty() {
             state.sleeping = true;
-            match deadline {
-                None => self.filled.wait(&mut state),
-                Some(at) => {
-                    if self.filled.wait_until(&mut state, at).timed_out() {
-                        break;
-                    }
-                }
+            if self.filled.wait_until(&mut state, deadline).timed_out() {
+                break;
             }
         }
         state.sleeping = false;

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use timberline_replica::{Now, Refusal, Replicas, Settings};
 use timberline_storage::ReplicaId;
+use timberline_storage::free_memory::{self, RETURN_EVERY};
 
 use super::inbox::Burst;
 use super::outside::{Hosted, Surroundings, Waiter};
@@ -37,7 +38,12 @@ impl Shard {
         let mut burst = Burst::default();
         loop {
             let inbox = Arc::clone(&self.outside.inbox);
-            inbox.take(&mut burst, self.replicas.next_tick());
+            free_memory::return_if_due();
+            let tick = self.replicas.next_tick();
+            inbox.take(
+                &mut burst,
+                tick.unwrap_or_else(|| Instant::now() + RETURN_EVERY),
+            );
             let at = Instant::now();
             self.replicas.begin(Now {
                 began: burst.began.take().unwrap_or(at),

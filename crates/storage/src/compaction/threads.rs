@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Pass;
 use crate::error::{Error, Result};
+use crate::free_memory::{self, RETURN_EVERY};
 use crate::ids::ReplicaId;
 use crate::store::Store;
 
@@ -101,11 +102,13 @@ pub(crate) fn run(store: &Store) {
             }
         }
         let mut schedule = all.schedule.lock();
-        if !schedule.stop && !has_worked && schedule.news == news {
-            match is_idle {
-                true => all.wake.wait(&mut schedule),
-                false => _ = all.wake.wait_for(&mut schedule, LOOK_EVERY),
+        while !schedule.stop && !has_worked && schedule.news == news {
+            if !is_idle {
+                all.wake.wait_for(&mut schedule, LOOK_EVERY);
+                break;
             }
+            all.wake.wait_for(&mut schedule, RETURN_EVERY);
+            MutexGuard::unlocked(&mut schedule, free_memory::return_if_due);
         }
         if schedule.stop {
             return;
