@@ -1,8 +1,9 @@
 //! How threads that live as long as the broker give free memory back.
 //!
-//! An allocator with pages for each thread lets only their owner release them, also when other threads have freed the blocks. So each
-//! such thread calls [`return_if_due`] in its loop, with no lock held, and sleeps no longer than [`RETURN_EVERY`]. The program that
-//! chooses the allocator says what the call does.
+//! An allocator with pages for each thread lets only their owner release them, also when other threads have freed the blocks. So a
+//! thread that allocates much calls [`return_if_due`] in its loop, with no lock held, and wakes for that every [`RETURN_EVERY`].
+//!
+//! It is no allocator and frees nothing itself: the program names the function that does. Without one the call does nothing.
 
 use std::cell::Cell;
 use std::sync::OnceLock;

@@ -171,7 +171,7 @@ impl Segment {
         let rest = rest_of_page(shared, 0, encoded.len() as u64);
         if let Err(e) = file.write_at(0, &[&encoded, rest]) {
             let _ = shared.disk.remove_file(&path);
-            // A file of the pool has no reservation: on a file system that copies on write, its first page takes new space.
+            // Nothing was reserved for a file of the pool, so this write may need space.
             return Err(full_or(e, PAGE, what()));
         }
         shared.dirs.changed(&dir);
