@@ -235,6 +235,15 @@ fn a_full_disk_is_told_as_such_when_a_file_of_the_pool_gets_its_header() {
 }
 
 #[test]
+fn a_follower_may_die_right_after_a_snapshot_has_replaced_entries() {
+    let settings = Settings {
+        compaction: true,
+        ..Settings::default()
+    };
+    assert_eq!(world::run(9522, &settings).failure, None);
+}
+
+#[test]
 fn planted_mistakes_are_found() {
     for bug in [Bug::DropNewest, Bug::MapTellsResult, Bug::ExchangeUnsynced] {
         let settings = Settings {

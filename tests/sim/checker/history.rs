@@ -61,6 +61,12 @@ impl History {
         self.entries.len() as u64
     }
 
+    /// Whether what is committed rules this entry out for ever: it has a later term at that index, or before it.
+    pub(super) fn overrules(&self, index: u64, term: u64) -> bool {
+        self.term_at(index.min(self.committed()))
+            .is_some_and(|committed| committed > term)
+    }
+
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         Some(
             self.entries

@@ -229,8 +229,10 @@ impl Checker {
     /// A replica came back.
     pub(crate) fn recovered(&mut self, recovered: &Recovered<'_>) -> Check {
         let (group, node) = (recovered.group, recovered.node);
-        self.promises(node).recovered(recovered)?;
         let history = self.histories.entry(group).or_default();
+        let promises = self.promises.entry(node).or_default();
+        promises.overruled(history);
+        promises.recovered(recovered)?;
         history.recovered(recovered)
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use timberline_consensus::NodeId;
 
+use super::history::History;
 use super::{Check, Recovered, Terms, ensure};
 
 /// Terms whose votes are remembered; older ones can't be asked for again.
@@ -48,7 +49,16 @@ impl Promises {
 
     /// The log may have been cut under a new leader: nobody counts on what is gone.
     pub(super) fn truncated(&mut self, terms: &Terms<'_>) {
-        let gone = |index: u64, term: u64| !terms.holds(index, term);
+        self.forget(|index, term| !terms.holds(index, term));
+    }
+
+    /// Nobody counts on entries that can never be committed. A snapshot may have replaced them just before the broker died.
+    pub(super) fn overruled(&mut self, history: &History) {
+        self.forget(|index, term| term != TRIMMED && history.overrules(index, term));
+    }
+
+    /// Forgets the last entries, as far as they are gone.
+    fn forget(&mut self, gone: impl Fn(u64, u64) -> bool) {
         while self.accepted.last().is_some_and(|&(i, t)| gone(i, t)) {
             self.accepted.pop();
         }
