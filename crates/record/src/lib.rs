@@ -57,7 +57,7 @@ pub use header::{
 };
 pub use limits::Limits;
 pub use record::{Header, Record, Records};
-pub use sparse::{RecordRef, Retained, Unpacked};
+pub use sparse::{RECORDS_AT_ONCE, RecordRef, Retained, Unpacked};
 pub use traceparent::{NoTraceParent, TraceParent};
 
 /// The position of a record in its partition, from 0, never reused.

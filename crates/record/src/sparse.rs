@@ -14,6 +14,9 @@ use crate::{
     walk,
 };
 
+/// Records of a chunk: whoever looks their keys up in a large table can wait for all of them at once.
+pub const RECORDS_AT_ONCE: usize = 128;
+
 /// A record within its batch, without a copy of anything.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordRef<'a> {
@@ -62,16 +65,18 @@ impl<'a> Unpacked<'a> {
         Ok(Unpacked { header, records })
     }
 
-    /// Calls `each` with every record, in order.
+    /// Calls `each` with all records in order, [`RECORDS_AT_ONCE`] at a time or fewer.
     ///
     /// # Errors
     /// A record that is not well made.
-    pub fn for_each(&self, mut each: impl FnMut(RecordRef<'_>)) -> Result<()> {
+    pub fn for_each_chunk(&self, mut each: impl FnMut(&[RecordRef<'_>])) -> Result<()> {
         let (data, limits) = (&*self.records, Limits::stored());
+        let count = self.header.record_count.max(0) as usize;
+        let mut chunk = Vec::with_capacity(count.min(RECORDS_AT_ONCE));
         let mut at = 0;
-        for index in 0..self.header.record_count as usize {
+        for index in 0..count {
             let raw = walk::record(data, at, index, &limits)?;
-            each(RecordRef {
+            chunk.push(RecordRef {
                 offset: self
                     .header
                     .base_offset
@@ -82,29 +87,37 @@ impl<'a> Unpacked<'a> {
                 timestamp_delta: raw.timestamp_delta,
             });
             at = raw.end;
+            if chunk.len() == RECORDS_AT_ONCE || index + 1 == count {
+                each(&chunk);
+                chunk.clear();
+            }
         }
         Ok(())
     }
 
-    /// The batch with the records for which `stays` is true.
+    /// The batch with the records that stay. `judge` gets them as [`Unpacked::for_each_chunk`] gives them, and says it for each.
     ///
     /// # Errors
     /// A record that is not well made; a codec's failure.
-    pub fn retain(&self, mut stays: impl FnMut(&RecordRef<'_>) -> bool) -> Result<Retained> {
+    pub fn retain(&self, mut judge: impl FnMut(&[RecordRef<'_>], &mut [bool])) -> Result<Retained> {
         // Nothing is copied before the first record goes.
         let mut left: Option<Vec<u8>> = None;
         let (mut at, mut count, mut newest) = (0, 0, TimestampMs::MIN);
-        self.for_each(|record| {
-            if stays(&record) {
-                count += 1;
-                newest = newest.max(record.timestamp_delta);
-                if let Some(left) = &mut left {
-                    left.extend_from_slice(record.bytes);
+        self.for_each_chunk(|records| {
+            let mut stay = [true; RECORDS_AT_ONCE];
+            judge(records, &mut stay[..records.len()]);
+            for (record, stays) in records.iter().zip(stay) {
+                if stays {
+                    count += 1;
+                    newest = newest.max(record.timestamp_delta);
+                    if let Some(left) = &mut left {
+                        left.extend_from_slice(record.bytes);
+                    }
+                } else {
+                    left.get_or_insert_with(|| self.records[..at].to_vec());
                 }
-            } else {
-                left.get_or_insert_with(|| self.records[..at].to_vec());
+                at += record.bytes.len();
             }
-            at += record.bytes.len();
         })?;
         let left = match left {
             _ if count == 0 => return Ok(Retained::Nothing),

@@ -2,7 +2,7 @@
 //!
 //! A general hash map would need twice as much: it rounds its size up to a power of two, and pads its entries.
 
-use timberline_record::{Result, Unpacked};
+use timberline_record::RecordRef;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// Four words of the hash, then the offset counted from [`KeyMap::before`]; 0 there: the slot is free.
@@ -10,8 +10,13 @@ type Slot = [u32; 5];
 
 /// Of 100 slots so many are used at most: probing is linear.
 const LOAD_PERCENT: usize = 80;
-/// More slots would push each other out of the cache.
-const PREFETCHED_MAX: usize = 8192;
+
+/// A key as one map knows it: its hash, and where probing for it begins.
+#[derive(Clone, Copy)]
+pub(super) struct Hashed {
+    words: [u32; 4],
+    first_slot: usize,
+}
 
 /// Open addressing; nothing is ever removed.
 pub(super) struct KeyMap {
@@ -38,11 +43,11 @@ impl KeyMap {
     }
 
     /// Notes a key; offsets come in order. False: there is no room for it, and nothing is changed.
-    pub(super) fn insert(&mut self, key: &[u8], offset: i64) -> bool {
+    pub(super) fn insert(&mut self, key: Hashed, offset: i64) -> bool {
         let Ok(distance) = u32::try_from(offset - *self.before.get_or_insert(offset - 1)) else {
             return false;
         };
-        let (at, [a, b, c, d]) = self.slot_of(key);
+        let (at, [a, b, c, d]) = (self.slot_of(key), key.words);
         if self.slots[at][4] == 0 {
             let Some(room) = self.room.checked_sub(1) else {
                 return false;
@@ -54,46 +59,44 @@ impl KeyMap {
     }
 
     /// The last offset that was noted for a key.
-    pub(super) fn newest(&self, key: &[u8]) -> Option<i64> {
+    pub(super) fn newest(&self, key: Hashed) -> Option<i64> {
         let before = self.before?;
-        let distance = self.slots[self.slot_of(key).0][4];
+        let distance = self.slots[self.slot_of(key)][4];
         (distance > 0).then(|| before + i64::from(distance))
     }
 
-    /// Brings the slots of a batch's keys into the processor's cache. In a tight loop the misses overlap; one by one they are half of a pass.
-    pub(super) fn prefetch(&self, batch: &Unpacked<'_>) -> Result<()> {
-        let mut firsts = Vec::new();
-        batch.for_each(|record| {
-            if firsts.len() < PREFETCHED_MAX {
-                firsts.extend(record.key.map(|key| self.first_slot(key).0));
-            }
-        })?;
+    /// Replaces `keys` with those of the records, and brings their slots into the processor's cache. In a tight loop the misses overlap;
+    /// one by one they are half of a pass.
+    pub(super) fn hash_all(&self, records: &[RecordRef<'_>], keys: &mut Vec<Option<Hashed>>) {
+        keys.clear();
+        keys.extend(records.iter().map(|one| one.key.map(|key| self.hash(key))));
         // Probing often goes on into the next cache line.
-        let read =
-            |&at: &usize| self.slots[at][0] ^ self.slots[(at + 2).min(self.slots.len() - 1)][4];
-        std::hint::black_box(firsts.iter().map(read).fold(0, u32::wrapping_add));
-        Ok(())
+        let last = self.slots.len() - 1;
+        let read = |at: usize| self.slots[at][0] ^ self.slots[(at + 2).min(last)][4];
+        let firsts = keys.iter().flatten().map(|key| key.first_slot);
+        std::hint::black_box(firsts.map(read).fold(0, u32::wrapping_add));
     }
 
-    /// Where probing for a key begins, and its hash.
-    fn first_slot(&self, key: &[u8]) -> (usize, [u32; 4]) {
+    fn hash(&self, key: &[u8]) -> Hashed {
         let hash = xxh3_128_with_seed(key, self.seed);
-        let words = [0, 32, 64, 96].map(|shift| (hash >> shift) as u32);
-        let at = (((hash >> 64) * self.slots.len() as u128) >> 64) as usize;
-        (at, words)
+        let word = |shift: u32| (hash >> shift) as u32;
+        Hashed {
+            words: [word(0), word(32), word(64), word(96)],
+            first_slot: (((hash >> 64) * self.slots.len() as u128) >> 64) as usize,
+        }
     }
 
     /// Where the key is, or would go. Some slot is always free.
-    fn slot_of(&self, key: &[u8]) -> (usize, [u32; 4]) {
-        let (mut at, words) = self.first_slot(key);
-        while self.slots[at][4] != 0 && self.slots[at][..4] != words {
+    fn slot_of(&self, key: Hashed) -> usize {
+        let mut at = key.first_slot;
+        while self.slots[at][4] != 0 && self.slots[at][..4] != key.words {
             at = if at + 1 == self.slots.len() {
                 0
             } else {
                 at + 1
             };
         }
-        (at, words)
+        at
     }
 }
 
@@ -105,12 +108,12 @@ mod tests {
     fn a_full_map_takes_only_keys_that_it_has() {
         let mut keys = KeyMap::new(1_000, 200, 1);
         let taken = (0..20u8)
-            .take_while(|n| keys.insert(&[*n], i64::from(*n)))
+            .take_while(|n| keys.insert(keys.hash(&[*n]), i64::from(*n)))
             .count();
         assert_eq!(taken, 8);
-        assert!(keys.insert(&[3], 30));
+        assert!(keys.insert(keys.hash(&[3]), 30));
         assert_eq!(
-            [0, 3, 8].map(|n| keys.newest(&[n])),
+            [0, 3, 8].map(|n| keys.newest(keys.hash(&[n]))),
             [Some(0), Some(30), None]
         );
     }
@@ -118,8 +121,8 @@ mod tests {
     #[test]
     fn offsets_that_lie_far_apart_need_another_map() {
         let mut keys = KeyMap::new(10, 1 << 20, 1);
-        assert!(keys.insert(b"", 1 << 40));
-        assert!(!keys.insert(b"", 1 << 41));
-        assert_eq!(keys.newest(b""), Some(1 << 40));
+        assert!(keys.insert(keys.hash(b""), 1 << 40));
+        assert!(!keys.insert(keys.hash(b""), 1 << 41));
+        assert_eq!(keys.newest(keys.hash(b"")), Some(1 << 40));
     }
 }

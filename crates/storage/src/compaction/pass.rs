@@ -80,16 +80,21 @@ impl Pass {
     /// [`Error::Damaged`], [`Error::StorageFull`], [`Error::Released`] when the log or a file of it went, I/O errors. The pass is
     /// over then, and the log reads right.
     pub fn step(&mut self) -> Result<Option<u64>> {
+        self.step_with(&mut || ())
+    }
+
+    /// [`Pass::step`], which calls `pause` every few records and holds no lock then.
+    pub(super) fn step_with(&mut self, pause: &mut dyn FnMut()) -> Result<Option<u64>> {
         let done = self
             .claim
             .check()
             .and_then(|()| match (self.phase, self.input.take()) {
                 (Phase::Done, _) => Ok(None),
                 (Phase::Learn(from), None) => self.learn_next(from).map(|()| Some(0)),
-                (Phase::Learn(_), Some(input)) => self.learn(input).map(Some),
+                (Phase::Learn(_), Some(input)) => self.learn(input, pause).map(Some),
                 (_, None) => self.rewrite_next().map(|()| Some(0)),
-                (Phase::Probe(before), Some(input)) => self.probe(input, before).map(Some),
-                (Phase::Rewrite, Some(input)) => self.rewrite(input).map(Some),
+                (Phase::Probe(before), Some(input)) => self.probe(input, before, pause).map(Some),
+                (Phase::Rewrite, Some(input)) => self.rewrite(input, pause).map(Some),
             });
         done.inspect_err(|_| self.phase = Phase::Done)
     }
@@ -121,10 +126,13 @@ impl Pass {
         Ok(())
     }
 
-    fn learn(&mut self, mut input: Input) -> Result<u64> {
+    fn learn(&mut self, mut input: Input, pause: &mut dyn FnMut()) -> Result<u64> {
         let options = &self.log.shared.options;
         let bytes = input.read(&self.log, |header, batch| match header.kind.has_records() {
-            true => self.rule.learn(batch, options).map_err(unreadable(header)),
+            true => self
+                .rule
+                .learn(batch, options, pause)
+                .map_err(unreadable(header)),
             false => Ok(()),
         })?;
         if !input.is_at_end() && !input.has_passed(self.rule.goal.seen) {
@@ -173,13 +181,13 @@ impl Pass {
         self.open(file, 0)
     }
 
-    fn probe(&mut self, mut input: Input, before: Tally) -> Result<u64> {
+    fn probe(&mut self, mut input: Input, before: Tally, pause: &mut dyn FnMut()) -> Result<u64> {
         let (options, mut loses) = (&self.log.shared.options, false);
         let bytes = input.read(&self.log, |header, batch| {
             loses = loses
                 || self
                     .rule
-                    .apply(batch, options)
+                    .apply(batch, options, pause)
                     .map_err(unreadable(header))?
                     != Retained::All;
             Ok(())
@@ -193,7 +201,7 @@ impl Pass {
         Ok(bytes)
     }
 
-    fn rewrite(&mut self, mut input: Input) -> Result<u64> {
+    fn rewrite(&mut self, mut input: Input, pause: &mut dyn FnMut()) -> Result<u64> {
         let output = match &mut self.output {
             Some(output) => output,
             none => none.insert(Output::create(&self.log, &input.file.segment)?),
@@ -204,7 +212,7 @@ impl Pass {
             if header.kind.has_records() {
                 written += match self
                     .rule
-                    .apply(batch, options)
+                    .apply(batch, options, pause)
                     .map_err(unreadable(header))?
                 {
                     Retained::All => output.push(header, batch)?,

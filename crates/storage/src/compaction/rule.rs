@@ -10,7 +10,7 @@ use timberline_record::{Batch, BatchHeader, RecordRef, Result, Retained, Unpacke
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::Goal;
-use super::keys::KeyMap;
+use super::keys::{Hashed, KeyMap};
 use crate::bugs::{Bug, planted};
 use crate::index::Aborted;
 use crate::options::StoreOptions;
@@ -75,14 +75,13 @@ impl Rule {
         }
     }
 
-    fn unpack<'a>(&self, batch: &'a [u8]) -> Result<Unpacked<'a>> {
-        let records = Unpacked::of(batch)?;
-        self.keys.prefetch(&records)?;
-        Ok(records)
-    }
-
-    /// Notes the keys of a batch.
-    pub(super) fn learn(&mut self, batch: &[u8], options: &StoreOptions) -> Result<()> {
+    /// Notes the keys of a batch. It calls `pause` every few records.
+    pub(super) fn learn(
+        &mut self,
+        batch: &[u8],
+        options: &StoreOptions,
+        pause: &mut dyn FnMut(),
+    ) -> Result<()> {
         let header = BatchHeader::decode(batch)?;
         let is_outside = header.next_offset() <= self.from || header.base_offset >= self.goal.seen;
         let is_marker = header.is_control() && !planted(options, Bug::MarkerIsKey);
@@ -90,29 +89,46 @@ impl Rule {
         if is_outside || is_marker || is_aborted {
             return Ok(());
         }
-        self.unpack(batch)?.for_each(|record| {
-            if let Some(key) = record.key
-                && (self.from..self.goal.seen).contains(&record.offset)
-                && !self.keys.insert(key, record.offset)
-                && !planted(options, Bug::MapTellsResult)
-            {
-                self.goal.seen = record.offset;
-                self.goal.forget = self.goal.forget.min(record.offset);
+        let mut keys = Vec::new();
+        Unpacked::of(batch)?.for_each_chunk(|records| {
+            pause();
+            self.keys.hash_all(records, &mut keys);
+            for (record, key) in records.iter().zip(&keys) {
+                if let Some(key) = *key
+                    && (self.from..self.goal.seen).contains(&record.offset)
+                    && !self.keys.insert(key, record.offset)
+                    && !planted(options, Bug::MapTellsResult)
+                {
+                    self.goal.seen = record.offset;
+                    self.goal.forget = self.goal.forget.min(record.offset);
+                }
             }
         })
     }
 
-    /// What is left of a batch, once all keys are noted.
-    pub(super) fn apply(&mut self, batch: &[u8], options: &StoreOptions) -> Result<Retained> {
+    /// What is left of a batch, once all keys are noted. It calls `pause` every few records.
+    pub(super) fn apply(
+        &mut self,
+        batch: &[u8],
+        options: &StoreOptions,
+        pause: &mut dyn FnMut(),
+    ) -> Result<Retained> {
         let header = BatchHeader::decode(batch)?;
         if header.base_offset >= self.goal.seen {
             return Ok(Retained::All);
         }
         let left = match self.aborted.has(&header) && !planted(options, Bug::KeepAborted) {
             true => Retained::Nothing,
-            false => self
-                .unpack(batch)?
-                .retain(|record| self.stays(&header, record, options))?,
+            false => {
+                let mut keys = Vec::new();
+                Unpacked::of(batch)?.retain(|records, stay| {
+                    pause();
+                    self.keys.hash_all(records, &mut keys);
+                    for ((record, key), stays) in records.iter().zip(&keys).zip(stay) {
+                        *stays = self.stays(&header, record, *key, options);
+                    }
+                })?
+            }
         };
         let is_last =
             header.next_offset() >= self.goal.seen && !planted(options, Bug::DropLastBatch);
@@ -131,12 +147,13 @@ impl Rule {
         &mut self,
         batch: &BatchHeader,
         record: &RecordRef<'_>,
+        key: Option<Hashed>,
         options: &StoreOptions,
     ) -> bool {
         if record.offset >= self.goal.seen {
             return true;
         }
-        let key = record.key.filter(|_| !batch.is_control());
+        let key = key.filter(|_| !batch.is_control());
         let newest = key.and_then(|key| self.keys.newest(key));
         if newest.is_some_and(|newest| newest > record.offset || planted(options, Bug::DropNewest))
         {
