@@ -1,6 +1,7 @@
 //! Compaction of one partition on one broker: its speed and memory, the disk at rest, and what other producers notice.
 
 use std::io::Write;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -21,6 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const DECIDED_WITHIN: Duration = Duration::from_secs(1);
 /// Turns of each broker that a median needs.
 const TURNS_MIN: usize = 6;
+/// The slices of a pass.
+const SPIN: Duration = Duration::from_micros(500);
 
 #[derive(clap::Args)]
 pub(crate) struct Load {
@@ -226,7 +229,8 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
 }
 
 /// The p99 of 20 MB/s to another topic, on a broker that compacts at the default rate and on one that does not. They take turns in the
-/// order a b b a for as long as the pass lasts, and the first is paused in the other's turns: a shared disk has slow minutes.
+/// order a b b a for as long as the pass lasts, and the first is paused in the other's turns: a shared disk has slow minutes. For
+/// comparison, the second one has turns beside a thread that only takes processor time.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     let (dir, other_dir) = (bench_dir()?, bench_dir()?);
@@ -245,26 +249,43 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     }
     writer.compact().await?;
     tokio::time::sleep(DECIDED_WITHIN).await;
-    let (mut without, mut with) = (Vec::new(), Vec::new());
+    let (mut without, mut with, mut bare) = (Vec::new(), Vec::new(), Vec::new());
     while writer.status().await?.2 {
         without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
         with.push(p99_of_a_turn(&compacting)?);
         with.push(p99_of_a_turn(&compacting)?);
         without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
+        bare.push(compacting.paused(|| beside_spinning(|| p99_of_a_turn(&alone)))?);
     }
     anyhow::ensure!(
         with.len() >= TURNS_MIN,
         "the compaction ended too early: give it more records"
     );
-    let [without, with] = [("alone", without), ("compacting", with)].map(|(what, mut turns)| {
+    let all = [("alone", without), ("compacting", with), ("spinning", bare)];
+    let [without, with, bare] = all.map(|(what, mut turns)| {
         say(&format!("{what:<10} p99 of each turn, ms: {turns:.1?}"));
         Spread::of(&mut turns).median
     });
-    let ratio = with / without;
+    let (ratio, bare_ratio) = (with / without, bare / without);
     say(&format!(
-        "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times"
+        "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times; {bare:.1} ms beside a thread that spins, {bare_ratio:.2} times"
     ));
     Ok(())
+}
+
+/// Does `work` beside a thread that spins and sleeps in turns, about as a pass works and rests at the default rate.
+fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
+    let (running, ended) = std::sync::mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(SPIN) == Err(RecvTimeoutError::Timeout) {
+                let began = Instant::now();
+                while began.elapsed() < SPIN {}
+            }
+        });
+        let _until_done = running;
+        work()
+    })
 }
 
 /// Of three seconds, ms.

@@ -1,4 +1,7 @@
 //! The threads that make passes: a pass for each log in turn, no faster than the rate. They sleep while none is due.
+//!
+//! The time that the rate leaves is spent in short rests within the next step. A step takes milliseconds of a core, and a producer's
+//! request that meets one would wait for the rest of it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +19,10 @@ use crate::store::Store;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The pause of a log whose pass has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Work between two rests, at least. With much shorter ones a virtual machine waits for its host.
+const SLICE: Duration = Duration::from_micros(500);
+/// A rest is as long as the work before it, up to this: longer work was mostly a wait for the disk.
+const REST_MAX: Duration = Duration::from_millis(1);
 
 /// What the threads share.
 #[derive(Debug, Default)]
@@ -33,9 +40,28 @@ struct Schedule {
     /// Counts the reasons to look at the logs again.
     news: u64,
     stop: bool,
-    /// When the rate allows the next step.
-    next_step: Option<Instant>,
+    /// When the bytes of all finished steps are within the rate.
+    within_rate_at: Option<Instant>,
     failed: BTreeMap<ReplicaId, Instant>,
+}
+
+impl Schedule {
+    /// Counts a finished step that takes so long at the rate. Returns when the next one may begin: when all before this one are within
+    /// the rate.
+    fn count(&mut self, began: Instant, takes: Duration) -> Instant {
+        let next = self.within_rate_at.map_or(began, |at| at.max(began));
+        self.within_rate_at = Some(next + takes);
+        next
+    }
+}
+
+/// How long to rest after work since `rested_at`. Nobody rests who is behind the rate.
+fn rest(now: Instant, rested_at: Instant, within_rate_at: Option<Instant>) -> Option<Duration> {
+    let (worked, spare) = (
+        now - rested_at,
+        within_rate_at?.checked_duration_since(now)?,
+    );
+    (worked >= SLICE).then(|| worked.min(spare).min(REST_MAX))
 }
 
 impl Compactors {
@@ -54,15 +80,21 @@ impl Compactors {
     fn finish(&self, mut pass: Pass, bytes_per_second: u64) -> Result<bool> {
         loop {
             let began = Instant::now();
-            let Some(bytes) = pass.step()? else {
+            let (within_rate_at, mut rested_at) = (self.schedule.lock().within_rate_at, began);
+            let mut pause = || {
+                if let Some(time) = rest(Instant::now(), rested_at, within_rate_at) {
+                    std::thread::sleep(time);
+                    rested_at = Instant::now();
+                }
+            };
+            let Some(bytes) = pass.step_with(&mut pause)? else {
                 self.passes.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             };
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             let mut schedule = self.schedule.lock();
             let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
-            let until = schedule.next_step.map_or(began, |at| at.max(began)) + takes;
-            schedule.next_step = Some(until);
+            let until = schedule.count(began, takes);
             while !schedule.stop && Instant::now() < until {
                 self.wake.wait_until(&mut schedule, until);
             }
@@ -114,5 +146,48 @@ pub(crate) fn run(store: &Store) {
             return;
         }
         schedule.failed.retain(|_, at| at.elapsed() < RETRY_AFTER);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP_AT_THE_RATE: Duration = Duration::from_millis(16);
+    const CHUNK: Duration = Duration::from_micros(50);
+
+    /// Of 100 steps with so many chunks each, on a clock of its own: the time of one, and the longest work without a rest in the last one.
+    fn paced(chunks: u32) -> (Duration, Duration) {
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let (mut now, mut longest) = (start, Duration::ZERO);
+        for _ in 0..100 {
+            let (began, mut rested_at) = (now, now);
+            longest = Duration::ZERO;
+            for _ in 0..chunks {
+                now += CHUNK;
+                longest = longest.max(now - rested_at);
+                if let Some(time) = rest(now, rested_at, schedule.within_rate_at) {
+                    now += time;
+                    rested_at = now;
+                }
+            }
+            now = now.max(schedule.count(began, STEP_AT_THE_RATE));
+        }
+        ((now - start) / 100, longest)
+    }
+
+    #[test]
+    fn rests_keep_the_rate_and_cost_none_of_it() {
+        for chunks in [10, 150, 250, 310] {
+            let (step, _) = paced(chunks);
+            let off = step.abs_diff(STEP_AT_THE_RATE);
+            assert!(off < STEP_AT_THE_RATE / 50, "{chunks}: {step:?}");
+        }
+        assert_eq!(paced(400), (400 * CHUNK, 400 * CHUNK), "too slow to rest");
+    }
+
+    #[test]
+    fn a_pass_that_needs_half_a_core_or_less_works_in_slices() {
+        assert_eq!([paced(20).1, paced(150).1], [SLICE; 2]);
     }
 }
