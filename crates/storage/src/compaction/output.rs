@@ -15,17 +15,21 @@ use crate::footer::Footer;
 use crate::frame::{EntryKind, FrameHeader};
 use crate::ids::FileId;
 use crate::index::{Noted, SparseIndex};
-use crate::install::{SYNC_EVERY, create, remove};
+use crate::install::{create, remove};
 use crate::log::Log;
 use crate::log::effects::{Effects, Payload};
 use crate::log::kept::{Claim, Stretch};
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::producers::Producers;
-use crate::segment::{Segment, full_or};
+use crate::segment::{PAGE, Segment, full_or};
 
 /// Free space that is left to producers, bytes; a segment's size where that is less.
 const LEFT_FREE: u64 = 32 << 20;
+/// Bytes that are written at a time and sent to the disk at once: the journal's syncs wait behind them.
+const WRITE_EVERY: u64 = 256 << 10;
+/// Bytes between two syncs, which bound what waits in the page cache. Each is a commit of the file system's journal, too.
+const SYNC_EVERY: u64 = 16 << 20;
 
 pub(super) struct Output {
     log: Arc<Log>,
@@ -102,8 +106,16 @@ impl Output {
         self.buffer.extend_from_slice(&header.encode());
         self.buffer.extend_from_slice(batch);
         self.buffer.resize(self.buffer.len().next_multiple_of(8), 0);
-        if self.buffer.len() as u64 >= SYNC_EVERY {
+        if self.buffer.len() as u64 >= WRITE_EVERY {
+            let from = self.written;
             self.flush()?;
+            if from / SYNC_EVERY == self.written / SYNC_EVERY {
+                // Whole pages: one that still fills would go twice.
+                self.file
+                    .start_write_back(from / PAGE * PAGE, self.written / PAGE * PAGE);
+            } else {
+                self.sync()?;
+            }
         }
         Ok(header.frame_len())
     }
@@ -144,7 +156,7 @@ impl Output {
         self.write(self.written, &self.buffer)?;
         self.written = self.end();
         self.buffer.clear();
-        self.sync()
+        Ok(())
     }
 
     fn write(&self, pos: u64, bytes: &[u8]) -> Result<()> {
@@ -166,6 +178,7 @@ impl Output {
     /// Makes it durable, and puts it in the place of the files that it replaces.
     pub(super) fn finish(mut self, claim: &Claim) -> Result<()> {
         self.flush()?;
+        self.sync()?;
         let (end, (producers, membership)) = (self.end(), std::mem::take(&mut self.state));
         let footer = Footer {
             first: self.first,
