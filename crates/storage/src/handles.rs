@@ -49,6 +49,24 @@ impl Handles {
         close(&mut self.open.lock(), count, None) > 0
     }
 
+    /// Closes sealed segments that nobody has used since the last call: their maps, indexes and descriptors would stay until the bound.
+    pub(crate) fn close_idle(&self) {
+        let mut idle = Vec::new();
+        self.open.lock().retain(|one| match one.upgrade() {
+            Some(segment) if segment.is_sealed() && !segment.take_used() => {
+                idle.push(segment);
+                false
+            }
+            other => other.is_some(),
+        });
+        // Without the lock: ending a large map takes milliseconds.
+        for segment in idle {
+            if !segment.close() {
+                self.put_back(&segment);
+            }
+        }
+    }
+
     /// Takes the next ones out, for whoever makes sure that they can be closed.
     pub(crate) fn take(&self, count: usize, but: Option<&Arc<Segment>>) -> Vec<Arc<Segment>> {
         let mut open = self.open.lock();
@@ -93,7 +111,9 @@ fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, but: Option<&Arc<Segm
             break;
         };
         let is_kept = oldest.upgrade().is_some_and(|candidate| {
-            but.is_some_and(|but| Arc::ptr_eq(but, &candidate)) || !candidate.release()
+            but.is_some_and(|but| Arc::ptr_eq(but, &candidate))
+                || candidate.take_used()
+                || !candidate.close()
         });
         match is_kept {
             true => open.push_back(oldest),
@@ -112,6 +132,21 @@ mod tests {
     fn segment() -> Arc<Segment> {
         let first = LogPosition::default();
         Arc::new(Segment::found(FileId(1), first, "x".into(), 0, true, 0))
+    }
+
+    #[test]
+    fn sealed_segments_are_closed_when_nobody_uses_them() {
+        let handles = Handles::new(8_000);
+        let first = LogPosition::default();
+        let active = Arc::new(Segment::found(FileId(2), first, "y".into(), 0, false, 0));
+        let sealed = segment();
+        handles.register(&active);
+        handles.register(&sealed);
+        handles.close_idle();
+        assert_eq!(handles.open.lock().len(), 2, "it was used just before");
+        handles.close_idle();
+        let open = handles.take(usize::MAX, None);
+        assert!(matches!(open.as_slice(), [one] if Arc::ptr_eq(one, &active)));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The threads of a data directory: one flusher, a few that sync, one that works ahead in small pieces (of the
-//! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals and checkpoints),
+//! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals, checkpoints, idle files),
 //! one for the pool of segments, and those that compact.
 //!
 //! All wait on condition variables or channels. The flusher writes one closing mark a moment after the last cycle; beyond that,
@@ -24,6 +24,9 @@ use crate::store::Store;
 const CLOSING_AFTER: Duration = Duration::from_millis(300);
 /// How long seals that found no space, or a reader in their way, wait before they are tried again.
 const SEAL_RETRY: Duration = Duration::from_secs(5);
+
+/// A sealed file that nobody has used for so long, or twice as long, is closed.
+const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Between two syncs of a checkpoint that has time, at most.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -217,7 +220,12 @@ fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
     let shared = store.shared();
     // When those seals are tried again that were refused.
     let mut retry_at = None;
+    let mut closed_at = Instant::now();
     loop {
+        if closed_at.elapsed() >= CLOSE_IDLE_AFTER {
+            shared.handles.close_idle();
+            closed_at = Instant::now();
+        }
         free_memory::return_if_due();
         let checkpoint = {
             let mut queue = shared.queue.lock();

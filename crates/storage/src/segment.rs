@@ -24,7 +24,7 @@ use crate::shared::Shared;
 use crate::trusted::TrustedFrom;
 
 /// What is written back ahead of a sync are multiples of this, bytes: a page that still fills would go twice.
-const PAGE: u64 = 4096;
+pub(crate) const PAGE: u64 = 4096;
 /// Fills a page behind a frame.
 static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// First extent reserved for a new segment, in bytes.
@@ -385,9 +385,9 @@ impl Segment {
         shared.fatal(synced.map_err(|error| Error::io(format!("syncing {}", self.name()))(error)))
     }
 
-    /// Gives up handle and map unless they were used since the last call or bytes are unsynced.
-    pub(crate) fn release(&self) -> bool {
-        !self.used.swap(false, Ordering::Relaxed) && self.close()
+    /// Whether its file was used since the last call.
+    pub(crate) fn take_used(&self) -> bool {
+        self.used.swap(false, Ordering::Relaxed)
     }
 
     /// Gives up handle and map unless bytes are unsynced.
