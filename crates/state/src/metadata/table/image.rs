@@ -32,7 +32,7 @@ impl Table {
                 .request_order
                 .iter()
                 .map(|request| pb::AppliedRequest {
-                    request_id: request.clone(),
+                    request_id: request.to_string(),
                     topic_id: id_bytes(self.requests.get(request).copied().unwrap_or_default()),
                 })
                 .collect(),
@@ -94,7 +94,7 @@ impl Table {
         }
         for request in &image.requests {
             let topic = topic_id(&request.topic_id).ok_or(Rejected::Malformed("topic id"))?;
-            table.remember(request.request_id.clone(), topic);
+            table.remember(&request.request_id, topic);
         }
         for operation in &image.operations {
             table.operations.push(operation_from(operation)?);

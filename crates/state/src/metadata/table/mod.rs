@@ -82,8 +82,8 @@ pub struct Table {
     partitions: usize,
     next_producer_id: i64,
     next_replica_id: u64,
-    requests: HashMap<String, Uuid>,
-    request_order: VecDeque<String>,
+    requests: HashMap<Arc<str>, Uuid>,
+    request_order: VecDeque<Arc<str>>,
     /// With the broker that has to carry each out.
     tombstones: BTreeMap<u64, i32>,
     epochs: Epochs,
@@ -286,7 +286,7 @@ impl Table {
         let command = command.command.as_ref().ok_or(Rejected::UnknownKind)?;
         let (effect, concerned) = self.dispatch(index, command)?;
         if !request.is_empty() {
-            self.remember(request.to_owned(), concerned);
+            self.remember(request, concerned);
         }
         Ok(effect)
     }
@@ -389,7 +389,8 @@ impl Table {
         })
     }
 
-    fn remember(&mut self, request: String, concerned: Uuid) {
+    fn remember(&mut self, request: &str, concerned: Uuid) {
+        let request = Arc::<str>::from(request);
         if self.request_order.len() == REQUESTS_REMEMBERED
             && let Some(oldest) = self.request_order.pop_front()
         {
