@@ -1,6 +1,7 @@
 //! What a cluster keeps while nobody uses it, and what a start and a few ordinary things cost.
 //!
-//! Costs are processor time of the brokers, of which the least of some tries counts: others use the machine, too.
+//! Costs are processor time of the brokers, of which the least of some tries counts: others use the machine, too. Clusters that are compared
+//! take turns, in the order a b b a.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,12 +28,12 @@ struct Effort {
 }
 
 const EXACT: Effort = Effort {
-    tries: 5,
+    tries: 6,
     questions: 5_000,
     changes: 300,
     producers: 500,
     joins: 20,
-    starts: 5,
+    starts: 6,
 };
 const BRIEF: Effort = Effort {
     tries: 1,
@@ -60,25 +61,65 @@ fn ms(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e7).round() / 1e4
 }
 
-impl Stage<'_> {
-    pub(super) async fn measure(&mut self, exactly: bool) -> Result<WeeksFigures> {
-        let effort = if exactly { EXACT } else { BRIEF };
-        let mut figures = self.at_rest().await?;
-        self.mirror.pause()?;
-        let tries = effort.tries;
-        figures.question_ms = self.cost(Probe::Question, effort.questions, tries).await?;
-        let changes = self.cost(Probe::TopicChange, effort.changes, tries).await?;
-        figures.topic_change_ms = changes;
-        let batches = self
-            .cost(Probe::FirstBatch, effort.producers, tries)
-            .await?;
-        figures.first_batch_ms = batches;
-        figures.join_ms = self.cost(Probe::Join, effort.joins, tries).await?;
-        (figures.start_ms, figures.restarted_memory_mb) = self.start_again(effort.starts).await?;
-        self.mirror.resume()?;
-        Ok(figures)
-    }
+/// Which of so many clusters is next, for so many tries of each.
+fn turns(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
+    (0..tries).flat_map(move |round| {
+        (0..clusters).map(move |at| match round % 2 {
+            0 => at,
+            _ => clusters - 1 - at,
+        })
+    })
+}
 
+/// Keeps the lesser one; 0 stands for none yet.
+fn lower(least: &mut f64, value: f64) {
+    *least = if *least > 0.0 {
+        least.min(value)
+    } else {
+        value
+    };
+}
+
+/// The figures of each cluster.
+pub(super) async fn measure<const N: usize>(
+    mut stages: [&mut Stage<'_>; N],
+    exactly: bool,
+) -> Result<[WeeksFigures; N]> {
+    let effort = if exactly { EXACT } else { BRIEF };
+    let mut all = [WeeksFigures::default(); N];
+    for (stage, figures) in stages.iter_mut().zip(&mut all) {
+        *figures = stage.at_rest().await?;
+        stage.mirror.pause()?;
+    }
+    for (probe, count) in [
+        (Probe::Question, effort.questions),
+        (Probe::TopicChange, effort.changes),
+        (Probe::FirstBatch, effort.producers),
+        (Probe::Join, effort.joins),
+    ] {
+        for at in turns(N, effort.tries) {
+            let least = match probe {
+                Probe::Question => &mut all[at].question_ms,
+                Probe::TopicChange => &mut all[at].topic_change_ms,
+                Probe::FirstBatch => &mut all[at].first_batch_ms,
+                Probe::Join => &mut all[at].join_ms,
+            };
+            lower(least, stages[at].cost(probe, count).await?);
+        }
+    }
+    for at in turns(N, effort.starts) {
+        let (time, memory) = stages[at].start_again().await?;
+        lower(&mut all[at].start_ms, time);
+        // What the allocator keeps differs by a tenth between two starts.
+        lower(&mut all[at].restarted_memory_mb, memory);
+    }
+    for stage in stages {
+        stage.mirror.resume()?;
+    }
+    Ok(all)
+}
+
+impl Stage<'_> {
     async fn at_rest(&mut self) -> Result<WeeksFigures> {
         let mut kept = vec![Path::new(POOL).to_owned()];
         for topic in [STAYS, ONCE] {
@@ -113,40 +154,35 @@ impl Stage<'_> {
     }
 
     /// Processor time of all brokers for one of so many, ms.
-    async fn cost(&mut self, probe: Probe, count: usize, tries: u32) -> Result<f64> {
-        let mut least = f64::INFINITY;
-        for _ in 0..tries {
-            let names: Vec<_> = (0..count).map(|_| self.name("probe")).collect();
-            let batches = match probe {
-                Probe::FirstBatch => self.new_producers(count).await?,
-                _ => Vec::new(),
-            };
-            let mut connection = self.leader_of_once().await?;
-            let before = self.processor_time()?;
-            match probe {
-                Probe::Question => connection.ask_versions(count).await?,
-                Probe::TopicChange => {
-                    for _ in 0..count {
-                        change_setting(&self.client, self.counts.settings).await?;
-                        self.counts.settings += 1;
-                    }
-                }
-                Probe::FirstBatch => drop(self.write(&batches).await?),
-                Probe::Join => {
-                    for name in &names {
-                        visit(&self.client, name).await?;
-                    }
+    async fn cost(&mut self, probe: Probe, count: usize) -> Result<f64> {
+        let names: Vec<_> = (0..count).map(|_| self.name("probe")).collect();
+        let batches = match probe {
+            Probe::FirstBatch => self.new_producers(count).await?,
+            _ => Vec::new(),
+        };
+        let mut connection = self.leader_of_once().await?;
+        let before = self.processor_time()?;
+        match probe {
+            Probe::Question => connection.ask_versions(count).await?,
+            Probe::TopicChange => {
+                for _ in 0..count {
+                    change_setting(&self.client, self.counts.settings).await?;
+                    self.counts.settings += 1;
                 }
             }
-            let after = self.processor_time()?;
-            let spent = after
-                .iter()
-                .zip(&before)
-                .map(|(after, before)| after.since(before));
-            let spent: Duration = spent.sum();
-            least = least.min(ms(spent / count as u32));
+            Probe::FirstBatch => drop(self.write(&batches).await?),
+            Probe::Join => {
+                for name in &names {
+                    visit(&self.client, name).await?;
+                }
+            }
         }
-        Ok(least)
+        let after = self.processor_time()?;
+        let spent = after
+            .iter()
+            .zip(&before)
+            .map(|(after, before)| after.since(before));
+        Ok(ms(spent.sum::<Duration>() / count as u32))
     }
 
     /// Of all brokers, in their order.
@@ -157,26 +193,31 @@ impl Stage<'_> {
             .collect()
     }
 
-    /// Processor time of a start until the broker serves, ms, and its memory once it is at rest, 10⁶ bytes. The least of each counts: what
-    /// the allocator keeps differs by a tenth between two starts.
-    async fn start_again(&mut self, starts: u32) -> Result<(f64, f64)> {
+    /// Processor time of a start until the broker serves, ms, and its memory once it is at rest, 10⁶ bytes.
+    async fn start_again(&mut self) -> Result<(f64, f64)> {
         let others = self.others();
         let id = *others
             .first()
             .ok_or_else(|| Error::Invalid("there is one broker".to_owned()))?;
-        let (mut least, mut memory) = (f64::INFINITY, u64::MAX);
-        for _ in 0..starts {
-            self.cluster.terminate(id, STOP_PATIENCE).await?;
-            self.cluster.restart(id)?;
-            let process = self.cluster.process(id)?;
-            process.wait_ready(START_PATIENCE).await?;
-            let pid = process.pid();
-            let spent = ProcessorTime::of(pid)?.since(&ProcessorTime::default());
-            least = least.min(ms(spent));
-            self.wait_whole().await?;
-            tokio::time::sleep(SETTLE).await;
-            memory = memory.min(memory_bytes(pid)?);
-        }
-        Ok((least, mb(memory)))
+        self.cluster.terminate(id, STOP_PATIENCE).await?;
+        self.cluster.restart(id)?;
+        let process = self.cluster.process(id)?;
+        process.wait_ready(START_PATIENCE).await?;
+        let pid = process.pid();
+        let spent = ProcessorTime::of(pid)?.since(&ProcessorTime::default());
+        self.wait_whole().await?;
+        tokio::time::sleep(SETTLE).await;
+        Ok((ms(spent), mb(memory_bytes(pid)?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_cluster_is_always_first() {
+        assert_eq!(turns(2, 3).collect::<Vec<_>>(), [0, 1, 1, 0, 0, 1]);
+        assert_eq!(turns(1, 2).collect::<Vec<_>>(), [0, 0]);
     }
 }

@@ -3,7 +3,8 @@
 //! Each *day* brings its share of topics that come and go, groups and producers that are there once, changes of settings, commits,
 //! connections, users, restarts and brokers (`churn`). After the first week, half-way and at the end the cluster is left alone until all
 //! that expires has expired, and is measured (`measure`): what it keeps, and what a start and a few ordinary things cost. In the end that
-//! is held against the first week (`verdict`). Somebody copies the topics that stay, all the time (`mirror`).
+//! is held against the first week (`verdict`). A machine's speed changes within an hour, so the last times are taken in turns with those of
+//! a second cluster, which has lived through its first week just before. Somebody copies the topics that stay, all the time (`mirror`).
 //!
 //! The first broker is never restarted: its memory is that of all days. The others take turns.
 
@@ -30,6 +31,7 @@ use crate::error::{Error, Result};
 use crate::observer::{LOOK_EVERY, Observer, is_whole};
 use crate::process::administrator;
 
+use self::measure::measure;
 use self::mirror::Mirror;
 pub use churn::WeeksCounts;
 pub use verdict::{WeeksFigures, WeeksRow};
@@ -64,6 +66,16 @@ pub struct WeeksOptions {
     pub portion: u32,
     /// After which time producers and offsets are forgotten.
     pub expiry: Duration,
+}
+
+impl WeeksOptions {
+    /// The same in a directory and on ports of its own.
+    fn for_second_cluster(&self) -> WeeksOptions {
+        let mut options = self.clone();
+        options.cluster.dir.push("young");
+        options.cluster.base_port = None;
+        options
+    }
 }
 
 /// What happens, as it happens.
@@ -104,6 +116,9 @@ pub struct WeeksReport {
     pub counts: WeeksCounts,
     /// After the first week, half-way, and at the end.
     pub figures: Vec<WeeksFigures>,
+    /// Of a cluster that was a week old, and was measured in turns with the end. Short runs have none.
+    #[serde(default)]
+    pub young: Option<WeeksFigures>,
     /// What had to hold.
     pub rows: Vec<WeeksRow>,
 }
@@ -152,12 +167,13 @@ async fn run_unboxed(
     }
     let began = Instant::now();
     let with_times = options.days >= TIMES_FROM_DAYS;
+    let second_options = options.for_second_cluster();
     let mut stage = Stage::start(options).await?;
     tell(WeeksEvent::Started {
         bootstrap: stage.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
-    let mut figures = Vec::new();
+    let (mut figures, mut young) = (Vec::new(), None);
     let first = if with_times { FIRST_WEEK } else { 1 };
     for day in 1..=options.days {
         let since = Instant::now();
@@ -174,8 +190,18 @@ async fn run_unboxed(
             _ => continue,
         };
         tell(WeeksEvent::Resting { time: rest });
-        tokio::time::sleep(rest).await;
-        let measured = stage.measure(with_times).await?;
+        let rested = tokio::time::sleep(rest);
+        let measured = if with_times && day == options.days {
+            let mut second = Stage::a_week_old(&second_options).await?;
+            rested.await;
+            let [old, new] = measure([&mut stage, &mut second], true).await?;
+            young = Some(new);
+            old
+        } else {
+            rested.await;
+            let [measured] = measure([&mut stage], with_times).await?;
+            measured
+        };
         tell(WeeksEvent::Measured(measured));
         figures.push(measured);
     }
@@ -184,8 +210,8 @@ async fn run_unboxed(
     };
     let rows = verdict::judge(
         [first, middle, last],
+        young.as_ref(),
         stage.counts.written_twice,
-        with_times,
     );
     Ok(WeeksReport {
         days: options.days,
@@ -193,6 +219,7 @@ async fn run_unboxed(
         counts: stage.counts,
         rows,
         figures,
+        young,
     })
 }
 
@@ -235,6 +262,16 @@ impl Stage<'_> {
         };
         stage.let_in().await?;
         stage.wait_whole().await?;
+        Ok(stage)
+    }
+
+    /// A cluster that has lived through its first week, and is at rest.
+    async fn a_week_old(options: &WeeksOptions) -> Result<Stage<'_>> {
+        let mut stage = Stage::start(options).await?;
+        for day in 1..=FIRST_WEEK {
+            stage.live_through(day).await?;
+        }
+        tokio::time::sleep(SETTLE).await;
         Ok(stage)
     }
 

@@ -39,7 +39,7 @@ pub struct WeeksFigures {
 pub struct WeeksRow {
     /// What it is about, with its unit.
     pub what: String,
-    /// After the first week.
+    /// After the first week. A time that counts is that of the second cluster.
     pub first: f64,
     /// Half-way.
     pub middle: f64,
@@ -143,18 +143,19 @@ const RULES: [Rule; 11] = [
     time("a join, ms", |all| all.join_ms),
 ];
 
-/// Holds what was measured at three times against what must be.
+/// Holds what was measured at three times against what must be. Times count where a `young` cluster was measured beside the end.
 pub(super) fn judge(
     figures: [&WeeksFigures; 3],
+    young: Option<&WeeksFigures>,
     written_twice: u64,
-    with_times: bool,
 ) -> Vec<WeeksRow> {
-    let [first, _, last] = figures;
-    let slower = (last.question_ms / first.question_ms).max(1.0);
+    let with_times = young.is_some();
     let row = |rule: &Rule| {
-        let values = figures.map(rule.of);
+        let mut values = figures.map(rule.of);
+        if let Some(young) = young.filter(|_| rule.is_time) {
+            values[0] = (rule.of)(young);
+        }
         let limit = match rule.limit {
-            Limit::Times(factor, _) if rule.is_time => values[0] * factor * slower,
             Limit::Times(factor, _) if with_times => values[0] * factor,
             Limit::Times(factor, chance) => values[0] * factor + chance,
             Limit::AtMost(most) => most,
@@ -172,7 +173,11 @@ mod tests {
 
     fn broken(last: &WeeksFigures, written_twice: u64, with_times: bool) -> Vec<String> {
         let first = figures();
-        let rows = judge([&first, &first, last], written_twice, with_times);
+        let rows = judge(
+            [&first, &first, last],
+            with_times.then_some(&first),
+            written_twice,
+        );
         let broken = rows.into_iter().filter(|row| !row.holds);
         broken.map(|row| row.what).collect()
     }
@@ -224,11 +229,8 @@ mod tests {
             ..figures()
         };
         assert_eq!(broken(&slow, 0, true), ["a join, ms"]);
-        let busy = WeeksFigures {
-            question_ms: 0.15,
-            ..slow
-        };
-        assert!(broken(&busy, 0, true).is_empty(), "the machine is slower");
+        let rows = judge([&figures(), &figures(), &slow], Some(&slow), 0);
+        assert!(rows.iter().all(|row| row.holds), "the machine is slower");
         assert!(broken(&slow, 0, false).is_empty());
     }
 }
