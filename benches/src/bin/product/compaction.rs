@@ -273,7 +273,7 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does `work` beside a thread that spins and sleeps in turns, about as a pass works and rests at the default rate.
+/// Does `work` beside a thread that spins and sleeps in turns, about as a pass works and rests that takes all of the default rate.
 fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
     let (running, ended) = std::sync::mpsc::channel::<()>();
     std::thread::scope(|scope| {

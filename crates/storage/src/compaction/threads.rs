@@ -1,7 +1,7 @@
 //! The threads that make passes: a pass for each log in turn, no faster than the rate. They sleep while none is due.
 //!
 //! The time that the rate leaves is spent in short rests within the next step. A step takes milliseconds of a core, and a producer's
-//! request that meets one would wait for the rest of it.
+//! request that meets one would wait for the rest of it. A pass that nothing waits for takes half the rate ([`Backlog`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +13,7 @@ use super::Pass;
 use crate::error::{Error, Result};
 use crate::free_memory::{self, RETURN_EVERY};
 use crate::ids::ReplicaId;
+use crate::log::Log;
 use crate::store::Store;
 
 /// Between two looks at logs whose pass is due and can't begin.
@@ -23,6 +24,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const SLICE: Duration = Duration::from_micros(500);
 /// A rest is as long as the work before it, up to this: longer work was mostly a wait for the disk.
 const REST_MAX: Duration = Duration::from_millis(1);
+/// A pass hurries when its log grows by more than this part of what it has read and written: a produced byte costs about four.
+const GROWTH_PART_MAX: u64 = 8;
+/// And after so many seconds at half the rate: the disk waits for the space, and `CompactionStuck` for the end.
+const HALF_RATE_SECONDS_MAX: u64 = 300;
 
 /// What the threads share.
 #[derive(Debug, Default)]
@@ -55,6 +60,28 @@ impl Schedule {
     }
 }
 
+/// What waits for a pass to end.
+#[derive(Clone, Copy, Debug, Default)]
+struct Backlog {
+    /// Another log is due, or readers are kept from records of this one.
+    others_wait: bool,
+    /// Bytes that were appended to the log since the pass began, and bytes that the pass has read and written.
+    appended: u64,
+    done: u64,
+}
+
+impl Backlog {
+    /// All of the rate where compaction would fall behind otherwise. The other half is worth more to producers.
+    fn rate(&self, bytes_per_second_max: u64) -> u64 {
+        let half = bytes_per_second_max / 2;
+        let is_long = self.done / HALF_RATE_SECONDS_MAX >= half;
+        match self.others_wait || is_long || self.appended > self.done / GROWTH_PART_MAX {
+            true => bytes_per_second_max,
+            false => half,
+        }
+    }
+}
+
 /// How long to rest after work since `rested_at`. Nobody rests who is behind the rate.
 fn rest(now: Instant, rested_at: Instant, within_rate_at: Option<Instant>) -> Option<Duration> {
     let (worked, spare) = (
@@ -76,8 +103,10 @@ impl Compactors {
         self.wake.notify_all();
     }
 
-    /// Runs a pass to its end. False: the threads are to end.
-    fn finish(&self, mut pass: Pass, bytes_per_second: u64) -> Result<bool> {
+    /// Runs a pass of `log` to its end. `alone_at`: the news as of which no other log was due. False: the threads are to end.
+    fn finish(&self, log: &Log, mut pass: Pass, alone_at: Option<u64>) -> Result<bool> {
+        let (began_at, withholds) = (log.last_index(), log.compaction().withheld_below() > 0);
+        let mut backlog = Backlog::default();
         loop {
             let began = Instant::now();
             let (within_rate_at, mut rested_at) = (self.schedule.lock().within_rate_at, began);
@@ -92,7 +121,11 @@ impl Compactors {
                 return Ok(true);
             };
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            backlog.done += bytes;
+            backlog.appended = log.bytes_behind(began_at);
             let mut schedule = self.schedule.lock();
+            backlog.others_wait = withholds || alone_at != Some(schedule.news);
+            let bytes_per_second = backlog.rate(log.shared.options.compaction_bytes_per_second);
             let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
             let until = schedule.count(began, takes);
             while !schedule.stop && Instant::now() < until {
@@ -114,6 +147,7 @@ pub(crate) fn run(store: &Store) {
         let mut due = store.logs();
         due.retain(|log| log.compaction().is_due() && shared.poisoned().is_none());
         let (is_idle, mut has_worked) = (due.is_empty(), false);
+        let alone_at = (due.len() == 1).then_some(news);
         for log in due {
             let replica = log.spec().replica;
             if all.schedule.lock().failed.contains_key(&replica) {
@@ -121,7 +155,7 @@ pub(crate) fn run(store: &Store) {
             }
             match log
                 .begin_pass()
-                .map(|pass| all.finish(pass, shared.options.compaction_bytes_per_second))
+                .map(|pass| all.finish(&log, pass, alone_at))
             {
                 None | Some(Err(Error::Released { .. })) => {}
                 Some(Ok(true)) => has_worked = true,
@@ -174,6 +208,23 @@ mod tests {
             now = now.max(schedule.count(began, STEP_AT_THE_RATE));
         }
         ((now - start) / 100, longest)
+    }
+
+    #[test]
+    fn a_pass_takes_all_of_the_rate_where_half_would_fall_behind() {
+        let rate = |others_wait, appended, done| {
+            let backlog = Backlog {
+                others_wait,
+                appended,
+                done,
+            };
+            backlog.rate(64)
+        };
+        assert_eq!(rate(false, 0, 1_000), 32);
+        assert_eq!(rate(false, 100, 1_000), 32);
+        assert_eq!(rate(false, 250, 1_000), 64, "the log grows fast");
+        assert_eq!(rate(true, 0, 1_000), 64, "others wait");
+        assert_eq!(rate(false, 0, 32 * 301), 64, "it takes long");
     }
 
     #[test]
