@@ -334,7 +334,7 @@ sections! {
     compaction: CompactionSection {
         /// Memory for keys while partitions are compacted, 25 bytes for each; the threads share it. More keys take more passes.
         memory: ByteSize = ByteSize(128 * MIB), ByteSize(KIB) => ByteSize(64 * GIB);
-        /// Bytes a second that compaction reads and writes, all together.
+        /// Most bytes a second that compaction reads and writes, all together.
         rate: ByteSize = ByteSize(64 * MIB), ByteSize(MIB) => ByteSize(TIB);
         /// Partitions that are compacted at a time.
         threads: usize = 1, 1 => 64;
