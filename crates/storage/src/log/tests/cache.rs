@@ -51,3 +51,34 @@ fn a_follower_that_is_read_keeps_its_pages() {
     let [_, (_store, follower)] = replicated(|log| assert!(!is_cold(log, log.end_offset() - 1)));
     assert!(!is_cold(&follower, 0));
 }
+
+#[test]
+fn a_file_that_was_closed_for_being_idle_is_read_again() {
+    let opened = open(&FaultDisk::new(1));
+    let store = &opened.store;
+    let config = LogConfig {
+        segment_bytes: 64 << 10,
+        ..LogConfig::default()
+    };
+    let log = store.create_replica(spec(1), config).unwrap();
+    for number in 0..40 {
+        let value = format!("{number:5000}");
+        log.append_batch(3, &batch(&[&value], 1000, None), 5000)
+            .unwrap();
+        commit_all(store, &log);
+    }
+    store.checkpoint_now(false).unwrap();
+    while let Some(seal) = store.begin_seal() {
+        store.run_seal(seal).unwrap();
+    }
+    let all = values(&log, 0);
+    assert_eq!(all.len(), 40);
+    let held = log.read_blocking(&mut log.cursor(0), 1).unwrap();
+    let handles = &store.shared().handles;
+    assert!(handles.mapped() > 2);
+    handles.close_idle();
+    handles.close_idle();
+    assert_eq!(handles.mapped(), 1, "only the active file");
+    assert!(held[0].ends_with(b" 0\0"), "a reader keeps what it has");
+    assert_eq!(values(&log, 5), all[5..]);
+}
