@@ -95,7 +95,7 @@ impl<'a> Unpacked<'a> {
         Ok(())
     }
 
-    /// The batch with the records that stay. `judge` gets them as [`Unpacked::for_each_chunk`] gives them, and says it for each.
+    /// The batch with the records that stay. `judge` gets them as [`Unpacked::for_each_chunk`] gives them, and sets for each whether it stays.
     ///
     /// # Errors
     /// A record that is not well made; a codec's failure.
@@ -168,4 +168,35 @@ fn with_checksum(mut header: BatchHeader, mut bytes: Vec<u8>) -> Batch {
     header.batch_length = (bytes.len() - LENGTH_PREFIX_LEN) as i32;
     let header = finish(header, &mut bytes);
     Batch::from_parts(header, Bytes::from(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BatchBuilder;
+
+    #[test]
+    fn records_stay_or_go_on_both_sides_of_a_chunk_s_end() {
+        for count in [-1, 0, 1, 130].map(|more| RECORDS_AT_ONCE as i64 + more) {
+            let mut builder = BatchBuilder::new(Codec::Lz4, TimestampType::CreateTime);
+            for _ in 0..count {
+                builder.append(0, None, Some(b"value"), &[]).unwrap();
+            }
+            let batch = builder.build(None).unwrap();
+            let stays = |offset: &i64| offset % 3 != 1;
+            let left = Unpacked::of(batch.bytes())
+                .unwrap()
+                .retain(|records, stay| {
+                    for (record, stay) in records.iter().zip(stay) {
+                        *stay = stays(&record.offset);
+                    }
+                });
+            let Ok(Retained::Some(left)) = left else {
+                panic!("{count}: {left:?}");
+            };
+            let records = left.records(&Limits::default()).unwrap();
+            let offsets: Vec<_> = records.map(|one| one.unwrap().offset).collect();
+            assert_eq!(offsets, (0..count).filter(stays).collect::<Vec<_>>());
+        }
+    }
 }
