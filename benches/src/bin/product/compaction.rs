@@ -22,7 +22,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const DECIDED_WITHIN: Duration = Duration::from_secs(1);
 /// Turns of each broker that a median needs.
 const TURNS_MIN: usize = 6;
-/// The slices of a pass.
+/// How long the thread for comparison spins, and then sleeps: as long as a pass works between two rests.
 const SPIN: Duration = Duration::from_micros(500);
 
 #[derive(clap::Args)]
@@ -273,7 +273,7 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does `work` beside a thread that spins and sleeps in turns, about as a pass works and rests that takes all of the default rate.
+/// Does `work` beside a thread that spins half of the time. A pass at the whole default rate takes about as much processor time.
 fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
     let (running, ended) = std::sync::mpsc::channel::<()>();
     std::thread::scope(|scope| {

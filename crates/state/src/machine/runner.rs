@@ -12,8 +12,8 @@ const CHANGE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// No more inputs are taken while this many effects are held back.
 const EFFECTS_MAX: usize = 65_536;
-/// Bytes since the last image before a new one is due, at least. In a quiet partition they take months, and each start of those months may
-/// leave a file.
+/// Bytes since the last image before a new one is due, at least. Few, because each start may begin a file, and files are deleted only
+/// behind an image.
 const IMAGE_AFTER_BYTES: u64 = 128 << 10;
 /// And at least this many times the size of the last image.
 const IMAGE_FACTOR: u64 = 4;

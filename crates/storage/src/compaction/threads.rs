@@ -20,13 +20,13 @@ use crate::store::Store;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The pause of a log whose pass has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// Work between two rests, at least. With much shorter ones a virtual machine waits for its host.
+/// Work between two rests, at least. Much shorter slices raised the latency of other threads in a virtual machine.
 const SLICE: Duration = Duration::from_micros(500);
 /// A rest is as long as the work before it, up to this: longer work was mostly a wait for the disk.
 const REST_MAX: Duration = Duration::from_millis(1);
-/// A pass hurries when its log grows by more than this part of what it has read and written: a produced byte costs about four.
+/// A pass takes all of the rate when its log grows by more than this part of what it has read and written: a produced byte costs about four.
 const GROWTH_PART_MAX: u64 = 8;
-/// And after so many seconds at half the rate: the disk waits for the space, and `CompactionStuck` for the end.
+/// And after so many seconds at half the rate: a long pass holds disk space, and sets off the alert `CompactionStuck`.
 const HALF_RATE_SECONDS_MAX: u64 = 300;
 
 /// What the threads share.
@@ -71,7 +71,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// All of the rate where compaction would fall behind otherwise. The other half is worth more to producers.
+    /// All of the rate where compaction would fall behind otherwise; else half, which leaves more time to producers.
     fn rate(&self, bytes_per_second_max: u64) -> u64 {
         let half = bytes_per_second_max / 2;
         let is_long = self.done / HALF_RATE_SECONDS_MAX >= half;
