@@ -29,11 +29,11 @@ impl Table {
             next_producer_id: self.next_producer_id,
             next_replica_id: self.next_replica_id,
             requests: self
-                .request_order
+                .requests
                 .iter()
-                .map(|request| pb::AppliedRequest {
+                .map(|(request, concerned)| pb::AppliedRequest {
                     request_id: request.to_string(),
-                    topic_id: id_bytes(self.requests.get(request).copied().unwrap_or_default()),
+                    topic_id: id_bytes(concerned),
                 })
                 .collect(),
             tombstones: self.tombstones.keys().copied().collect(),
@@ -94,7 +94,7 @@ impl Table {
         }
         for request in &image.requests {
             let topic = topic_id(&request.topic_id).ok_or(Rejected::Malformed("topic id"))?;
-            table.remember(&request.request_id, topic);
+            table.requests.remember(&request.request_id, topic);
         }
         for operation in &image.operations {
             table.operations.push(operation_from(operation)?);

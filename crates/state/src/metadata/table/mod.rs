@@ -3,6 +3,7 @@
 //! - `topic`, `broker`, `operation` are the things it holds; `topics`, `replicas`, `brokers` are what commands do to them.
 //! - `access` is what commands do to users and their rights.
 //! - `recover` is how a partition goes on whose majority is lost for good, `generation` the same of the metadata.
+//! - `requests` are the ids of the newest commands.
 //! - `image` is the whole of it as one command.
 //!
 //! A command that does not fit (its topic is gone, its name taken) changes nothing and says so: proposals are checked
@@ -20,10 +21,11 @@ mod image;
 mod operation;
 mod recover;
 mod replicas;
+mod requests;
 mod topic;
 mod topics;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,12 +41,11 @@ pub use broker::{
 };
 pub use generation::Generation;
 pub use operation::{Ended, Operation, OperationKind, OperationResult, Operations, operation_to};
+pub use requests::REQUESTS_REMEMBERED;
 pub use topic::{Partition, Reassign, Recovery, Replica, Topic, recovery_to};
 
 use operation::operation_from;
-
-/// Request ids that are remembered, so that a retried change is applied once; the oldest is forgotten first.
-pub const REQUESTS_REMEMBERED: usize = 4096;
+use requests::Requests;
 
 /// Index of a command that has none yet: it is tried on a table that runs ahead of the log.
 pub const INDEX_UNKNOWN: u64 = 0;
@@ -82,8 +83,7 @@ pub struct Table {
     partitions: usize,
     next_producer_id: i64,
     next_replica_id: u64,
-    requests: HashMap<Arc<str>, Uuid>,
-    request_order: VecDeque<Arc<str>>,
+    requests: Requests,
     /// With the broker that has to carry each out.
     tombstones: BTreeMap<u64, i32>,
     epochs: Epochs,
@@ -246,7 +246,7 @@ impl Table {
 
     /// What an applied request concerned: a topic, or the operation it began; nil for neither.
     pub fn applied_request(&self, request: &str) -> Option<Uuid> {
-        self.requests.get(request).copied()
+        self.requests.get(request)
     }
 
     /// Replicas whose files may be deleted, with the broker that has them.
@@ -280,13 +280,13 @@ impl Table {
     /// [`Rejected`]; the table is as before.
     pub fn apply(&mut self, index: u64, command: &pb::MetadataCommand) -> Result<Effect, Rejected> {
         let request = command.request_id.as_str();
-        if !request.is_empty() && self.requests.contains_key(request) {
+        if !request.is_empty() && self.requests.get(request).is_some() {
             return Err(Rejected::AppliedBefore);
         }
         let command = command.command.as_ref().ok_or(Rejected::UnknownKind)?;
         let (effect, concerned) = self.dispatch(index, command)?;
         if !request.is_empty() {
-            self.remember(request, concerned);
+            self.requests.remember(request, concerned);
         }
         Ok(effect)
     }
@@ -387,17 +387,6 @@ impl Table {
                 (Effect::Replaced, Uuid::nil())
             }
         })
-    }
-
-    fn remember(&mut self, request: &str, concerned: Uuid) {
-        let request = Arc::<str>::from(request);
-        if self.request_order.len() == REQUESTS_REMEMBERED
-            && let Some(oldest) = self.request_order.pop_front()
-        {
-            self.requests.remove(&oldest);
-        }
-        self.request_order.push_back(request.clone());
-        self.requests.insert(request, concerned);
     }
 
     fn finish_operation(&mut self, finish: &pb::FinishOperation) -> Result<Uuid, Rejected> {

@@ -1,0 +1,99 @@
+//! The newest request ids, so that a retried change is applied once.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
+
+/// Request ids that are remembered; the oldest is forgotten first.
+pub const REQUESTS_REMEMBERED: usize = 4096;
+
+/// Equal exactly when the texts are.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum RequestId {
+    /// What the clients send. It takes no block of its own: thousands that are replaced one by one end up on as many pages of the heap.
+    Uuid(Uuid),
+    Other(Arc<str>),
+}
+
+impl From<&str> for RequestId {
+    fn from(text: &str) -> RequestId {
+        let is_as_printed =
+            text.len() == Hyphenated::LENGTH && !text.bytes().any(|byte| byte.is_ascii_uppercase());
+        match Uuid::try_parse(text) {
+            Ok(id) if is_as_printed => RequestId::Uuid(id),
+            _ => RequestId::Other(text.into()),
+        }
+    }
+}
+
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RequestId::Uuid(id) => id.hyphenated().fmt(f),
+            RequestId::Other(text) => text.fmt(f),
+        }
+    }
+}
+
+/// Applied requests, each with what it concerned.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Requests {
+    concerned: HashMap<RequestId, Uuid>,
+    /// Oldest first.
+    order: VecDeque<RequestId>,
+}
+
+impl Requests {
+    pub(super) fn get(&self, request: &str) -> Option<Uuid> {
+        self.concerned.get(&request.into()).copied()
+    }
+
+    pub(super) fn remember(&mut self, request: &str, concerned: Uuid) {
+        if self.order.len() == REQUESTS_REMEMBERED
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.concerned.remove(&oldest);
+        }
+        let request = RequestId::from(request);
+        self.order.push_back(request.clone());
+        self.concerned.insert(request, concerned);
+    }
+
+    /// Oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&RequestId, Uuid)> {
+        let concerned = |request| self.concerned.get(request).copied().unwrap_or_default();
+        self.order
+            .iter()
+            .map(move |request| (request, concerned(request)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_of_one_uuid_are_different_requests_and_stay_as_they_came() {
+        let id = Uuid::from_u128(0xabcdef << 64);
+        let texts = [
+            id.to_string(),
+            id.to_string().to_uppercase(),
+            id.simple().to_string(),
+            id.braced().to_string(),
+            id.urn().to_string(),
+            "x".repeat(Hyphenated::LENGTH),
+        ];
+        let mut requests = Requests::default();
+        for (text, number) in texts.iter().zip(1..) {
+            assert_eq!(requests.get(text), None, "{text}");
+            requests.remember(text, Uuid::from_u128(number));
+            assert_eq!(requests.get(text), Some(Uuid::from_u128(number)));
+        }
+        let told: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
+        assert_eq!(told, texts);
+        assert_eq!(RequestId::from(texts[0].as_str()), RequestId::Uuid(id));
+    }
+}
