@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use timberline_storage::free_memory;
+use mimalloc::MiMalloc;
+use timberline_storage::free_memory::{self, SplitAllocator, Trimmer};
 
 use crate::failure::Failure;
 
-/// Allocates less memory and faster than the system's under the broker's load of many short-lived buffers.
+/// mimalloc is faster than the system's allocator with many short-lived blocks, but keeps more memory around those of medium size.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 
 /// How long a thread of the blocking pool waits for more work. It returns its memory only by ending, and the threads take turns: with a
 /// longer time, an idle broker's jobs of each second keep a dozen of them alive.
@@ -26,12 +27,14 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
         .on_thread_park(free_memory::return_if_due)
         .build()
         .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;
+    let mut trimmer = Trimmer::default();
     let outcome = runtime.block_on(async {
         loop {
             if let Ok(outcome) = tokio::time::timeout(free_memory::RETURN_EVERY, &mut work).await {
                 return outcome;
             }
             free_memory::return_if_due();
+            trimmer.trim_if_due();
             // A task wakes threads of the runtime that sleep.
             tokio::spawn(async {});
         }

@@ -16,7 +16,6 @@
 //! adds it). All calls block; run them where blocking is allowed.
 
 pub mod fault;
-mod mapping;
 mod real;
 #[cfg(test)]
 mod tests;

@@ -3,14 +3,20 @@
 //! An allocator with pages for each thread lets only their owner release them, also when other threads have freed the blocks. So a
 //! thread that allocates much calls [`return_if_due`] in its loop, with no lock held, and wakes for that every [`RETURN_EVERY`].
 //!
-//! It is no allocator and frees nothing itself: the program names the function that does. Without one the call does nothing.
+//! The program names the function that does it; without one the call does nothing. Blocks of medium size, which a [`SplitAllocator`] takes
+//! from glibc, are returned for all threads at once, by a [`Trimmer`].
 
 use std::cell::Cell;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+pub use crate::system::allocator::SplitAllocator;
+
 /// Between two returns of one thread.
 pub const RETURN_EVERY: Duration = Duration::from_secs(2);
+
+/// The pause behind a trim, in times of what it took: its time grows with the number of free blocks, and other threads may wait for it.
+const TRIM_PAUSE_TIMES: u32 = 200;
 
 static RETURN: OnceLock<fn()> = OnceLock::new();
 
@@ -32,5 +38,22 @@ pub fn return_if_due() {
     {
         RETURNED_AT.set(Some(Instant::now()));
         function();
+    }
+}
+
+/// Returns the free memory that glibc has.
+#[derive(Debug, Default)]
+pub struct Trimmer {
+    next_at: Option<Instant>,
+}
+
+impl Trimmer {
+    /// Does it, unless the pause behind the last time still lasts.
+    pub fn trim_if_due(&mut self) {
+        let began = Instant::now();
+        if self.next_at.is_none_or(|at| at <= began) {
+            crate::system::allocator::trim();
+            self.next_at = Some(began + began.elapsed() * TRIM_PAUSE_TIMES);
+        }
     }
 }

@@ -12,7 +12,7 @@
 //! and tells which entries are durable; who may append, and what is committed, is its caller's. The format of every
 //! file is in `docs/storage-format.md`, the reasons are in `docs/architecture.md`.
 //!
-//! **Architecture invariant:** all disk access goes through [`disk::Disk`]; the only unsafe code is its mapping.
+//! **Architecture invariant:** all disk access goes through [`disk::Disk`]; the only unsafe code is in `system`.
 //! **Architecture invariant:** work on the disk is a value ([`Work`], [`Checkpoint`]) that threads run in the product
 //! and a seeded test runs in any order.
 #![deny(unsafe_code)]
@@ -54,6 +54,7 @@ mod shared;
 mod snapshot;
 mod spare;
 mod store;
+mod system;
 mod table;
 mod terms;
 mod trusted;

@@ -11,11 +11,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxFlags};
 use rustix::io::Errno;
 
-use super::mapping::{self, Mapping};
-use super::{DirEntry, DirLock, Disk, DiskFile, MappedFile, OpenMode};
+use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
+use crate::system::mapping::{self, Mapping};
 
 /// Buffers per `pwritev`: Linux's IOV_MAX.
 const MAX_IOV: usize = 1024;
@@ -324,6 +325,27 @@ impl DiskFile for RealFile {
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>> {
         Ok(Arc::new(Mapping::new(&self.file, len)?))
+    }
+}
+
+impl MappedFile for Mapping {
+    fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes {
+        let range = map_range(self.len(), from, len);
+        self.slice(range)
+    }
+
+    fn len(&self) -> u64 {
+        self.mapped_bytes() as u64
+    }
+
+    fn advise(&self, from: u64, len: usize, advice: MapAdvice) {
+        let advice = match advice {
+            MapAdvice::Normal => memmap2::Advice::Normal,
+            MapAdvice::Random => memmap2::Advice::Random,
+            MapAdvice::Sequential => memmap2::Advice::Sequential,
+            MapAdvice::WillNeed => memmap2::Advice::WillNeed,
+        };
+        self.hint(from, len, advice);
     }
 }
 

@@ -1,0 +1,159 @@
+//! An allocator that leaves blocks of medium size to glibc (ADR 0039).
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::ops::RangeInclusive;
+
+/// Sizes that go to glibc, bytes. mimalloc has a faster way for smaller blocks, and gives each larger one pages of its own.
+const MEDIUM: RangeInclusive<usize> = 1025..=80 << 10;
+
+/// Takes blocks of medium size from glibc, and all others from the allocator that it holds. With another C library it takes all from that one.
+#[derive(Debug)]
+pub struct SplitAllocator<A>(pub A);
+
+#[inline]
+fn is_medium(size: usize) -> bool {
+    cfg!(target_env = "gnu") && MEDIUM.contains(&size)
+}
+
+// SAFETY: each call goes to an allocator that keeps the contract itself. Which one depends on the size alone, and callers name a block's
+// size exactly as it was allocated, so a block always goes back to where it came from.
+unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's promises are passed on.
+        unsafe {
+            match is_medium(layout.size()) {
+                true => System.alloc(layout),
+                false => self.0.alloc(layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's promises are passed on.
+        unsafe {
+            match is_medium(layout.size()) {
+                true => System.alloc_zeroed(layout),
+                false => self.0.alloc_zeroed(layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the block is of this size, and so of this allocator.
+        unsafe {
+            match is_medium(layout.size()) {
+                true => System.dealloc(block, layout),
+                false => self.0.dealloc(block, layout),
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the block stays with its allocator where both sizes belong to that. Otherwise: the caller promises that the new size makes
+        // a layout, both blocks are live and distinct and have the bytes that are copied, and after a failure the old one is untouched.
+        unsafe {
+            match (is_medium(layout.size()), is_medium(size)) {
+                (true, true) => System.realloc(block, layout, size),
+                (false, false) => self.0.realloc(block, layout, size),
+                _ => {
+                    let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+                    if !moved.is_null() {
+                        moved.copy_from_nonoverlapping(block, layout.size().min(size));
+                        self.dealloc(block, layout);
+                    }
+                    moved
+                }
+            }
+        }
+    }
+}
+
+/// Has glibc return the free pages between its blocks, for all threads. Those that allocate meanwhile may wait.
+pub(crate) fn trim() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes no pointers, and glibc's own locks.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// On both sides of both bounds.
+    const SIZES: [usize; 6] = [1, 1024, 1025, 80 << 10, (80 << 10) + 1, 1 << 20];
+
+    /// Knows its blocks, and takes back no others.
+    #[derive(Default)]
+    struct Ledger {
+        blocks: RefCell<BTreeMap<usize, Layout>>,
+        is_full: Cell<bool>,
+    }
+
+    // SAFETY: the blocks are the system's.
+    unsafe impl GlobalAlloc for Ledger {
+        unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+            if self.is_full.get() {
+                return std::ptr::null_mut();
+            }
+            // SAFETY: the caller's promises are passed on.
+            let block = unsafe { System.alloc(layout) };
+            self.blocks.borrow_mut().insert(block.addr(), layout);
+            block
+        }
+
+        unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+            assert_eq!(self.blocks.borrow_mut().remove(&block.addr()), Some(layout));
+            // SAFETY: it was allocated above, with this layout.
+            unsafe { System.dealloc(block, layout) }
+        }
+    }
+
+    #[test]
+    fn a_block_keeps_its_bytes_and_goes_back_to_its_allocator() {
+        let split = SplitAllocator(Ledger::default());
+        let is_inner = |block: *mut u8| split.0.blocks.borrow().contains_key(&block.addr());
+        let pairs = SIZES.iter().flat_map(|from| SIZES.map(|to| (*from, to)));
+        for ((from, to), align) in pairs.flat_map(|pair| [(pair, 1), (pair, 4096)]) {
+            let layout = |size| Layout::from_size_align(size, align).unwrap();
+            let bytes: Vec<u8> = (0..from).map(|at| (at % 251) as u8).collect();
+            let kept = from.min(to);
+            // SAFETY: no size is 0, and a block is used within its size while it lives.
+            unsafe {
+                let block = split.alloc_zeroed(layout(from));
+                assert_eq!(is_inner(block), !is_medium(from));
+                assert!(std::slice::from_raw_parts(block, from) == vec![0; from]);
+                block.copy_from(bytes.as_ptr(), from);
+                let block = split.realloc(block, layout(from), to);
+                assert_eq!((is_inner(block), block.addr() % align), (!is_medium(to), 0));
+                trim();
+                assert!(std::slice::from_raw_parts(block, kept) == &bytes[..kept]);
+                split.dealloc(block, layout(to));
+            }
+            assert!(split.0.blocks.borrow().is_empty(), "{from} to {to}");
+        }
+    }
+
+    #[test]
+    fn a_block_that_cannot_move_stays() {
+        let split = SplitAllocator(Ledger::default());
+        let layout = Layout::new::<[u8; 2048]>();
+        // SAFETY: the block is used within its size, and freed once.
+        unsafe {
+            let block = split.alloc(layout);
+            block.write_bytes(7, layout.size());
+            split.0.is_full.set(true);
+            assert!(split.realloc(block, layout, 1 << 20).is_null());
+            assert_eq!(block.cast::<[u8; 2048]>().read(), [7; 2048]);
+            split.dealloc(block, layout);
+        }
+    }
+}
