@@ -236,6 +236,9 @@ impl World {
         self.confirm(broker);
         self.housekeep(broker)?;
         self.compact(broker)?;
+        if self.settings.reuse {
+            self.watch_reuse(broker)?;
+        }
         let at = &self.brokers[broker];
         let Some(running) = &at.running else {
             return Ok(());

@@ -18,7 +18,7 @@
 //! network (`transfer`).
 //!
 //! What brokers make of the cluster's metadata, and damage at rest, have histories of their own: `metadata`. So have disks that are lost and put
-//! back, `disks`, wall clocks that jump, `clocks`, networks that are slower than the load, `links`, `transactions`, and `compaction`.
+//! back, `disks`, wall clocks that jump, `clocks`, networks that are slower than the load, `links`, `transactions`, `compaction`, and the `reuse` of segments.
 
 mod ahead;
 mod broker;
@@ -41,6 +41,7 @@ mod profile;
 mod pull;
 mod regressions;
 mod replicas;
+mod reuse;
 mod stats;
 mod transactions;
 mod transfer;

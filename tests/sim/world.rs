@@ -22,6 +22,7 @@ use crate::clients::Producer;
 use crate::compaction::Compaction;
 use crate::network::Network;
 use crate::profile::Profile;
+use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
 use crate::transactions::{Mistake, Step, Transactions};
 use crate::transfer::Parcel;
@@ -53,6 +54,8 @@ pub(crate) struct Settings {
     pub(crate) transactions: bool,
     /// Records have keys, and all groups are compacted.
     pub(crate) compaction: bool,
+    /// All groups are of one topic, and reuse each other's segments.
+    pub(crate) reuse: bool,
     /// Keep the trace.
     pub(crate) words: bool,
 }
@@ -165,6 +168,7 @@ pub(crate) struct World {
     pub(crate) requests: u64,
     pub(crate) transactions: Transactions,
     pub(crate) compaction: Compaction,
+    pub(crate) reuse: ReuseWatches,
     pub(crate) network: Network,
     pub(crate) checker: Checker,
     pub(crate) stats: Stats,
@@ -205,7 +209,7 @@ impl World {
     fn new(seed: u64, settings: &Settings) -> World {
         let mut rng = Rng::new(seed);
         let mut profile = Profile::of(&mut rng);
-        if seed % 4 == 3 {
+        if seed % 4 == 3 || settings.reuse {
             profile.store.pool_bytes = 128 << 10;
             profile.store.pool_step_bytes = 2 << 10;
             profile.store.follower_cache_bytes = Some(1 << 10);
@@ -221,6 +225,12 @@ impl World {
                 .for_each(|group| group.trims = false);
             // They take longer than a batch.
             profile.fault_ms *= 2;
+        }
+        if settings.reuse {
+            profile.segment_bytes = 16 << 10;
+            for group in &mut profile.groups {
+                group.trims = true;
+            }
         }
         if settings.compaction {
             profile.store.compaction_memory_bytes = rng.pick(&[200, 1 << 20]);
@@ -246,6 +256,7 @@ impl World {
             requests: 0,
             transactions: Transactions::new(seed, settings),
             compaction: Compaction::default(),
+            reuse: ReuseWatches::default(),
             network: Network::default(),
             checker: Checker::default(),
             stats: Stats::default(),
@@ -256,7 +267,8 @@ impl World {
 
     fn history(&mut self) -> Check {
         for at in 0..self.profile.groups.len() {
-            let spec = (Uuid::from_u128(7 + at as u128), at as u32);
+            let topic = if self.settings.reuse { 0 } else { at };
+            let spec = (Uuid::from_u128(7 + topic as u128), at as u32);
             let tag = chain_seed(spec.0, spec.1);
             self.checker.found(at, tag);
             self.checker.history(at).compacted = self.settings.compaction.then(Default::default);

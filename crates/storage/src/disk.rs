@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use fault::FaultDisk;
+pub use fault::{FaultDisk, HeldSlices};
 pub use real::RealDisk;
 
 /// The unit, in bytes, that a power loss leaves either old or new.

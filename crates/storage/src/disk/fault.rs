@@ -38,6 +38,27 @@ const MAX_FILE_LEN: u64 = i64::MAX as u64;
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
     world: Arc<Mutex<World>>,
+    /// While [`FaultDisk::hold_slices`] runs.
+    holding: Arc<Mutex<Option<HeldSlices>>>,
+}
+
+/// Slices that keep their maps alive, as those of a real disk do.
+#[derive(Debug, Default)]
+pub struct HeldSlices(Vec<(Arc<FaultMap>, u64, Bytes)>);
+
+impl HeldSlices {
+    /// Whether the files still have these bytes; true also once the process has died. A real slice shows what is written to its file.
+    #[must_use]
+    pub fn is_unchanged(&self) -> bool {
+        self.0.iter().all(|(map, from, was)| {
+            let mut bytes = vec![0; was.len()];
+            let read = map.handle.with(|world, ino| {
+                world.tree.file(ino)?.read(*from, &mut bytes, View::Cache);
+                Ok(())
+            });
+            read.is_err() || *was == bytes
+        })
+    }
 }
 
 impl FaultDisk {
@@ -46,6 +67,7 @@ impl FaultDisk {
     pub fn new(seed: u64) -> Self {
         Self {
             world: Arc::new(Mutex::new(World::new(seed))),
+            holding: Arc::default(),
         }
     }
 
@@ -55,7 +77,16 @@ impl FaultDisk {
     pub fn fork(&self, seed: u64) -> Self {
         Self {
             world: Arc::new(Mutex::new(self.world.lock().fork(seed))),
+            holding: Arc::default(),
         }
+    }
+
+    /// Holds the slices that are taken from maps during `read`. Other slices are copies that hold nothing.
+    #[must_use]
+    pub fn hold_slices(&self, read: impl FnOnce()) -> HeldSlices {
+        *self.holding.lock() = Some(HeldSlices::default());
+        read();
+        self.holding.lock().take().unwrap_or_default()
     }
 
     /// Lets `ops` more operations pass (a sector written, begin, middle and end of a sync, a change of a directory,
@@ -434,7 +465,11 @@ impl MappedFile for FaultMap {
             // The process is dead and cannot look; what still runs of it gets zeros.
             Err(_) => bytes.fill(0),
         }
-        Bytes::from(bytes)
+        let bytes = Bytes::from(bytes);
+        if let Some(held) = &mut *self.handle.disk.holding.lock() {
+            held.0.push((Arc::clone(&self), from, bytes.clone()));
+        }
+        bytes
     }
 
     fn len(&self) -> u64 {

@@ -1,0 +1,155 @@
+//! Histories in which deleted segments become new ones: all groups are partitions of one topic that retains little, so files go from log to
+//! log.
+//!
+//! **Checked**, beside all that other histories are checked for. What a slow reader holds does not change. And behind each reuse a copy of the
+//! disk loses its tables and its journal, so that recovery has only the frames to go by: it must find no damage in the logs that have grown.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+
+use timberline_storage::bugs::Bug;
+use timberline_storage::disk::HeldSlices;
+use timberline_storage::{Log, ReplicaId, Result, Store};
+
+use crate::broker::DIR;
+use crate::checker::{Check, ensure};
+use crate::world::{self, Planted, Settings, World};
+
+/// Histories of a plain test run, and within which a planted mistake must be found.
+const SEEDS: u64 = 16;
+/// How long a slow reader holds what it has read, and the time between two of them at one broker, ms.
+const HELD_MS: u64 = 6_000;
+const READ_EVERY_MS: u64 = 3_000;
+
+/// What is watched in one life of a broker.
+#[derive(Default)]
+pub(crate) struct ReuseWatch {
+    life: u64,
+    /// With the time of the read; oldest first.
+    held: VecDeque<(u64, HeldSlices)>,
+    /// At the last look: files that it had reused, and where its logs ended.
+    reused: u64,
+    ends: BTreeMap<ReplicaId, u64>,
+}
+
+/// By broker.
+pub(crate) type ReuseWatches = BTreeMap<usize, ReuseWatch>;
+
+/// Reads all that a log has, committed or not.
+fn read_through(log: &Arc<Log>) -> Result<()> {
+    log.commit_to(log.last_index());
+    let mut cursor = log.cursor(log.log_start());
+    while !log.read_blocking(&mut cursor, 1 << 20)?.is_empty() {}
+    Ok(())
+}
+
+impl World {
+    /// Part of a broker's upkeep.
+    pub(crate) fn watch_reuse(&mut self, broker: usize) -> Check {
+        let at = &self.brokers[broker];
+        let watch = self.reuse.entry(broker).or_default();
+        if watch.life != at.life {
+            *watch = ReuseWatch {
+                life: at.life,
+                ..ReuseWatch::default()
+            };
+        }
+        // After a failed sync the cache may show other bytes than it did.
+        let (Some(running), 0, false) = (&at.running, at.failures(), self.calm) else {
+            watch.held.clear();
+            return Ok(());
+        };
+        for (since, held) in &watch.held {
+            ensure!(
+                held.is_unchanged(),
+                "b{broker}: bytes have changed that a reader has held since {since}"
+            );
+        }
+        watch.held.retain(|(since, _)| self.now < since + HELD_MS);
+        let logs = running.store.logs();
+        let newest = watch.held.back();
+        if !logs.is_empty() && newest.is_none_or(|(since, _)| self.now >= since + READ_EVERY_MS) {
+            let log = &logs[self.rng.below(logs.len() as u64) as usize];
+            let held = at.disk.hold_slices(|| {
+                // What fails is the business of the other readers.
+                let _ = log.read_blocking(&mut log.cursor(log.log_start()), 2_000);
+            });
+            watch.held.push_back((self.now, held));
+        }
+        // A log that was not written since a power loss may end in torn frames of its own, which pass for damage without the tables.
+        let mut grown = Vec::new();
+        for log in &logs {
+            let (replica, end) = (log.spec().replica, log.last_index());
+            if watch.ends.insert(replica, end).is_some_and(|was| was < end) {
+                grown.push(replica);
+            }
+        }
+        let reused = running.store.stats().reused_segments;
+        match std::mem::replace(&mut watch.reused, reused) < reused {
+            true => self.recover_from_frames(broker, &grown),
+            false => Ok(()),
+        }
+    }
+
+    fn recover_from_frames(&self, broker: usize, replicas: &[ReplicaId]) -> Check {
+        let at = &self.brokers[broker];
+        let disk = at.disk.fork(self.now);
+        disk.forget_planned();
+        disk.set_capacity(None);
+        disk.kill();
+        for name in ["table.0", "table.1", "journal"] {
+            let deleted = disk.delete_outside(&Path::new(DIR).join(name));
+            deleted.map_err(|error| format!("b{broker}: {name}: {error}"))?;
+        }
+        let opened = Store::open(Arc::new(disk), Path::new(DIR), at.options.clone());
+        let opened = opened.map_err(|error| format!("b{broker} without tables: {error}"))?;
+        for &replica in replicas {
+            let log = opened.store.log(replica);
+            let log = log.ok_or_else(|| format!("{replica} is gone without tables"))?;
+            read_through(&log).map_err(|error| format!("{replica} without tables: {error}"))?;
+        }
+        Ok(())
+    }
+}
+
+fn settings(bug: Option<Bug>) -> Settings {
+    Settings {
+        reuse: true,
+        planted: bug.map(Planted::Storage),
+        ..Settings::default()
+    }
+}
+
+#[test]
+fn histories() {
+    if let Some(seed) = crate::env("SIM_SEED") {
+        return crate::run_one(seed, settings(None));
+    }
+    let from = crate::env("SIM_FROM").unwrap_or(0);
+    let seeds = from..from + crate::env("SIM_SEEDS").unwrap_or(SEEDS);
+    let (mut reused, mut failures) = (0, Vec::new());
+    let run = |seed| (seed, world::run(seed, &settings(None)));
+    for (seed, outcome) in crate::on_all_threads(seeds, run) {
+        reused += outcome.stats.reused_segments;
+        let failure = outcome.failure;
+        failures.extend(failure.map(|why| format!("seed {seed}: {why:.600}")));
+    }
+    eprintln!("{reused} files were reused");
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert!(reused > 0);
+}
+
+#[test]
+fn planted_mistakes_are_found() {
+    for (bug, shows_as) in [
+        (Bug::ReuseHeld, "a reader has held"),
+        (Bug::ReuseAhead, "without tables"),
+    ] {
+        let fails = |seed| Some((seed, world::run(seed, &settings(Some(bug))).failure?));
+        let found = (0..SEEDS).find_map(fails);
+        let (seed, how) = found.unwrap_or_else(|| panic!("{bug:?} is missed"));
+        eprintln!("  {bug:?}: seed {seed}: {how:.160}");
+        assert!(how.contains(shows_as), "{bug:?}: seed {seed}: {how}");
+    }
+}
