@@ -10,6 +10,9 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::raft_storage::conf_state;
 
+/// Entries for which the library keeps room between two turns. A replica that catches up gets thousands at once.
+const ENTRIES_KEPT: usize = 32;
+
 impl<S: LogStore> Group<S> {
     /// Works off what is ready: hard state and entries go to the log, messages and reads to `out`. Returns whether the
     /// commit index rose.
@@ -38,6 +41,8 @@ impl<S: LogStore> Group<S> {
             }
             out.close_after = out.close_after.max(wanted);
             group.incoming.clear();
+            let unstable = &mut group.raw.raft.raft_log.unstable;
+            unstable.entries.shrink_to(ENTRIES_KEPT);
             group.retime();
             Ok(())
         });
