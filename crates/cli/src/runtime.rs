@@ -21,13 +21,13 @@ const BLOCKING_THREAD_KEPT: Duration = Duration::from_millis(500);
 pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     // Not forced: that would also return what a busy program is about to use again.
     free_memory::return_by(|| mimalloc::collect(false));
+    let mut trimmer = Trimmer::before_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_keep_alive(BLOCKING_THREAD_KEPT)
         .on_thread_park(free_memory::return_if_due)
         .build()
         .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;
-    let mut trimmer = Trimmer::default();
     let outcome = runtime.block_on(async {
         loop {
             if let Ok(outcome) = tokio::time::timeout(free_memory::RETURN_EVERY, &mut work).await {

@@ -10,6 +10,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use crate::system::allocator;
 pub use crate::system::allocator::SplitAllocator;
 
 /// Between two returns of one thread.
@@ -42,17 +43,24 @@ pub fn return_if_due() {
 }
 
 /// Returns the free memory that glibc has.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Trimmer {
     next_at: Option<Instant>,
 }
 
 impl Trimmer {
+    /// To be made before threads start: it limits glibc to one arena for each core instead of eight. No trim returns the free end of an arena.
+    pub fn before_threads() -> Trimmer {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        allocator::limit_arenas(cores);
+        Trimmer { next_at: None }
+    }
+
     /// Does it, unless the pause behind the last time still lasts.
     pub fn trim_if_due(&mut self) {
         let began = Instant::now();
         if self.next_at.is_none_or(|at| at <= began) {
-            crate::system::allocator::trim();
+            allocator::trim();
             self.next_at = Some(began + began.elapsed() * TRIM_PAUSE_TIMES);
         }
     }

@@ -72,6 +72,17 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
     }
 }
 
+/// Has threads share so many of glibc's heaps (arenas). It must come before they allocate.
+pub(crate) fn limit_arenas(count: usize) {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes no pointers, and glibc's own locks. A refusal changes nothing.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, count.try_into().unwrap_or(i32::MAX));
+    }
+    #[cfg(not(target_env = "gnu"))]
+    let _ = count;
+}
+
 /// Has glibc return the free pages between its blocks, for all threads. Those that allocate meanwhile may wait.
 pub(crate) fn trim() {
     #[cfg(target_env = "gnu")]
