@@ -1,4 +1,6 @@
 //! An allocator that leaves blocks of medium size to glibc (ADR 0039).
+//!
+//! Invariant: the size of a block alone says which allocator has it. Not here: when free memory is returned (`free_memory`).
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ops::RangeInclusive;
