@@ -1,6 +1,6 @@
 //! Groups go on here where they are at the source.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -28,7 +28,8 @@ const NAME_CHARS_MAX: usize = 60;
 /// Positions that were stored here, and what was said of groups.
 #[derive(Default)]
 pub(crate) struct Groups {
-    stored: HashMap<(String, Arc<str>, i32), Stored>,
+    /// A tree, because a hash table would keep the size that it had with most groups.
+    stored: BTreeMap<(String, Arc<str>, i32), Stored>,
     told: BTreeSet<String>,
     /// Groups that can't be here.
     barred: BTreeSet<String>,
