@@ -48,7 +48,15 @@ impl Groups {
         }
         if self.sweep.left.is_empty() {
             self.sweep.left = Vec::new();
+            self.shrink();
         }
+    }
+
+    /// Gives back the memory of groups and members that are gone: a table keeps the largest size that it had.
+    fn shrink(&mut self) {
+        self.groups.shrink_to(2 * self.groups.len());
+        self.links.shrink_to(2 * self.links.len());
+        self.timers.shrink();
     }
 
     /// Forgets a group, with all that it had.

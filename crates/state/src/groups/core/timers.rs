@@ -24,6 +24,10 @@ impl Timers {
         Some((group, slot))
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.0.shrink_to(2 * self.0.len());
+    }
+
     pub(super) fn next_ms(&self) -> Option<u64> {
         self.0.peek().map(|Reverse((at, ..))| *at)
     }

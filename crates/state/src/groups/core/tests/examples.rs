@@ -414,6 +414,19 @@ fn offsets_are_moved_deleted_and_expire() {
 }
 
 #[test]
+fn groups_that_have_expired_leave_no_room_behind() {
+    let mut world = world();
+    for number in 0..200 {
+        let group = format!("once-{number}");
+        let committed = world.commit_as(&group, None, vec![item(tp(1, 0), 10)]);
+        assert_eq!(committed, Ok(vec![None]));
+    }
+    assert!(world.core.groups.capacity() >= 200);
+    world.pass(8 * 86_400_000);
+    assert_eq!((world.core.count(), world.core.groups.capacity()), (0, 0));
+}
+
+#[test]
 fn a_clock_that_was_wrong_expires_nobody_and_keeps_nothing_for_ever() {
     const DAY: u64 = 86_400_000;
     let mut world = world();
