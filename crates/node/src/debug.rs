@@ -48,14 +48,17 @@ impl io::Write for LogTail {
     }
 }
 
+/// Makes room first: a queue that once held more would keep twice the memory, and use all of it in turn.
 fn keep(log: &mut VecDeque<u8>, bytes: &[u8]) {
-    log.extend(bytes);
-    if log.len() <= LOG_BYTES_MAX {
+    if bytes.len() > LOG_BYTES_MAX {
         return;
     }
-    let over = log.len() - LOG_BYTES_MAX;
-    let line_end = log.iter().skip(over).position(|byte| *byte == b'\n');
-    log.drain(..line_end.map_or(log.len(), |at| over + at + 1));
+    if let Some(over @ 1..) = (log.len() + bytes.len()).checked_sub(LOG_BYTES_MAX) {
+        let line_end = log.iter().skip(over - 1).position(|byte| *byte == b'\n');
+        log.drain(..line_end.map_or(log.len(), |at| over + at));
+    }
+    log.reserve_exact(LOG_BYTES_MAX - log.len());
+    log.extend(bytes);
 }
 
 /// The lines that are kept.
@@ -135,9 +138,9 @@ mod tests {
         let text = String::from_utf8(log.iter().copied().collect()).unwrap();
         assert!(text.lines().all(|line| line.len() == 999));
         assert!(text.lines().last().unwrap().starts_with("0999"));
-        // A line that is longer than all that is kept goes as a whole.
+        // A line that is longer than all that is kept is left out.
         keep(&mut log, &[b'y'; 2 * LOG_BYTES_MAX]);
-        assert!(log.is_empty());
+        assert_eq!((log.len(), log.capacity()), (text.len(), LOG_BYTES_MAX));
     }
 
     #[test]
