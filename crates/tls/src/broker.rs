@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
@@ -234,6 +234,11 @@ impl Loaded {
                 .with_single_cert(chain.clone(), key)
                 .map_err(|error| unusable(&error))?;
             config.alpn_protocols = purpose.protocols();
+            if purpose == Purpose::Peer {
+                // Brokers connect after a restart, when they have no session to resume: each that is kept would hold a chain for nobody.
+                config.session_storage = Arc::new(NoServerSessionStorage {});
+                config.send_tls13_tickets = 0;
+            }
             Ok::<_, Error>(Arc::new(config))
         };
         let [grpc, kafka, http, peer] = Purpose::ALL.map(server);
@@ -314,6 +319,11 @@ mod tests {
         });
         let tls = tls.unwrap();
         assert!(tls.objection().is_none() && !tls.reload().unwrap());
+        let keeps_sessions = |purpose: Purpose| {
+            let server = &tls.loaded.load().servers[purpose as usize];
+            server.session_storage.can_cache()
+        };
+        assert!(keeps_sessions(Purpose::Kafka) && !keeps_sessions(Purpose::Peer));
         let until = tls.valid_until_s();
         for (host, year) in [("broker.example", 2001), ("other.example", 2100)] {
             issue(host, year);
