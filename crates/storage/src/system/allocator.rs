@@ -17,6 +17,52 @@ fn is_medium(size: usize) -> bool {
     cfg!(target_env = "gnu") && MEDIUM.contains(&size)
 }
 
+/// What `malloc` aligns its blocks to, at least, bytes.
+const MALLOC_ALIGN: usize = 2 * size_of::<usize>();
+
+/// glibc, by `malloc` and `free` alone. `realloc` and `posix_memalign` cut small pieces off a block and leave them in the thread's cache.
+/// Since small blocks come from elsewhere nobody would take them again, and each would keep its page from being returned.
+struct Glibc;
+
+impl Glibc {
+    /// What is asked for in place of a layout that `malloc` does not align: room to move the block up, with the distance before it.
+    fn padded(layout: Layout) -> Option<Layout> {
+        Layout::from_size_align(layout.size().checked_add(layout.align())?, MALLOC_ALIGN).ok()
+    }
+}
+
+// SAFETY: blocks are the system's. A padded one is moved up by `MALLOC_ALIGN` to `align` bytes, so it has room for its size, and for the
+// distance in an aligned word before it. `dealloc` gets the same layout, so it reads that word for just those blocks.
+unsafe impl GlobalAlloc for Glibc {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: see above; no size is 0.
+        unsafe {
+            if layout.align() <= MALLOC_ALIGN {
+                return System.alloc(layout);
+            }
+            let whole = Glibc::padded(layout).map(|padded| System.alloc(padded));
+            let Some(whole) = whole.filter(|whole| !whole.is_null()) else {
+                return std::ptr::null_mut();
+            };
+            let distance = layout.align() - whole.addr() % layout.align();
+            let block = whole.add(distance);
+            block.cast::<usize>().sub(1).write(distance);
+            block
+        }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: see above.
+        unsafe {
+            if layout.align() <= MALLOC_ALIGN {
+                System.dealloc(block, layout);
+            } else if let Some(padded) = Glibc::padded(layout) {
+                System.dealloc(block.sub(block.cast::<usize>().sub(1).read()), padded);
+            }
+        }
+    }
+}
+
 // SAFETY: each call goes to an allocator that keeps the contract itself. Which one depends on the size alone, and callers name a block's
 // size exactly as it was allocated, so a block always goes back to where it came from.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
@@ -25,7 +71,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match is_medium(layout.size()) {
-                true => System.alloc(layout),
+                true => Glibc.alloc(layout),
                 false => self.0.alloc(layout),
             }
         }
@@ -36,7 +82,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
         // SAFETY: the caller's promises are passed on.
         unsafe {
             match is_medium(layout.size()) {
-                true => System.alloc_zeroed(layout),
+                true => Glibc.alloc_zeroed(layout),
                 false => self.0.alloc_zeroed(layout),
             }
         }
@@ -47,7 +93,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
         // SAFETY: the block is of this size, and so of this allocator.
         unsafe {
             match is_medium(layout.size()) {
-                true => System.dealloc(block, layout),
+                true => Glibc.dealloc(block, layout),
                 false => self.0.dealloc(block, layout),
             }
         }
@@ -55,21 +101,18 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the block stays with its allocator where both sizes belong to that. Otherwise: the caller promises that the new size makes
-        // a layout, both blocks are live and distinct and have the bytes that are copied, and after a failure the old one is untouched.
+        // SAFETY: the block stays with the inner allocator where both sizes belong to that. Otherwise: the caller promises that the new size
+        // makes a layout, both blocks are live and distinct and have the bytes that are copied, and after a failure the old one is untouched.
         unsafe {
-            match (is_medium(layout.size()), is_medium(size)) {
-                (true, true) => System.realloc(block, layout, size),
-                (false, false) => self.0.realloc(block, layout, size),
-                _ => {
-                    let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
-                    if !moved.is_null() {
-                        moved.copy_from_nonoverlapping(block, layout.size().min(size));
-                        self.dealloc(block, layout);
-                    }
-                    moved
-                }
+            if !is_medium(layout.size()) && !is_medium(size) {
+                return self.0.realloc(block, layout, size);
             }
+            let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+            if !moved.is_null() {
+                moved.copy_from_nonoverlapping(block, layout.size().min(size));
+                self.dealloc(block, layout);
+            }
+            moved
         }
     }
 }
@@ -135,7 +178,9 @@ mod tests {
         let split = SplitAllocator(Ledger::default());
         let is_inner = |block: *mut u8| split.0.blocks.borrow().contains_key(&block.addr());
         let pairs = SIZES.iter().flat_map(|from| SIZES.map(|to| (*from, to)));
-        for ((from, to), align) in pairs.flat_map(|pair| [(pair, 1), (pair, 4096)]) {
+        for ((from, to), align) in
+            pairs.flat_map(|pair| [1, 16, 32, 128, 4096].map(|align| (pair, align)))
+        {
             let layout = |size| Layout::from_size_align(size, align).unwrap();
             let bytes: Vec<u8> = (0..from).map(|at| (at % 251) as u8).collect();
             let kept = from.min(to);
