@@ -217,19 +217,21 @@ impl ClientOptions {
 
 /// Bytes of a batch, if nobody says otherwise.
 const BATCH_BYTES: usize = 256 << 10;
-/// They grow with the distance up to this; topics take no larger ones by default.
-const BATCH_BYTES_FAR: usize = 1 << 20;
+/// They grow with the distance and the rate up to this; topics take no larger ones by default.
+const BATCH_BYTES_GROWN: usize = 1 << 20;
 /// What batches of one partition are to carry over any distance.
 const BYTES_PER_SECOND: f64 = 100e6;
+/// A batch grows to what its broker acknowledges in this time: a record of another partition waits no longer behind it.
+const BATCH_TIME: Duration = Duration::from_millis(10);
 
 /// How a producer batches, retries and gives up.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ProducerOptions {
     /// A batch is sent when it has this many bytes, before compression. A larger record goes alone. Default 256 KiB, and up to 1 MiB
-    /// where the leader is so far away that smaller ones would not fill the connection.
+    /// where the leader is so far away that smaller ones would not fill the connection, or acknowledges more than 26 MB/s.
     pub batch_bytes: usize,
-    /// Longest wait of a record for company. 0: sent as soon as a batch may be in flight. Default 5 ms.
+    /// How long a record waits for company; longer while its partition awaits an answer. Default 5 ms.
     pub linger: Duration,
     /// Unacknowledged batches per partition, 1 to 5. Default 5.
     pub max_in_flight_per_partition: usize,
@@ -291,15 +293,21 @@ impl ProducerOptions {
         retry_backoff_max: Duration,
     }
 
-    /// Bytes of a batch where an acknowledgement takes so long: as many as the connection carries meanwhile, by those in flight together.
-    /// Who chose a size gets that.
-    pub(crate) fn batch_bytes_over(&self, round_trip: Duration) -> usize {
+    /// Bytes of a batch for a leader whose quickest answer takes so long, and that acknowledges so much (ADR 0040). A size that the
+    /// application chose stays.
+    pub(crate) fn batch_bytes_for(&self, round_trip: Duration, bytes_per_second: f64) -> usize {
         if self.batch_bytes != BATCH_BYTES {
             return self.batch_bytes;
         }
         let carried = BYTES_PER_SECOND * round_trip.as_secs_f64();
-        let each = carried as usize / self.max_in_flight_per_partition;
-        each.min(BATCH_BYTES_FAR)
+        let for_distance = carried as usize / self.max_in_flight_per_partition;
+        // A topic may refuse a larger batch, and without sequences others would overtake it.
+        let for_rate = match self.idempotent {
+            true => (bytes_per_second * BATCH_TIME.as_secs_f64()) as usize,
+            false => 0,
+        };
+        (for_distance.max(for_rate))
+            .min(BATCH_BYTES_GROWN)
             .min(self.buffer_bytes / 8)
             .max(self.batch_bytes)
     }
@@ -459,15 +467,27 @@ mod tests {
     #[test]
     fn batches_grow_with_the_distance_unless_a_size_was_chosen() {
         let over =
-            |options: &ProducerOptions, ms| options.batch_bytes_over(Duration::from_millis(ms));
+            |options: &ProducerOptions, ms| options.batch_bytes_for(Duration::from_millis(ms), 0.0);
         let options = ProducerOptions::default();
         assert_eq!([0, 2, 12].map(|ms| over(&options, ms)), [BATCH_BYTES; 3]);
         assert_eq!(over(&options, 30), 600_000);
-        assert_eq!(over(&options, 10_000), BATCH_BYTES_FAR);
+        assert_eq!(over(&options, 10_000), BATCH_BYTES_GROWN);
         assert_eq!(
             over(&options.clone().buffer_bytes(4usize << 20), 100),
             512 << 10
         );
         assert_eq!(over(&options.batch_bytes(16usize << 10), 100), 16 << 10);
+    }
+
+    #[test]
+    fn batches_grow_with_the_rate_where_none_can_be_overtaken() {
+        let at = |options: &ProducerOptions, rate| options.batch_bytes_for(Duration::ZERO, rate);
+        let options = ProducerOptions::default();
+        assert_eq!(
+            [12e6, 60e6, 500e6].map(|rate| at(&options, rate)),
+            [BATCH_BYTES, 600_000, BATCH_BYTES_GROWN]
+        );
+        assert_eq!(at(&options.clone().idempotent(false), 500e6), BATCH_BYTES);
+        assert_eq!(at(&options.batch_bytes(16usize << 10), 500e6), 16 << 10);
     }
 }

@@ -51,8 +51,8 @@ pub(crate) struct Partition {
     unstuck: AtomicBool,
     /// Its leader is known, and not out of reach as far as was tried.
     reached: AtomicBool,
-    /// Bytes of a batch that make up for the distance of the leader.
-    bytes_over_distance: AtomicUsize,
+    /// Bytes of a batch that fit the leader's distance and rate.
+    grown_bytes: AtomicUsize,
     /// Largest batch that the topic takes, as a broker said when it refused a larger one.
     bytes_max: AtomicUsize,
     accumulator: Mutex<Accumulator>,
@@ -180,7 +180,7 @@ impl Partition {
             waiting_bytes: AtomicUsize::new(0),
             unstuck: AtomicBool::new(false),
             reached: AtomicBool::new(true),
-            bytes_over_distance: AtomicUsize::new(0),
+            grown_bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
             accumulator: Mutex::new(Accumulator::default()),
         }
@@ -213,7 +213,7 @@ impl Partition {
             timeout,
         } = *record;
         let batch_bytes = batch_bytes
-            .max(self.bytes_over_distance.load(Ordering::Relaxed))
+            .max(self.grown_bytes.load(Ordering::Relaxed))
             .min(self.bytes_max.load(Ordering::Relaxed));
         let mut accumulator = self.accumulator.lock();
         if accumulator.closed {
@@ -285,7 +285,7 @@ impl Partition {
 
     /// Batches are closed when they have this many bytes, if that is more than they have anyway.
     pub(crate) fn enlarge_batches(&self, bytes: usize) {
-        self.bytes_over_distance.store(bytes, Ordering::Relaxed);
+        self.grown_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Batches larger than this were refused: the next ones are no larger, unless it is by one record.

@@ -54,6 +54,9 @@ pub(crate) type SlotId = u32;
 /// Index of a stream's broker.
 pub(crate) type RouteId = u32;
 
+/// With so many batches unanswered on a route, those that are not full wait for their slot's answers: more would only load the broker.
+const FEW_BATCHES: usize = 16;
+
 /// Identity under which sequences count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Epoch {
@@ -145,9 +148,28 @@ struct Slot<B> {
     last_error: String,
 }
 
+/// What was sent on a route and has no answer.
+#[derive(Default)]
+struct Unanswered {
+    batches: usize,
+    bytes: usize,
+}
+
+impl Unanswered {
+    fn add(&mut self, batch: &impl Payload) {
+        self.batches += 1;
+        self.bytes += batch.bytes();
+    }
+
+    fn remove(&mut self, batch: &impl Payload) {
+        self.batches -= 1;
+        self.bytes -= batch.bytes();
+    }
+}
+
 struct Route {
     up: bool,
-    unanswered_bytes: usize,
+    unanswered: Unanswered,
     max_bytes: usize,
     /// Slots that have something to send and found no room, in the order in which they came.
     throttled: Vec<SlotId>,
@@ -222,7 +244,7 @@ impl<B: Payload> Core<B> {
     pub(crate) fn add_route(&mut self) -> RouteId {
         self.routes.push(Route {
             up: false,
-            unanswered_bytes: 0,
+            unanswered: Unanswered::default(),
             max_bytes: 0,
             throttled: Vec::new(),
         });
@@ -242,16 +264,38 @@ impl<B: Payload> Core<B> {
         })
     }
 
-    /// Whether a batch that is not full should be closed now. While an answer is outstanding it gathers: records that come one by
-    /// one cost a broker as much each as whole batches do.
-    pub(crate) fn wants(&self, slot: SlotId) -> bool {
+    /// Whether nothing of the slot is queued or without an answer.
+    pub(crate) fn is_idle(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         slot.pending.is_empty() && slot.window.is_empty()
     }
 
+    /// Whether a batch that is not full may follow those that have no answer yet: it would leave at once, could overtake none, and the
+    /// broker has few of this producer.
+    pub(crate) fn takes_small_batch(&self, slot: SlotId) -> bool {
+        let slot = &self.slots[slot as usize];
+        let Some(id) = slot.route else {
+            return false;
+        };
+        let route = &self.routes[id as usize];
+        let is_awaited =
+            |flying: &InFlight<B>| matches!(flying.place, BatchState::Awaiting(at) if at == id);
+        self.rules.idempotent
+            && route.up
+            && route.unanswered.batches < FEW_BATCHES
+            && slot.pending.is_empty()
+            && slot.window.len() < self.rules.max_in_flight
+            && slot.window.iter().all(is_awaited)
+    }
+
+    /// Bytes of the batches on the route that have no answer.
+    pub(crate) fn unanswered_bytes(&self, route: RouteId) -> usize {
+        self.routes[route as usize].unanswered.bytes
+    }
+
     /// Whether the route has batches without an answer.
     pub(crate) fn is_waiting(&self, route: RouteId) -> bool {
-        self.routes[route as usize].unanswered_bytes > 0
+        self.unanswered_bytes(route) > 0
     }
 
     /// When the slot must be looked at again without an event.
@@ -341,7 +385,7 @@ impl<B: Payload> Core<B> {
                 slot.last_error.push_str(error);
             }
         }
-        self.routes[route as usize].unanswered_bytes = 0;
+        self.routes[route as usize].unanswered = Unanswered::default();
     }
 
     /// `InitProducer` has an answer. All slots are concerned.
@@ -356,7 +400,9 @@ impl<B: Payload> Core<B> {
         for id in 0..self.slots.len() {
             while let Some(flying) = self.slots[id].window.pop_front() {
                 if let BatchState::Awaiting(route) = flying.place {
-                    self.routes[route as usize].unanswered_bytes -= flying.queued.batch.bytes();
+                    self.routes[route as usize]
+                        .unanswered
+                        .remove(&flying.queued.batch);
                 }
                 self.complete(flying.queued.batch, Err(Error::TransactionAborted), out);
             }
@@ -422,7 +468,7 @@ impl<B: Payload> Core<B> {
         })?;
         if let BatchState::Awaiting(route) = slot.window[at].place {
             let route = &mut self.routes[route as usize];
-            route.unanswered_bytes -= slot.window[at].queued.batch.bytes();
+            route.unanswered.remove(&slot.window[at].queued.batch);
         }
         let error = match answer {
             Ok(ack) => {
@@ -496,7 +542,9 @@ impl<B: Payload> Core<B> {
                 break;
             };
             if let BatchState::Awaiting(route) = flying.place {
-                self.routes[route as usize].unanswered_bytes -= flying.queued.batch.bytes();
+                self.routes[route as usize]
+                    .unanswered
+                    .remove(&flying.queued.batch);
             }
             let refused = matches!(flying.place, BatchState::Resend(Some(_)));
             slot.broken = self.rules.idempotent;
@@ -622,7 +670,7 @@ impl<B: Payload> Core<B> {
             for flying in slot.window.iter_mut().take(self.rules.max_in_flight) {
                 flying.correlation_id = attempt(&mut self.attempts);
                 flying.place = BatchState::Awaiting(route);
-                state.unanswered_bytes += flying.queued.batch.bytes();
+                state.unanswered.add(&flying.queued.batch);
                 out.push(Action::Send {
                     route,
                     correlation_id: flying.correlation_id,
@@ -643,7 +691,7 @@ impl<B: Payload> Core<B> {
                 return;
             };
             let bytes = next.batch.bytes();
-            if state.unanswered_bytes > 0 && state.unanswered_bytes + bytes > state.max_bytes {
+            if state.unanswered.bytes > 0 && state.unanswered.bytes + bytes > state.max_bytes {
                 if !state.throttled.contains(&id) {
                     state.throttled.push(id);
                 }
@@ -670,7 +718,7 @@ impl<B: Payload> Core<B> {
             }
             slot.next_sequence = sequence_after(slot.next_sequence, queued.batch.records());
             let correlation_id = attempt(&mut self.attempts);
-            state.unanswered_bytes += queued.batch.bytes();
+            state.unanswered.add(&queued.batch);
             out.push(Action::Send {
                 route,
                 correlation_id,
@@ -723,7 +771,7 @@ fn lose<B: Payload>(slot: &mut Slot<B>, route: &mut Route, id: RouteId) -> bool 
     let mut lost = false;
     for flying in &mut slot.window {
         if matches!(flying.place, BatchState::Awaiting(at) if at == id) {
-            route.unanswered_bytes -= flying.queued.batch.bytes();
+            route.unanswered.remove(&flying.queued.batch);
             flying.place = BatchState::Resend(None);
             flying.doubtful = true;
             lost = true;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use timberline_client::{
-    ApiError, BatchInfo, Codec, Delivery, Error, Observer, Partitioner, Partitioning, Producer,
-    ProducerObserver, ProducerOptions, ProducerRecord, Reason,
+    ApiError, BatchInfo, Client, ClientOptions, Codec, Delivery, Error, Observer, Partitioner,
+    Partitioning, Producer, ProducerObserver, ProducerOptions, ProducerRecord, Reason,
 };
 
 use crate::broker::Broker;
@@ -544,6 +544,47 @@ impl ProducerObserver for Counts {
         let records = u64::from(batch.records);
         self.failed.fetch_add(records, Ordering::SeqCst);
     }
+}
+
+/// Batches that leave for a broker that answers none, when each of so many partitions gets a record in each of six rounds. A round
+/// begins when `expected` has come for the one before.
+async fn sent_without_answers(
+    options: ProducerOptions,
+    partitions: i32,
+    expected: impl Fn(u64) -> u64,
+) -> u64 {
+    let broker = Broker::start(partitions as usize).await;
+    broker.faults(|faults| faults.swallow = true);
+    let counts = Arc::new(Counts::default());
+    let options = options.observer(Observer::shared(counts.clone()));
+    let patient = ClientOptions::default().bootstrap([broker.state.address.to_string()]);
+    let client = Client::connect(patient).await.unwrap();
+    let producer = client.producer(options).await.unwrap();
+    let sent = || counts.sent.load(Ordering::SeqCst);
+    for round in 1..=6 {
+        for partition in 0..partitions {
+            send(&producer, partition, 0..1).await;
+        }
+        soon(async {
+            while sent() < expected(round) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        })
+        .await;
+        // For batches that must not leave.
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    sent()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_batches_follow_a_slow_answer_while_few_are_unanswered() {
+    let window = sent_without_answers(options(), 1, |round| round.min(5));
+    assert_eq!(window.await, 5);
+    let crowded = sent_without_answers(options(), 16, |_| 16);
+    assert_eq!(crowded.await, 16);
+    let could_overtake = sent_without_answers(options().idempotent(false), 1, |_| 1);
+    assert_eq!(could_overtake.await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,11 +2,12 @@
 //! what they ask for. It is woken once or twice per batch, never per record.
 //!
 //! - here: the loop, the partitions (slots) and when each is served. `routes`: the streams. `leaders`: who leads what. `epochs`: the
-//!   producer's id.
+//!   producer's id. `throughput`: the rate of a stream.
 
 mod epochs;
 mod leaders;
 mod routes;
+mod throughput;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use timberline_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
+use self::throughput::Throughput;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::Result;
@@ -34,6 +36,8 @@ const QUEUE: usize = 1024;
 const HOUSEKEEPING: Duration = Duration::from_millis(250);
 /// Events handled before batches are looked after.
 const EVENTS_AT_ONCE: usize = 64;
+/// While an answer is outstanding, records gather for at least so long: one by one they cost a broker as much each as whole batches do.
+const GATHER_MIN: Duration = Duration::from_millis(10);
 
 /// What reaches the driver from producers' handles and from tasks that asked something for it.
 pub(crate) enum Command {
@@ -66,7 +70,7 @@ struct Route {
     /// The newest stream's connection, and when bytes were last seen to come through while it was silent.
     watch: Option<Watch>,
     moved_at: Instant,
-    /// Bytes of a batch that make up for the distance; 0 before it is known.
+    /// Bytes of a batch that fit the distance and the rate; 0 before it is known.
     batch_bytes: usize,
     /// The largest batch that the broker takes.
     batch_bytes_max: usize,
@@ -74,6 +78,9 @@ struct Route {
     timed: Option<(u64, Instant)>,
     /// The quickest answer to a batch on this stream: the way to the leader and from there to its followers.
     quickest: Option<Duration>,
+    /// What the last timed answer took.
+    answer_time: Duration,
+    throughput: Throughput,
 }
 
 enum RouteState {
@@ -225,27 +232,39 @@ impl Driver {
         for batch in found.full {
             self.enqueue(slot, batch);
         }
-        let options = &self.shared.options;
-        let mut wake = None;
-        if let Some((since, timeout)) = found.open {
-            // Past its deadline the rules fail it, even if it could not be sent.
-            let late = since + timeout;
-            // Whoever wants it soon does not wait for company.
-            let due = since + options.linger.min(timeout / 2);
-            let wanted = due <= now && self.core.wants(slot);
-            if force || wanted || late <= now {
-                for batch in partition.take() {
-                    self.enqueue(slot, batch);
-                }
-            } else {
-                // Once due, it waits for an answer to make room.
-                wake = Some(if due > now { due } else { late });
+        let mut open = found.open;
+        let is_due = |open: &mut _| force || self.closes_at(slot, *open) <= now;
+        if open.take_if(is_due).is_some() {
+            for batch in partition.take() {
+                self.enqueue(slot, batch);
             }
         }
         self.core.service(slot, now, &mut self.actions);
         self.act();
+        let closes = open.map(|open| self.closes_at(slot, open));
         let rules = self.core.wake_at(slot, now);
-        self.set_timer(slot, wake.into_iter().chain(rules).min());
+        self.set_timer(slot, closes.into_iter().chain(rules).min());
+    }
+
+    /// When an open batch is closed, unless an answer comes first. Past its deadline the rules fail it, even if it could not be sent.
+    fn closes_at(&self, slot: SlotId, (since, timeout): (Instant, Duration)) -> Instant {
+        // Whoever wants it soon does not wait for company.
+        let gathers = self.gathers_for(slot);
+        since + gathers.map_or(timeout, |time| time.min(timeout / 2))
+    }
+
+    /// How long a batch that is not full stays open. Where answers are slow, such batches leave at even intervals that fill the window, so
+    /// that a record does not wait for the answer to the batch before it and then for its own (ADR 0040). `None`: until there is an answer.
+    fn gathers_for(&self, slot: SlotId) -> Option<Duration> {
+        let options = &self.shared.options;
+        if self.core.is_idle(slot) {
+            return Some(options.linger);
+        }
+        let route = self.core.route_of(slot);
+        let route = route.filter(|_| self.core.takes_small_batch(slot))?;
+        let intervals = options.max_in_flight_per_partition.saturating_sub(1).max(1);
+        let interval = self.routes[route as usize].answer_time / intervals as u32;
+        Some(interval.max(GATHER_MIN).max(options.linger))
     }
 
     fn enqueue(&mut self, slot: SlotId, batch: ClosedBatch) {

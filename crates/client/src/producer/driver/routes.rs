@@ -8,6 +8,7 @@ use timberline_proto::v1;
 use timberline_proto::v1::produce_request::Kind as Up;
 use timberline_proto::v1::produce_response::Kind as Down;
 
+use super::throughput::Throughput;
 use super::{Driver, Route, RouteState};
 use crate::backoff::Backoff;
 use crate::client::leader_hint;
@@ -92,6 +93,8 @@ impl Driver {
             batch_bytes_max: usize::MAX,
             timed: None,
             quickest: None,
+            answer_time: Duration::ZERO,
+            throughput: Throughput::new(Instant::now()),
             moved_at: Instant::now(),
         });
         self.by_address.insert(address, route);
@@ -121,7 +124,9 @@ impl Driver {
                 }
                 route.batch_bytes_max = largest.unwrap_or(usize::MAX);
                 (route.timed, route.quickest) = (None, None);
-                let filling = self.shared.options.batch_bytes_over(ready.round_trip);
+                route.answer_time = ready.round_trip;
+                route.throughput = Throughput::new(route.heard_at);
+                let filling = self.shared.options.batch_bytes_for(ready.round_trip, 0.0);
                 route.batch_bytes = filling.min(route.batch_bytes_max);
                 let max_bytes = bound(hello.max_in_flight_bytes).unwrap_or(usize::MAX);
                 self.core.route_up(event.route, max_bytes);
@@ -155,12 +160,14 @@ impl Driver {
             }
             Down::Hello(_) => return,
         };
-        self.note_answer(route, correlation_id, answer.is_ok(), now);
+        let (is_written, unanswered) = (answer.is_ok(), self.core.unanswered_bytes(route));
         let largest = answer.as_ref().err().and_then(largest_batch);
         let hint = answer.as_ref().err().and_then(leader_hint);
         let slot = self
             .core
             .answered(correlation_id, answer, now, &mut self.actions);
+        let bytes = unanswered - self.core.unanswered_bytes(route);
+        self.note_answer(route, correlation_id, is_written.then_some(bytes), now);
         if let (Some(slot), Some(bytes)) = (slot, largest) {
             self.slots[slot as usize].partition.limit_batches(bytes);
         }
@@ -180,18 +187,28 @@ impl Driver {
         }
     }
 
-    /// Fits batches to the time that acknowledgements take.
-    fn note_answer(&mut self, id: RouteId, correlation_id: u64, is_written: bool, now: Instant) {
+    /// Fits batches to the time that acknowledgements take, and to their rate. `written`: the batch's bytes, unless it was refused.
+    fn note_answer(
+        &mut self,
+        id: RouteId,
+        correlation_id: u64,
+        written: Option<usize>,
+        now: Instant,
+    ) {
         let route = &mut self.routes[id as usize];
-        let Some((_, sent)) = route.timed.take_if(|(timed, _)| *timed == correlation_id) else {
+        let timed = route.timed.take_if(|(timed, _)| *timed == correlation_id);
+        let Some(bytes) = written else {
+            return;
+        };
+        route.throughput.count(bytes, now);
+        let Some((_, sent)) = timed else {
             return;
         };
         let took = now.duration_since(sent);
-        if !is_written || route.quickest.is_some_and(|quickest| quickest <= took) {
-            return;
-        }
-        route.quickest = Some(took);
-        let filling = self.shared.options.batch_bytes_over(took);
+        let quickest = route.quickest.map_or(took, |quickest| quickest.min(took));
+        (route.answer_time, route.quickest) = (took, Some(quickest));
+        let rate = route.throughput.bytes_per_second;
+        let filling = self.shared.options.batch_bytes_for(quickest, rate);
         let filling = filling.min(route.batch_bytes_max);
         if std::mem::replace(&mut route.batch_bytes, filling) != filling {
             self.note_reached_on(id);
