@@ -16,6 +16,9 @@ static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 /// longer time, an idle broker's jobs of each second keep a dozen of them alive.
 const BLOCKING_THREAD_KEPT: Duration = Duration::from_millis(500);
 
+/// How often a broker tries whether the blocking pool takes work.
+const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
+
 /// Does `work` on a runtime whose threads return free memory, also while the program is idle. What still runs at its end is not waited
 /// for: a load that was interrupted, and its brokers with it, would try on for minutes.
 pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
@@ -41,4 +44,25 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     });
     runtime.shutdown_background();
     outcome
+}
+
+/// Has the blocking pool outlast a shortage of threads (a limit of pids), for as long as the future lives. Tokio panics in the caller when it
+/// can start no thread and the pool has none, which would end a task such as retention for good. With one that is held, the work waits instead;
+/// a job from time to time then starts the thread that does it.
+pub(crate) async fn keep_blocking_pool() {
+    let (_holds, held) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || held.recv());
+    let mut is_short = false;
+    loop {
+        let job = tokio::task::spawn_blocking(|| ());
+        tokio::time::sleep(LOOK_FOR_THREADS_EVERY).await;
+        let was_short = std::mem::replace(&mut is_short, !job.is_finished());
+        match (was_short, is_short) {
+            (false, true) => tracing::warn!(
+                "retention and reads from the disk wait for a thread; look at the limit of pids (TasksMax=, ulimit -u)"
+            ),
+            (true, false) => tracing::info!("threads can be started again"),
+            _ => {}
+        }
+    }
 }

@@ -23,6 +23,9 @@ use crate::values::parse_pair;
 const NO_SPACE: &str =
     "Free a few MiB on its disk and start the broker again; then topics can be deleted.";
 
+/// What to do when a start gets no thread.
+const NO_THREADS: &str = "Raise the limit of pids (TasksMax=, ulimit -u, or that of the container); the data directory is in order.";
+
 /// Run a broker in the foreground.
 ///
 /// Without a configuration it is a cluster of one on loopback. SIGTERM or Ctrl-C stop it cleanly: clients are told to
@@ -166,6 +169,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
 }
 
 async fn serve(config: BrokerConfig) -> Result<(), Failure> {
+    tokio::spawn(crate::runtime::keep_blocking_pool());
     let mut signals = Signals::listen()?;
     let spans = Spans::start(&config)?;
     let announced = config.clone();
@@ -245,6 +249,12 @@ fn start_failure(error: Error) -> Failure {
         Error::Storage(StorageError::Locked { .. }) => failure.reason(DATA_DIR_IN_USE),
         Error::Storage(StorageError::StorageFull { .. }) => {
             failure.next(NO_SPACE).reason(DATA_DIR_UNUSABLE)
+        }
+        // Files are not opened so that they could answer this; a thread that can't be started does.
+        Error::Storage(StorageError::Io { source, .. })
+            if source.kind() == io::ErrorKind::WouldBlock =>
+        {
+            failure.next(NO_THREADS)
         }
         Error::Storage(StorageError::Io { source, .. }) => match source.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => failure.next(
