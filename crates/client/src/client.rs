@@ -287,6 +287,9 @@ impl Client {
             async move {
                 let answer = connection.metadata().get_metadata(request).await?;
                 cache.check(answer.get_ref(), name, partitions)?;
+                if seems_cut_off(answer.get_ref()) && self.addresses().len() > 1 {
+                    self.leave(connection.address());
+                }
                 Ok(answer)
             }
         });
@@ -333,7 +336,7 @@ impl Client {
         failed.insert(address.to_owned(), Instant::now());
     }
 
-    /// A broker said that it leaves, or is gone: it is asked nothing more for a while.
+    /// A broker said that it leaves, is gone or seems cut off: it is asked nothing more for a while.
     pub(crate) fn leave(&self, address: &str) {
         self.shun(address);
         // Whoever holds the lock is looking for another connection already.
@@ -434,9 +437,13 @@ impl Client {
     {
         let asked = async {
             let connection = self.leader(address).await?;
-            let answer = make(connection).await;
-            let answer = answer.map_err(|status| Error::from_status(address, &status))?;
-            Ok(answer.into_inner())
+            let answer = make(connection.clone()).await;
+            let answer = answer.map_err(|status| Error::from_status(address, &status));
+            if matches!(&answer, Err(error) if error.reason() == Some(Reason::NotCoordinator)) {
+                // The address may lead to another broker by now.
+                self.give_up(&connection).await;
+            }
+            Ok(answer?.into_inner())
         };
         match tokio::time::timeout(patience, asked).await {
             Ok(answer) => answer,
@@ -534,6 +541,19 @@ pub(crate) fn leader_hint(error: &ApiError) -> Option<LeaderHint> {
         address: Some(address.clone()).filter(|address| !address.is_empty())?,
         epoch,
     })
+}
+
+/// Whether a broker that was dialed at `address` refuses, and names that same address as the leader's: the connection leads to another broker,
+/// because a name had an old IP address when it was made.
+pub(crate) fn is_misdirected(error: &ApiError, address: &str) -> bool {
+    leader_hint(error).is_some_and(|hint| hint.address == address)
+}
+
+/// Whether a broker knows neither a controller nor all leaders. Others may, if it is only this one that hears nothing of them.
+fn seems_cut_off(answer: &v1::GetMetadataResponse) -> bool {
+    let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
+    let controller = answer.cluster.as_ref().and_then(|one| one.controller_id);
+    controller.is_none() && partitions.any(|one| one.leader_id.is_none())
 }
 
 pub(crate) fn no_partition(topic: &str, count: usize, partition: i32) -> ApiError {

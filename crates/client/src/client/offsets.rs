@@ -8,7 +8,7 @@ use futures::future::join_all;
 use timberline_proto::error::Reason;
 use timberline_proto::v1;
 
-use super::{ANSWER_WITHIN, Client, leader_hint, timed_out};
+use super::{ANSWER_WITHIN, Client, is_misdirected, leader_hint, timed_out};
 use crate::admin::{offset_info, offsets_item};
 use crate::backoff::Backoff;
 use crate::consumer::Position;
@@ -199,7 +199,7 @@ impl<'a> Finding<'a> {
                 None => client.control().await?,
             };
             match connection.consumer().list_offsets(request).await {
-                Ok(answer) => Ok(answer.into_inner()),
+                Ok(answer) => Ok((answer.into_inner(), connection)),
                 Err(status) => {
                     let error = Error::from_status(connection.address(), &status);
                     if error.is_retriable() {
@@ -216,7 +216,7 @@ impl<'a> Finding<'a> {
             }
             return Err(timed_out("ListOffsets", self.patience));
         };
-        let results = answer?.results;
+        let (v1::ListOffsetsResponse { results, .. }, connection) = answer?;
         if results.len() != places.len() {
             let (told, asked) = (results.len(), places.len());
             return Err(Error::Protocol {
@@ -224,7 +224,14 @@ impl<'a> Finding<'a> {
             });
         }
         let of = |(result, &at): (_, &usize)| offset_info(result, self.items[at].1);
-        Ok(results.into_iter().zip(places).map(of).collect())
+        let found: Vec<_> = results.into_iter().zip(places).map(of).collect();
+        let address = connection.address();
+        let is_wrong =
+            |one: &_| matches!(one, Err(Error::Api(api)) if is_misdirected(api, address));
+        if found.iter().any(is_wrong) {
+            client.give_up(&connection).await;
+        }
+        Ok(found)
     }
 }
 

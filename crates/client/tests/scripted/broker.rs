@@ -55,6 +55,8 @@ pub(crate) struct Faults {
     pub(crate) near: Option<(SocketAddr, bool)>,
     /// Partitions that have no leader.
     pub(crate) leaderless: Vec<i32>,
+    /// Metadata name no controller.
+    pub(crate) no_controller: bool,
     /// Metadata don't have the topic, as those of a broker that is behind.
     pub(crate) denies: bool,
     /// Metadata have no more partitions than this, for the same reason.
@@ -477,7 +479,7 @@ impl MetadataService for Services {
         Ok(Response::new(v1::GetMetadataResponse {
             cluster: Some(v1::ClusterInfo {
                 cluster_id: "test".to_owned(),
-                controller_id: Some(1),
+                controller_id: Some(1).filter(|_| !self.0.faults.lock().no_controller),
                 brokers: [
                     (1, Some(self.0.address)),
                     (2, led.map(|(address, _)| address)),

@@ -6,6 +6,7 @@ use timberline_client::{
     ApiError, Client, ClientOptions, ConsumerOptions, Position, ProducerOptions, ProducerRecord,
     Reason,
 };
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::broker::Broker;
 use crate::{client, soon};
@@ -166,4 +167,57 @@ async fn offsets_are_asked_of_the_leader() {
     leader.faults(|faults| faults.refuse_offsets.push_back(elsewhere(&other, 3)));
     let found = client.admin().list_offsets("t", &ends[1..]).await.unwrap();
     assert_eq!(found[0].offset, 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_that_hears_nothing_of_the_others_is_left_for_another() {
+    let (cut_off, well) = (Broker::start(1).await, Broker::start(1).await);
+    cut_off.faults(|faults| (faults.no_controller, faults.leaderless) = (true, vec![0]));
+    let both = [cut_off.state.address, well.state.address].map(|address| address.to_string());
+    let client = Client::connect(ClientOptions::default().bootstrap(both));
+    let producer = client.await.unwrap().producer(options()).await.unwrap();
+    send(&producer, 0..10).await;
+    assert_eq!(well.values(0), values(0..10));
+}
+
+/// A leader with one record, which is known by an address that leads to another broker for the first connection. That one refuses all.
+async fn leader_behind_a_stale_name() -> (Broker, Broker) {
+    let (leader, other) = (Broker::start(1).await, Broker::start(1).await);
+    leader.fill(0, &[&["first"]]);
+    let name = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = name.local_addr().unwrap();
+    leader.faults(|faults| faults.leader = Some((address, 2)));
+    let refusal = elsewhere(&leader, 2).with("leader_address", address);
+    other.faults(|faults| {
+        faults.refuse = vec![refusal; 10_000].into();
+        faults.refuse_fetch = faults.refuse.clone();
+        faults.refuse_offsets = faults.refuse.clone();
+    });
+    let (mut to, right) = (other.state.address, leader.state.address);
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = name.accept().await {
+            let mut far = TcpStream::connect(to).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            to = right;
+        }
+    });
+    (leader, other)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_to_another_broker_than_its_address_means_is_made_anew() {
+    let (leader, other) = leader_behind_a_stale_name().await;
+    let producer = client(&leader).await.producer(options()).await.unwrap();
+    send(&producer, 0..1).await;
+    assert_eq!(leader.values(0), ["first", "0"]);
+    assert!(other.state.faults.lock().refuse.len() < 10_000);
+
+    // The first asks nobody for an offset, so that its stream is the first connection.
+    for position in [Position::Offset(0), Position::Earliest] {
+        let (leader, _other) = leader_behind_a_stale_name().await;
+        let client = client(&leader).await;
+        let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
+        soon(consumer.assign("t", 0, position)).await.unwrap();
+        assert_eq!(soon(consumer.recv()).await.unwrap().offset, 0);
+    }
 }

@@ -9,7 +9,7 @@ use timberline_proto::v1;
 use timberline_record::Batch;
 
 use super::{Assignment, Driver, FetchState, remove};
-use crate::client::leader_hint;
+use crate::client::{is_misdirected, leader_hint};
 use crate::consumer::Position;
 use crate::consumer::shared::Item;
 use crate::error::{Error, Result, is_denial, is_retriable};
@@ -82,6 +82,9 @@ impl Driver {
             .get_mut(&id)
             .filter(|a| a.state == FetchState::Sent && a.route == Some(route));
         let Some(assignment) = sent else { return };
+        if is_misdirected(&error, &self.routes[route].address) {
+            return self.reconnect(route, error.into());
+        }
         if assignment.near {
             return self.leave_near(id, leader_hint(&error));
         }

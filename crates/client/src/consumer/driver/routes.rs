@@ -144,6 +144,12 @@ impl Driver {
         }
     }
 
+    /// Ends a stream that is of no use; what it still says is not heard.
+    pub(super) fn reconnect(&mut self, id: usize, error: Error) {
+        self.routes[id].generation += 1;
+        self.on_ended(id, error);
+    }
+
     fn on_ended(&mut self, id: usize, error: Error) {
         let route = &mut self.routes[id];
         let since = route

@@ -11,7 +11,7 @@ use timberline_proto::v1::produce_response::Kind as Down;
 use super::throughput::Throughput;
 use super::{Driver, Route, RouteState};
 use crate::backoff::Backoff;
-use crate::client::leader_hint;
+use crate::client::{is_misdirected, leader_hint};
 use crate::error::Error;
 use crate::keepalive::Watch;
 use crate::producer::batch::Wire;
@@ -161,6 +161,11 @@ impl Driver {
             Down::Hello(_) => return,
         };
         let (is_written, unanswered) = (answer.is_ok(), self.core.unanswered_bytes(route));
+        let address = &self.routes[route as usize].address;
+        if matches!(&answer, Err(error) if is_misdirected(error, address)) && self.core.is_up(route)
+        {
+            self.drain(route);
+        }
         let largest = answer.as_ref().err().and_then(largest_batch);
         let hint = answer.as_ref().err().and_then(leader_hint);
         let slot = self
