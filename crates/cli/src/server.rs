@@ -250,7 +250,7 @@ fn start_failure(error: Error) -> Failure {
         Error::Storage(StorageError::StorageFull { .. }) => {
             failure.next(NO_SPACE).reason(DATA_DIR_UNUSABLE)
         }
-        // Files are not opened so that they could answer this; a thread that can't be started does.
+        // `EAGAIN` comes from starting a thread: no file is opened as non-blocking.
         Error::Storage(StorageError::Io { source, .. })
             if source.kind() == io::ErrorKind::WouldBlock =>
         {

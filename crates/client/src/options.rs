@@ -293,8 +293,8 @@ impl ProducerOptions {
         retry_backoff_max: Duration,
     }
 
-    /// Bytes of a batch for a leader whose quickest answer takes so long, and that acknowledges so much (ADR 0040). A size that the
-    /// application chose stays.
+    /// Bytes of a batch for a leader whose quickest answer takes so long, and that acknowledges so much (ADR 0040). Only the
+    /// default size grows, also where the application names that size itself.
     pub(crate) fn batch_bytes_for(&self, round_trip: Duration, bytes_per_second: f64) -> usize {
         if self.batch_bytes != BATCH_BYTES {
             return self.batch_bytes;

@@ -1,4 +1,6 @@
-//! How many bytes a broker acknowledges a second.
+//! How many bytes a broker acknowledges a second, as of the last answer: the rate does not fall while none comes.
+//!
+//! Not here: the size of batches that follows from it (`ProducerOptions::batch_bytes_for`).
 
 use std::time::{Duration, Instant};
 
