@@ -55,6 +55,9 @@ use std::time::Instant;
 use stats::Stats;
 use world::Settings;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Seeds of a plain test run.
 const SEEDS: u64 = 200;
 /// Threads that run seeds, one each.

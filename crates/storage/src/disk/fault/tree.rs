@@ -43,6 +43,8 @@ pub(super) struct Tree {
     nodes: BTreeMap<Ino, Node>,
     /// Open handles and maps per inode.
     handles: BTreeMap<Ino, u64>,
+    /// Inodes that the process sees under no name. Short of a power loss, only these can be freed.
+    unnamed: BTreeSet<Ino>,
     renames: Vec<(Key, Key)>,
     next: Ino,
 }
@@ -52,6 +54,7 @@ impl Tree {
         Self {
             nodes: BTreeMap::from([(ROOT, Node::Dir(Directory::default()))]),
             handles: BTreeMap::new(),
+            unnamed: BTreeSet::new(),
             renames: Vec::new(),
             next: ROOT + 1,
         }
@@ -121,13 +124,11 @@ impl Tree {
 
     /// Sectors that files in use take: those with a name or a handle.
     pub(super) fn used_sectors(&self) -> u64 {
-        let named: BTreeSet<Ino> = self.named(|dir| &dir.cache).collect();
+        let is_used = |ino| !self.unnamed.contains(ino) || self.handles.contains_key(ino);
         self.nodes
             .iter()
             .map(|(ino, node)| match node {
-                Node::File(file) if named.contains(ino) || self.handles.contains_key(ino) => {
-                    file.allocated.total()
-                }
+                Node::File(file) if is_used(ino) => file.allocated.total(),
                 _ => 0,
             })
             .sum()
@@ -162,7 +163,8 @@ impl Tree {
     /// Removes an entry; the inode stays while a handle or the device refers to it.
     pub(super) fn remove(&mut self, key: &Key) -> io::Result<()> {
         let removed = self.dir_mut(key.0)?.cache.remove(&key.1);
-        removed.map(|_| ()).ok_or(ErrorKind::NotFound.into())
+        self.lost_a_name(removed.ok_or(ErrorKind::NotFound)?);
+        Ok(())
     }
 
     /// Moves an entry, replacing what has the target's name.
@@ -173,7 +175,9 @@ impl Tree {
         self.dir(to.0)?;
         let source = &mut self.dir_mut(from.0)?.cache;
         let ino = source.remove(&from.1).ok_or(ErrorKind::NotFound)?;
-        self.dir_mut(to.0)?.cache.insert(to.1.clone(), ino);
+        if let Some(replaced) = self.dir_mut(to.0)?.cache.insert(to.1.clone(), ino) {
+            self.lost_a_name(replaced);
+        }
         if self.renames.len() == MAX_PENDING_RENAMES {
             self.renames.remove(0);
         }
@@ -187,7 +191,9 @@ impl Tree {
         dir.dev = dir.cache.clone();
         self.renames
             .retain(|(from, to)| from.0 != ino && to.0 != ino);
-        self.collect();
+        if !self.unnamed.is_empty() {
+            self.collect();
+        }
         Ok(())
     }
 
@@ -227,6 +233,7 @@ impl Tree {
             }
         }
         self.renames.clear();
+        self.unnamed.clear();
         self.close_all();
         lost
     }
@@ -242,7 +249,7 @@ impl Tree {
             *count -= 1;
             if *count == 0 {
                 self.handles.remove(&ino);
-                if !self.named(|dir| &dir.cache).any(|named| named == ino) {
+                if self.unnamed.contains(&ino) {
                     self.collect();
                 }
             }
@@ -274,14 +281,15 @@ impl Tree {
         }
     }
 
-    fn named<'a>(
-        &'a self,
-        state: impl Fn(&'a Directory) -> &'a BTreeMap<String, Ino> + 'a,
-    ) -> impl Iterator<Item = Ino> + 'a {
-        self.nodes.values().flat_map(move |node| match node {
-            Node::Dir(dir) => state(dir).values().copied().collect(),
-            Node::File(_) => Vec::new(),
-        })
+    /// It may have another one: a power loss can leave both ends of a rename.
+    fn lost_a_name(&mut self, ino: Ino) {
+        let names_it = |node: &Node| match node {
+            Node::Dir(dir) => dir.cache.values().any(|named| *named == ino),
+            Node::File(_) => false,
+        };
+        if !self.nodes.values().any(names_it) {
+            self.unnamed.insert(ino);
+        }
     }
 
     /// Entries whose cache and device state differ, those bound by a rename together; in the order of the keys.
@@ -334,6 +342,7 @@ impl Tree {
             }
         }
         self.nodes.retain(|ino, _| live.contains(ino));
+        self.unnamed.retain(|ino| live.contains(ino));
     }
 }
 
