@@ -88,7 +88,7 @@ pub use refusals::MALFORMED;
 pub use session::{
     AnswerTo, Asked, Call, Caller, Cold, Doubt, EpochEnd, Epochs, Flow, Isolation, Member, Next,
     Operation, Overview, ProducerIdentity, QueuedCommit, Reader, Reading, Resource, Said, Sending,
-    Session, Via, Watch,
+    Session, TransactionEnd, Via, Watch,
 };
 pub use start::{Descriptors, RunningNode, Start, takes};
 pub use timberline_state::transactions::api::{

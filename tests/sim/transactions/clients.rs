@@ -159,6 +159,8 @@ impl World {
                         producer,
                         commits,
                         raises: !is_old,
+                        // One client of each kind does not.
+                        waits: !matches!(at, 2 | 3),
                     };
                     Step::Ask(caller, input)
                 });

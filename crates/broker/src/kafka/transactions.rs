@@ -4,7 +4,7 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_offsets_to_txn, add_partitions_to_txn, end_txn, init_producer_id,
 };
-use timberline_node::{ProducerIdentity, TIMED_OUT};
+use timberline_node::{ProducerIdentity, TIMED_OUT, TransactionEnd};
 use timberline_proto::error::{ApiError, Reason};
 
 use super::answer::Answered;
@@ -135,11 +135,13 @@ pub(super) async fn end(
         id: request.producer_id,
         epoch: request.producer_epoch,
     };
-    let (id, commits) = (&request.transactional_id, request.committed);
-    let raises = version >= RAISES_EPOCH;
-    let ended = client
-        .session
-        .end_transaction(id, producer, commits, raises);
+    let end = TransactionEnd {
+        commits: request.committed,
+        raises_epoch: version >= RAISES_EPOCH,
+        waits_for_markers: client.session.config().kafka.wait_for_markers,
+    };
+    let id = &request.transactional_id;
+    let ended = client.session.end_transaction(id, producer, end);
     Ok(match ended.await {
         Ok(producer) => end_txn::Response {
             producer_id: producer.id,

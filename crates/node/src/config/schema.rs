@@ -382,6 +382,8 @@ sections! {
         partitions: i32 = 3, 1 => 20_000;
         /// How long the first round of a group waits for further members, from the last that came.
         first_rebalance_delay: Span = Span(500), Span(0) => Span(60 * SECOND);
+        /// Answer the end of a transaction when its records can be read. `false`: when it is decided, which is sooner, as Kafka does.
+        wait_for_markers: bool = true;
         /// Largest request.
         request_bytes_max: ByteSize = ByteSize(100 * MIB), ByteSize(MIB) => ByteSize(GIB);
         /// Bytes of larger requests that are received at a time, by all connections; more wait.

@@ -58,7 +58,7 @@ pub use places::EpochEnd;
 pub use produce::{AnswerTo, Sending};
 pub use reader::{Cold, Isolation, Next, Reader, Reading};
 pub use timberline_state::access::Flow;
-pub use transactions::{Epochs, ProducerIdentity};
+pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};
 pub use watch::Watch;
 
 /// Who has not logged in, as limits name it: so does Kafka.

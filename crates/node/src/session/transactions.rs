@@ -32,6 +32,18 @@ pub enum Epochs {
     OfTransactions,
 }
 
+/// How a client ends a transaction.
+#[derive(Clone, Copy, Debug)]
+pub struct TransactionEnd {
+    /// A commit; otherwise an abort.
+    pub commits: bool,
+    /// The producer goes on under a newer epoch.
+    pub raises_epoch: bool,
+    /// The answer comes when what was committed can be read, or a second later, if a partition has no leader. Otherwise it comes when a
+    /// majority has the decision.
+    pub waits_for_markers: bool,
+}
+
 /// How long a batch of a transaction waits for its coordinator, and the pause between two tries.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(1);
 const RETRY_COORDINATOR: Duration = Duration::from_millis(20);
@@ -221,8 +233,7 @@ impl Session {
         }
     }
 
-    /// Ends the producer's transaction. Returns when what was committed can be read, or a second later, if a partition has no leader: the
-    /// decision stands. `raises`: the producer goes on under a newer epoch.
+    /// Ends the producer's transaction. A decision that was answered stands.
     ///
     /// # Errors
     /// As [`Session::begin_producer`], `INVALID_TRANSACTION_STATE`.
@@ -230,16 +241,16 @@ impl Session {
         &self,
         id: &str,
         producer: Identity,
-        commits: bool,
-        raises: bool,
+        end: TransactionEnd,
     ) -> Result<Identity, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let input = |call| Input::End {
             call,
             name: id.into(),
             producer,
-            commits,
-            raises,
+            commits: end.commits,
+            raises: end.raises_epoch,
+            waits: end.waits_for_markers,
         };
         self.ask_for_producer(id, input).await
     }

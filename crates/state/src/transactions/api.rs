@@ -116,6 +116,8 @@ pub enum Input {
         commits: bool,
         /// It goes on under a newer epoch.
         raises: bool,
+        /// It is answered when all parts have the end. Otherwise the decision is enough.
+        waits: bool,
     },
     /// These have committed what ends the transaction.
     Ended {

@@ -395,6 +395,7 @@ impl Transactions {
             producer,
             commits,
             raises,
+            waits,
         } = input
         else {
             return;
@@ -415,10 +416,13 @@ impl Transactions {
                     ended_by: Some(producer),
                     is_over: false,
                 };
-                match self.decide(now, &name, end) {
+                if !self.decide(now, &name, end) {
+                    return self.refuse(call, Refusal::Concurrent);
+                }
+                match self.all.get(&name) {
+                    Some(one) if !waits => self.answer(call, Answer::Producer(one.producer)),
                     // Its answer comes when what was committed can be read.
-                    true => self.wait(now, &name, input),
-                    false => self.refuse(call, Refusal::Concurrent),
+                    _ => self.wait(now, &name, input),
                 }
             }
             Phase::Ending => self.wait(now, &name, input),

@@ -168,6 +168,7 @@ fn end(call: Call, producer: Identity, commits: bool, raises: bool) -> Input {
         producer,
         commits,
         raises,
+        waits: true,
     }
 }
 
@@ -207,6 +208,32 @@ fn an_end_is_answered_when_all_parts_have_it() {
     world.settle();
     assert_eq!(world.answers[&commit], Answer::Producer(producer));
     assert_eq!(world.answers[&next], Answer::Number(2));
+}
+
+#[test]
+fn an_end_that_does_not_wait_is_answered_at_once_and_the_next_transaction_waits() {
+    for raises in [false, true] {
+        let mut world = World::new();
+        let producer = world.init(None);
+        world.call(|call| add(call, producer, 0));
+        let answer = world.call(|call| Input::End {
+            call,
+            name: NAME.into(),
+            producer,
+            commits: true,
+            raises,
+            waits: false,
+        });
+        let epoch = producer.epoch + i16::from(raises);
+        let producer = Identity { epoch, ..producer };
+        assert_eq!(answer, Some(Answer::Producer(producer)));
+        world.fail_over();
+        assert_eq!(world.state(), State::Committing);
+        let next = world.begin(|call| add(call, producer, 0));
+        assert_eq!(world.answers.get(&next), None);
+        world.settle();
+        assert_eq!(world.answers[&next], Answer::Number(2));
+    }
 }
 
 #[test]

@@ -1,6 +1,10 @@
 //! Transactions, as Kafka's older clients write them.
 
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
+use timberline_broker::config::{ByteSize, Span};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_partitions_to_txn, describe_transactions, end_txn, fetch, find_coordinator,
@@ -31,7 +35,7 @@ async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
         ..find_coordinator::Request::default()
     };
     while client.ask(&find, 4).await.coordinators[0].error_code != 0 {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     (broker, client)
 }
@@ -74,7 +78,7 @@ impl Client {
             match told.error_code {
                 0 => return (told.producer_id, told.producer_epoch),
                 // The coordinator begins, or ends what was open.
-                14..=16 | 51 => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
+                14..=16 | 51 => tokio::time::sleep(Duration::from_millis(10)).await,
                 code => panic!("{code}"),
             }
         }
@@ -349,4 +353,38 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
     disk.set_capacity(None);
     succeeds(async || kafka.add(producer, 1).await).await;
     assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
+}
+
+#[tokio::test]
+async fn an_end_need_not_wait_for_its_markers() {
+    /// How long an answer waits for a marker that can't be written.
+    const HELD: Duration = Duration::from_secs(1);
+    let disk = FaultDisk::new(1);
+    let broker = TestBroker::on(Arc::new(disk.clone()), "/data".into(), None, |config| {
+        config.storage.journal_bytes = ByteSize(4 << 20);
+        config.log.housekeeping_interval = Span(200);
+        config.kafka.wait_for_markers = false;
+    });
+    let (broker, mut kafka) = start_with(broker.await).await;
+    let producer = kafka.begin_producer().await;
+    assert_eq!(kafka.add(producer, 0).await, 0);
+    let mut sequence = 0;
+    // A busy machine may be as slow, but not each time.
+    until("an answer that was not held", async || {
+        let (_, first) = broker.offsets("t").await;
+        assert_eq!(kafka.write(producer, sequence).await, 0);
+        sequence += 1;
+        fill_partition(&disk, &mut kafka).await;
+        let (_, marker) = broker.offsets("t").await;
+        let began = Instant::now();
+        assert_eq!(kafka.end(producer, true).await, 0);
+        let took = began.elapsed();
+        assert_eq!(kafka.committed().await.0, first);
+        disk.set_capacity(None);
+        // The next transaction begins behind the marker.
+        succeeds(async || kafka.add(producer, 0).await).await;
+        assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
+        (took < HELD).then_some(())
+    })
+    .await;
 }

@@ -11,7 +11,7 @@ use timberline_proto::v1::{
 use timberline_state::transactions::api::{Identity, Listed, Part, State, View};
 
 use crate::session::Session;
-use crate::session::transactions::Epochs;
+use crate::session::transactions::{Epochs, TransactionEnd};
 
 /// Transactions in one answer.
 const LISTED_MAX: usize = 10_000;
@@ -86,8 +86,12 @@ async fn end_here(
 ) -> Result<EndTransactionResponse, ApiError> {
     let producer = identity(request.producer)?;
     let id = &request.transactional_id;
-    let ended = session.end_transaction(id, producer, request.commits, true);
-    let producer = told(ended.await?);
+    let end = TransactionEnd {
+        commits: request.commits,
+        raises_epoch: true,
+        waits_for_markers: true,
+    };
+    let producer = told(session.end_transaction(id, producer, end).await?);
     Ok(EndTransactionResponse { producer })
 }
 
