@@ -20,11 +20,11 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use parking_lot::Mutex;
-use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
+use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior, params};
 use timberline_client::{
     AssignedPartition, Client, ClientOptions, GroupOptions, ListenerFuture, Position,
     RebalanceListener, RecordBatch,
@@ -37,6 +37,8 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS records (topic TEXT, part INTEGER, offset INTEGER, key BLOB, value BLOB);
     CREATE TABLE IF NOT EXISTS positions (topic TEXT, part INTEGER, next INTEGER, PRIMARY KEY (topic, part));
 ";
+/// How long one member waits for another that writes.
+const LOCK_WAIT: Duration = Duration::from_secs(30);
 
 /// Writes a topic into a SQLite database, exactly once.
 #[derive(Parser)]
@@ -88,9 +90,16 @@ struct Database(Arc<Mutex<Connection>>);
 impl Database {
     fn open(path: &PathBuf) -> rusqlite::Result<Database> {
         let connection = Connection::open(path)?;
-        // The other members write too; one waits for another.
-        connection.busy_timeout(Duration::from_secs(30))?;
-        connection.execute_batch(SCHEMA)?;
+        connection.busy_timeout(LOCK_WAIT)?;
+        let until = Instant::now() + LOCK_WAIT;
+        // Where two members change a new file to WAL at once, SQLite refuses one of them without waiting.
+        while let Err(error) = connection.execute_batch(SCHEMA) {
+            let is_busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
+            if !is_busy || Instant::now() >= until {
+                return Err(error);
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
         Ok(Database(Arc::new(Mutex::new(connection))))
     }
 
