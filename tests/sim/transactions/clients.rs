@@ -159,7 +159,7 @@ impl World {
                         producer,
                         commits,
                         raises: !is_old,
-                        // One client of each kind does not.
+                        // One old client and one new client do not wait for markers.
                         waits: !matches!(at, 2 | 3),
                     };
                     Step::Ask(caller, input)

@@ -357,8 +357,8 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
 
 #[tokio::test]
 async fn an_end_need_not_wait_for_its_markers() {
-    /// How long an answer waits for a marker that can't be written.
-    const HELD: Duration = Duration::from_secs(1);
+    /// Half of what an answer waits for a marker that can't be written.
+    const NOT_HELD: Duration = Duration::from_millis(500);
     let disk = FaultDisk::new(1);
     let broker = TestBroker::on(Arc::new(disk.clone()), "/data".into(), None, |config| {
         config.storage.journal_bytes = ByteSize(4 << 20);
@@ -384,7 +384,7 @@ async fn an_end_need_not_wait_for_its_markers() {
         // The next transaction begins behind the marker.
         succeeds(async || kafka.add(producer, 0).await).await;
         assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
-        (took < HELD).then_some(())
+        (took < NOT_HELD).then_some(())
     })
     .await;
 }
