@@ -11,8 +11,10 @@ use crate::lead::{Follower, Progress};
 use crate::outside::Outside;
 use crate::refusal::Refusal;
 
-/// How long a lead that was left for want of space is not left again.
-const LEAVE_EVERY: Duration = Duration::from_secs(30);
+/// A lead is left for want of space so often at most, within [`LEAVES_WITHIN`]. More than once: a replica that has just left it is in
+/// sync, and the controller may hand it back.
+const LEAVES_MAX: u8 = 3;
+const LEAVES_WITHIN: Duration = Duration::from_secs(30);
 
 impl<O: Outside> Replica<O> {
     pub(super) fn broker_of(&self, node: NodeId) -> Option<i32> {
@@ -91,13 +93,14 @@ impl<O: Outside> Replica<O> {
     /// There is no space here for what is to be written: a replica elsewhere may have some. Now and then only, since all disks may
     /// be full.
     pub(super) fn leave_for_space(&mut self, now: Instant) {
-        let lately = |at: Instant| now.saturating_duration_since(at) < LEAVE_EVERY;
-        if self.left_for_space.is_some_and(lately) {
+        let lately = |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < LEAVES_WITHIN;
+        let (since, times) = self.left_for_space.filter(lately).unwrap_or((now, 0));
+        if times == LEAVES_MAX {
             return;
         }
         if let Some(successor) = self.successor(None) {
             tracing::warn!(replica = %self.id(), "no space is left here: the lead goes to another replica");
-            self.left_for_space = Some(now);
+            self.left_for_space = Some((since, times + 1));
             self.group.transfer(successor);
         }
     }

@@ -85,8 +85,8 @@ pub struct Replica<O: Outside> {
     looked: (u64, u64),
     /// The last entry when this replica began to lead. What others had by then is not known before they answer.
     led_from: u64,
-    /// When the lead was left to another replica because there was no space here.
-    left_for_space: Option<Instant>,
+    /// Since when, and how often, the lead was left to another replica because there was no space here.
+    left_for_space: Option<(Instant, u8)>,
     /// Followers that were offered a snapshot, and when: one that does not come for it is offered it again.
     offered: Vec<(NodeId, Instant)>,
 }
