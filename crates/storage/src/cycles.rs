@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::MutexGuard;
@@ -49,10 +49,19 @@ pub(crate) struct Journal {
     /// Somebody was asked to write ahead of the head.
     pub(crate) prewriting: bool,
     pub(crate) scratch: Vec<u8>,
-    /// Cycles written, for statistics.
-    pub(crate) cycles: u64,
-    /// Direct syncs done, for statistics.
-    pub(crate) direct_syncs: u64,
+}
+
+/// Figures of the journal, for those that can't wait for its lock: that is held while the disk works.
+#[derive(Debug, Default)]
+pub(crate) struct JournalFigures {
+    /// [`Journal::head`]
+    pub(crate) head: AtomicU64,
+    /// [`Journal::synced_seq`]
+    pub(crate) synced_seq: AtomicU64,
+    /// Cycles written since the start.
+    pub(crate) cycles: AtomicU64,
+    /// Direct syncs done since the start.
+    pub(crate) direct_syncs: AtomicU64,
 }
 
 /// A cycle that was begun and is to be run and finished.
@@ -171,6 +180,8 @@ impl Store {
             bytes,
         });
         journal.head += work.cycle.as_ref().map_or(0, |c| c.bytes.len() as u64);
+        let figures = &self.inner.figures;
+        figures.head.store(journal.head, Ordering::Relaxed);
         journal.in_flight = true;
         if !journal.prewriting && journal.ring.is_prewrite_due(journal.head) {
             journal.prewriting = true;
@@ -291,9 +302,10 @@ impl Store {
             let mut journal = self.inner.journal.lock();
             journal.in_flight = false;
             journal.synced_seq = cycle.seq;
-            self.inner.synced_cycle.store(cycle.seq, Ordering::Relaxed);
+            let figures = &self.inner.figures;
+            figures.synced_seq.store(cycle.seq, Ordering::Relaxed);
+            figures.cycles.fetch_add(1, Ordering::Relaxed);
             journal.closed = cycle.closing;
-            journal.cycles += 1;
             journal.scratch = cycle.bytes;
             if self.checkpoint_is_due(&journal) {
                 self.shared().want_checkpoint();
@@ -329,7 +341,8 @@ impl Store {
         {
             let mut journal = self.inner.journal.lock();
             journal.direct_running -= 1;
-            journal.direct_syncs += 1;
+            let figures = &self.inner.figures;
+            figures.direct_syncs.fetch_add(1, Ordering::Relaxed);
             let before = direct.segment.synced_pos();
             journal.direct_bytes += direct.upto.saturating_sub(before);
             journal.closed = false;

@@ -361,6 +361,11 @@ impl Log {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
+    /// Bytes appended that no cycle took yet.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        self.state.look(|log| log.pending_bytes)
+    }
+
     /// Number of segment files.
     pub fn segments(&self) -> usize {
         self.files.read().len()

@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 use crate::bugs::Bug;
 use crate::checkpoint::{self, Checkpoints};
-use crate::cycles::Journal;
+use crate::cycles::{Journal, JournalFigures};
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
@@ -305,7 +305,11 @@ fn assemble(
         inner: Arc::new(Inner {
             logs: RwLock::new(logs),
             recovered_cycle: found.scan.seq,
-            synced_cycle: found.scan.seq.into(),
+            figures: JournalFigures {
+                head: head.into(),
+                synced_seq: found.scan.seq.into(),
+                ..JournalFigures::default()
+            },
             journal: Mutex::new(Journal {
                 ring: Ring::new(found.ring.file().clone(), found.ring.len(), head),
                 head,
@@ -319,8 +323,6 @@ fn assemble(
                 direct_bytes: 0,
                 prewriting: false,
                 scratch: Vec::new(),
-                cycles: 0,
-                direct_syncs: 0,
             }),
             checkpoints: Mutex::new(Checkpoints {
                 generation: found.table.generation,

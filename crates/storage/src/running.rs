@@ -144,7 +144,15 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             }
             if !has_work || wait_for_ring {
                 closing = shared.wake.wait_for(&mut queue, CLOSING_AFTER).timed_out();
-                if closing && store.inner.journal.lock().closed && !wait_for_ring {
+                // Nobody waits for the journal with the queue locked: others lock them the other way round.
+                let is_closed = || {
+                    store
+                        .inner
+                        .journal
+                        .try_lock()
+                        .is_some_and(|journal| journal.closed)
+                };
+                if closing && is_closed() && !wait_for_ring {
                     // Work that came between the time-out and the lock has woken nobody.
                     if !queue.has_work() && queue.asked.is_empty() && !queue.stop {
                         shared.wake.wait_for(&mut queue, RETURN_EVERY);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
 
 use crate::checkpoint::Checkpoints;
-use crate::cycles::Journal;
+use crate::cycles::{Journal, JournalFigures};
 use crate::disk::{DirLock, Disk};
 use crate::error::{Error, Result};
 use crate::ids::{ReplicaId, ReplicaSpec};
@@ -39,8 +39,7 @@ pub(crate) struct Inner {
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
     pub(crate) recovered_cycle: u64,
-    /// The journal's `synced_seq`, for those that can't wait for its lock.
-    pub(crate) synced_cycle: AtomicU64,
+    pub(crate) figures: JournalFigures,
     /// Held as long as anything of the store lives.
     pub(crate) lock: DirLock,
 }
@@ -232,13 +231,16 @@ impl Store {
 
     /// The number of the last cycle that is synced: the next start finds it, or a later one. Never blocks.
     pub fn synced_cycle(&self) -> u64 {
-        self.inner.synced_cycle.load(Ordering::Relaxed)
+        self.inner.figures.synced_seq.load(Ordering::Relaxed)
     }
 
-    /// Whether all replicas that are removed by now stay so, whatever happens.
+    /// Whether all replicas that are removed by now stay so, whatever happens. Does not wait for the disk: false while the journal is
+    /// being written.
     pub fn are_removals_durable(&self) -> bool {
-        let journal = self.inner.journal.lock();
-        journal.removal_seq <= journal.synced_seq && self.shared().queue.lock().removed.is_empty()
+        self.inner.journal.try_lock().is_some_and(|journal| {
+            journal.removal_seq <= journal.synced_seq
+                && self.shared().queue.lock().removed.is_empty()
+        })
     }
 
     /// Looks whether the directory is still there: what is written to files that were deleted is gone with the process. Then the
@@ -262,16 +264,16 @@ impl Store {
         self.shared().ask_flusher(Box::new(turned));
     }
 
-    /// Figures of now. Walks all logs: for a scrape, not for a loop.
+    /// Figures of now. Walks all logs: for a scrape, not for a loop. Waits for nobody who writes.
     pub fn stats(&self) -> StoreStats {
         let shared = self.shared();
         let (mut log_bytes, mut segments, mut pending_bytes) = (0, 0, 0);
         for log in self.logs() {
             log_bytes += log.size_bytes();
             segments += log.segments();
-            pending_bytes += log.with_state(|state, _| state.pending_bytes);
+            pending_bytes += log.pending_bytes();
         }
-        let journal = self.inner.journal.lock();
+        let journal = &self.inner.figures;
         StoreStats {
             log_bytes,
             segments,
@@ -279,9 +281,9 @@ impl Store {
             pool_bytes: shared.pool.bytes.load(Ordering::Relaxed),
             reused_segments: shared.pool.reused.load(Ordering::Relaxed),
             pending_bytes,
-            journal_cycles: journal.cycles,
-            journal_position: journal.head,
-            direct_syncs: journal.direct_syncs,
+            journal_cycles: journal.cycles.load(Ordering::Relaxed),
+            journal_position: journal.head.load(Ordering::Relaxed),
+            direct_syncs: journal.direct_syncs.load(Ordering::Relaxed),
             checkpoints: self.inner.checkpoints.lock().done,
             compaction_bytes: shared.compactors.bytes.load(Ordering::Relaxed),
             compaction_passes: shared.compactors.passes.load(Ordering::Relaxed),

@@ -20,6 +20,7 @@ pub(super) struct Outline {
     pub(super) last_chain: u64,
     pub(super) last_time_ms: i64,
     pub(super) commit_index: u64,
+    pub(super) pending_bytes: u64,
     pub(super) hard: HardState,
     pub(super) hard_version: u64,
     pub(super) durability: Durability,
@@ -37,6 +38,7 @@ impl Outline {
             last_chain: state.tail.chain,
             last_time_ms: state.tail.time_ms,
             commit_index: state.committed.index,
+            pending_bytes: state.pending_bytes,
             hard: state.hard,
             hard_version: state.hard_version,
             durability: Durability {
