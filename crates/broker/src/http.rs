@@ -34,11 +34,11 @@ pub(crate) fn serve(
 ) -> JoinHandle<std::io::Result<()>> {
     let liveness = Arc::new(Liveness::default());
     let lifecycle = &start.lifecycle;
-    let start = start.clone();
+    let (start, of_probes) = (start.clone(), Arc::clone(lifecycle));
     let router = Router::new()
         .route(
             "/livez",
-            get(move |slot: State<Slot>| live(slot, Arc::clone(&liveness))),
+            get(async move || live(liveness.check(&of_probes))),
         )
         .route(
             "/readyz",
@@ -126,8 +126,8 @@ fn unavailable(why: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response()
 }
 
-async fn live(State(slot): State<Slot>, liveness: Arc<Liveness>) -> Response {
-    match liveness.check(slot.load_full()).await {
+fn live(stuck: Option<String>) -> Response {
+    match stuck {
         None => "ok\n".into_response(),
         Some(why) => unavailable(&why),
     }

@@ -218,7 +218,7 @@ impl Core {
             Phase::Starting => Some("starting".to_owned()),
             Phase::Serving => match self.store.poisoned() {
                 Some(why) => Some(format!("read-only until a restart: {why}")),
-                None => self.lonely(),
+                None => self.lifecycle.stalled().or_else(|| self.lonely()),
             },
             Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),
         }

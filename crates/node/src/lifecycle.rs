@@ -32,6 +32,8 @@ pub struct Lifecycle {
     waits_for: watch::Sender<Option<String>>,
     /// Why the broker can't go on, although nobody stopped it.
     given_up: watch::Sender<Option<String>>,
+    /// Which of its loops do not turn.
+    stalled: watch::Sender<Option<String>>,
     /// Rung once, when connections that are still open must go.
     pub hang_up: Notify,
     /// Who writes down that a listener refused a connection, once there is somebody.
@@ -51,6 +53,7 @@ impl Lifecycle {
             unaware: watch::Sender::new(0),
             waits_for: watch::Sender::new(None),
             given_up: watch::Sender::new(None),
+            stalled: watch::Sender::new(None),
             hang_up: Notify::new(),
             refused: OnceLock::new(),
         })
@@ -110,6 +113,20 @@ impl Lifecycle {
     pub async fn waits_no_more(&self) {
         let mut waits_for = self.waits_for.subscribe();
         let _ = waits_for.wait_for(Option::is_none).await;
+    }
+
+    /// Says which loops do not turn; `None`: all do.
+    pub(crate) fn set_stalled(&self, now: Option<String>) {
+        match (self.stalled.send_replace(now.clone()), now) {
+            (None, Some(what)) => tracing::error!("{what}: does the data directory's disk hang?"),
+            (Some(_), None) => tracing::info!("all threads turn again"),
+            _ => {}
+        }
+    }
+
+    /// Which loops do not turn, in words.
+    pub(crate) fn stalled(&self) -> Option<String> {
+        self.stalled.borrow().clone()
     }
 
     /// The broker can't go on: clients are told to go, and whoever runs it hears why. Only the first reason counts.

@@ -1,9 +1,9 @@
-//! Whether the process is alive: its loops turn. For `/livez`.
+//! Whether the process is alive: its loops turn. For `/livez` and `/readyz`.
 //!
-//! Each loop is asked when somebody wants to know, and at no other time: an idle broker does nothing for it. A shard, the
-//! metadata thread and the flusher answer a question that is put where their work is put; the workers of the runtime are
-//! judged by their counters. A question that is not answered stays open, and a loop whose question is open for longer
-//! than its limit does not turn. So a probe takes half a second at most, and what is only busy is not taken for dead.
+//! A shard, the metadata thread and the flusher answer a question that is put where their work is put, once a second. A question
+//! that is not answered stays open, and a loop whose question is open for longer than its limit does not turn. The workers of the
+//! runtime, which put the questions, are judged by their counters when somebody probes. So a probe waits for nothing, and what is
+//! only busy is not taken for dead.
 //!
 //! Not asked: other brokers, whether there is a leader, whether the disk is well. That is `/readyz` and the metrics: to
 //! start this process again would help none of it.
@@ -11,70 +11,48 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::core::Core;
-use crate::node::Node;
+use crate::lifecycle::Lifecycle;
 
-/// How long a probe waits for answers.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// An answer is given again to whoever asks so soon after.
-const FRESH_FOR: Duration = Duration::from_millis(250);
+/// Between two looks at the loops.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A loop that waits for nothing outside turns within this.
 const TURNS_WITHIN: Duration = Duration::from_secs(5);
 /// The flusher's waits for the disk.
 const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
 
-/// What was asked and not answered, and what was said last.
+/// The workers, as the last probe saw them.
 #[derive(Default)]
 pub struct Liveness {
-    state: Mutex<Loops>,
-}
-
-#[derive(Default)]
-struct Loops {
-    loops: Vec<Loop>,
-    workers: Vec<Worker>,
-    said: Option<(Instant, Option<String>)>,
+    workers: Mutex<Vec<Worker>>,
 }
 
 impl Liveness {
-    /// What does not turn, if anything. While the broker starts there is only the runtime to look at. Questions that come
-    /// together are answered together.
-    pub async fn check(&self, node: Option<Arc<Node>>) -> Option<String> {
-        let mut state = self.state.lock().await;
-        match &state.said {
-            Some((at, said)) if at.elapsed() < FRESH_FOR => return said.clone(),
-            _ => {}
-        }
-        let said = state.look(node.as_ref().map(|node| &*node.core)).await;
-        state.said = Some((Instant::now(), said.clone()));
-        said
+    /// What does not turn, if anything. While the broker starts there is only the runtime to look at.
+    pub fn check(&self, lifecycle: &Lifecycle) -> Option<String> {
+        let workers = Worker::look(&mut self.workers.lock(), Instant::now());
+        in_one_line(lifecycle.stalled().into_iter().chain(workers))
     }
 }
 
-impl Loops {
-    async fn look(&mut self, core: Option<&Core>) -> Option<String> {
-        match core {
-            None => self.loops.clear(),
-            Some(core) if self.loops.is_empty() => self.loops = Loop::all(core),
-            Some(_) => {}
-        }
-        if let Some(core) = core {
-            self.loops.iter_mut().for_each(|one| one.ask(core));
-        }
-        let until = tokio::time::Instant::now() + ANSWER_WITHIN;
-        for one in &mut self.loops {
-            one.wait(until).await;
-        }
-        // After a wait: the worker that this runs on has come around since the last look.
-        let now = Instant::now();
-        let loops = self.loops.iter().filter_map(|one| one.stuck(now));
-        let workers = Worker::look(&mut self.workers, now);
-        let stuck: Vec<String> = loops.chain(workers).collect();
-        (!stuck.is_empty()).then(|| stuck.join("; "))
+/// Tells the lifecycle which loops do not turn, until it is aborted.
+pub(crate) async fn watch(core: Arc<Core>) {
+    let mut loops = Loop::all(&core);
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let stuck = loops.iter_mut().filter_map(|one| one.look(&core));
+        core.lifecycle.set_stalled(in_one_line(stuck));
     }
+}
+
+fn in_one_line(stuck: impl Iterator<Item = String>) -> Option<String> {
+    let stuck: Vec<String> = stuck.collect();
+    (!stuck.is_empty()).then(|| stuck.join("; "))
 }
 
 fn not_turned(name: &str, span: Duration) -> String {
@@ -91,22 +69,42 @@ enum Kind {
 /// A loop that answers questions.
 struct Loop {
     kind: Kind,
-    /// When it was asked what it has not answered.
-    open: Option<(Instant, oneshot::Receiver<()>)>,
+    /// The answer to the last question.
+    answer: Option<oneshot::Receiver<()>>,
+    /// For how long that has not come. Counted in looks: while the whole process is paused no loop is to blame.
+    open_for: Duration,
 }
 
 impl Loop {
     fn all(core: &Core) -> Vec<Loop> {
         let shards = (0..core.shards.count()).map(Kind::Shard);
         let kinds = shards.chain([Kind::Metadata, Kind::Flusher]);
-        kinds.map(|kind| Loop { kind, open: None }).collect()
+        let new = |kind| Loop {
+            kind,
+            answer: None,
+            open_for: Duration::ZERO,
+        };
+        kinds.map(new).collect()
     }
 
-    /// Asks, unless a question is open.
-    fn ask(&mut self, core: &Core) {
-        if self.open.is_some() {
-            return;
+    /// Asks again if it has answered; says so if it has not for too long.
+    fn look(&mut self, core: &Core) -> Option<String> {
+        // A question that was let go is an answer: the loop is ending, as it was told to.
+        let answer = self.answer.as_mut().map(oneshot::Receiver::try_recv);
+        if answer != Some(Err(TryRecvError::Empty)) {
+            self.ask(core);
+            return None;
         }
+        self.open_for += LOOK_EVERY;
+        let (name, limit) = match self.kind {
+            Kind::Shard(number) => (format!("shard {number}"), TURNS_WITHIN),
+            Kind::Metadata => ("the metadata thread".to_owned(), TURNS_WITHIN),
+            Kind::Flusher => ("the flusher".to_owned(), FLUSHES_WITHIN),
+        };
+        (self.open_for >= limit).then(|| not_turned(&name, self.open_for))
+    }
+
+    fn ask(&mut self, core: &Core) {
         let (turned, answer) = oneshot::channel();
         match self.kind {
             Kind::Shard(number) => core.shards.ask(number, turned),
@@ -115,28 +113,7 @@ impl Loop {
                 let _ = turned.send(());
             }),
         }
-        self.open = Some((Instant::now(), answer));
-    }
-
-    async fn wait(&mut self, until: tokio::time::Instant) {
-        if let Some((_, answer)) = &mut self.open {
-            // A question that was let go is an answer: the loop is ending, as it was told to.
-            let answered = tokio::time::timeout_at(until, answer).await.is_ok();
-            if answered {
-                self.open = None;
-            }
-        }
-    }
-
-    fn stuck(&self, now: Instant) -> Option<String> {
-        let (since, _) = self.open.as_ref()?;
-        let open_for = now.saturating_duration_since(*since);
-        let (name, limit) = match self.kind {
-            Kind::Shard(number) => (format!("shard {number}"), TURNS_WITHIN),
-            Kind::Metadata => ("the metadata thread".to_owned(), TURNS_WITHIN),
-            Kind::Flusher => ("the flusher".to_owned(), FLUSHES_WITHIN),
-        };
-        (open_for > limit).then(|| not_turned(&name, open_for))
+        (self.answer, self.open_for) = (Some(answer), Duration::ZERO);
     }
 }
 

@@ -28,6 +28,7 @@ use crate::config::{BrokerConfig, TlsUse};
 use crate::core::Core;
 use crate::lifecycle::{Lifecycle, Phase};
 use crate::listen::Listener;
+use crate::live;
 use crate::metadata::committed::Committed;
 use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
@@ -125,10 +126,11 @@ impl RunningNode {
                 "this broker belongs to a cluster and can't reach the others: cluster.seeds is empty"
             );
         }
-        running
-            .tasks
-            .push(tokio::spawn(housekeep(Arc::clone(&core))));
-        running.tasks.push(tokio::spawn(look_for_directory(core)));
+        running.tasks.extend([
+            tokio::spawn(housekeep(Arc::clone(&core))),
+            tokio::spawn(live::watch(Arc::clone(&core))),
+            tokio::spawn(look_for_directory(core)),
+        ]);
         Ok(running)
     }
 

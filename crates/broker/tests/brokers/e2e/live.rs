@@ -31,6 +31,16 @@ async fn probe_until(broker: &TestBroker, status: u16) -> String {
     }
 }
 
+/// Asks what an operator and Prometheus ask.
+async fn observe(broker: &TestBroker) {
+    for page in ["/metrics", "/metrics/detailed", "/metrics/kafka"] {
+        assert_eq!(broker.http(page).await.0, 200, "{page}");
+    }
+    let mut admin = broker.admin();
+    let told = admin.cluster_info(ClusterInfoRequest::default()).await;
+    assert!(told.unwrap().into_inner().brokers[0].log_size_bytes > 0);
+}
+
 /// Holds one thread up at the disk, gives it something to do there, and lets it go again.
 async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
     let gate = Arc::new(Gate::default());
@@ -60,8 +70,13 @@ async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
     producing.send(&topic, 0, batch(&["b"], None)).await;
     let said = probe_until(&broker, 503).await;
     assert!(said.contains(name), "{thread}: {said}");
+    let (ready, why) = broker.http("/readyz").await;
+    assert!(ready == 503 && why.contains(name), "{thread}: {why}");
+    let observed = tokio::time::timeout(NOTICED_WITHIN, observe(&broker)).await;
+    observed.expect("whoever asks does not wait for the disk");
     drop(held);
     probe_until(&broker, 200).await;
+    assert_eq!(broker.http("/readyz").await.0, 200, "{thread}");
     producing.answer().await.ack();
     creating.await.unwrap().unwrap();
     broker.broker().shutdown().await.unwrap();
@@ -87,17 +102,6 @@ async fn a_worker_that_is_held_up_is_told() {
     free.send(()).unwrap();
     held_up.await.unwrap().unwrap();
     probe_until(&broker, 200).await;
-}
-
-#[tokio::test]
-async fn many_probes_at_once_cost_one_question() {
-    let broker = TestBroker::start().await;
-    let begun = Instant::now();
-    let probes = (0..100).map(|_| broker.http("/livez"));
-    for (status, body) in futures::future::join_all(probes).await {
-        assert_eq!((status, body.as_str()), (200, "ok\n"));
-    }
-    assert!(begun.elapsed() < Duration::from_secs(5));
 }
 
 async fn health_of(broker: &TestBroker, service: &str) -> ServingStatus {
