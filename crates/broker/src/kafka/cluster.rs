@@ -81,6 +81,8 @@ impl Client {
         match tokio::time::timeout(CERTAIN_WITHIN, call).await {
             Ok(Ok(known)) => Ok((known, true)),
             Ok(Err(why)) if why.reason != Some(Reason::NoLeader) => Err(why),
+            // Clients ask the same broker again for as long as their connection to it lasts.
+            Ok(Err(why)) if !self.session.follows_metadata() => Err(why),
             Ok(Err(_)) | Err(_) => Ok((self.session.metadata_here(asked)?, false)),
         }
     }

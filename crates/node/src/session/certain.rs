@@ -47,9 +47,14 @@ impl Session {
     pub fn doubt(&self, refusal: &ApiError) -> Option<Doubt> {
         denies(refusal).then(|| {
             let core = Arc::clone(self.core());
-            let confirmed = async move { core.confirm(STREAM_WAIT).await.map(drop) };
+            let confirmed = async move { core.confirm_for_call(STREAM_WAIT).await };
             Box::pin(confirmed) as Doubt
         })
+    }
+
+    /// Whether this broker learns of changes of the metadata: it does not while its disk hangs, or after that has failed.
+    pub fn follows_metadata(&self) -> bool {
+        self.core().check_follows().is_ok()
     }
 
     /// Waits for confirmed metadata, before a list is told. Only clients wait: the console shows what is known.
@@ -93,12 +98,33 @@ impl Core {
     /// # Errors
     /// `NO_LEADER`: this broker can't know now.
     pub(super) async fn certain(&self) -> Result<(), ApiError> {
-        self.confirm(CALL_WAIT).await.map(drop)
+        self.confirm_for_call(CALL_WAIT).await
+    }
+
+    async fn confirm_for_call(&self, patience: Duration) -> Result<(), ApiError> {
+        self.check_follows()?;
+        self.confirm(patience).await.map(drop)
+    }
+
+    /// A broker whose disk hangs or has failed learns of no change: its callers are better off at another one, if it has a cluster.
+    ///
+    /// # Errors
+    /// `NO_LEADER`, with the cause.
+    pub(super) fn check_follows(&self) -> Result<(), ApiError> {
+        let cause = |_| self.store.poisoned().or_else(|| self.lifecycle.stalled());
+        let Some(cause) = self.cluster.peers().and_then(cause) else {
+            return Ok(());
+        };
+        let why = format!(
+            "broker {} does not follow the metadata: {cause}",
+            self.cluster.me()
+        );
+        Err(ApiError::new(Reason::NoLeader, why).with_retry_after(OVERVIEW_WAIT))
     }
 
     /// Tries to have confirmed metadata for an overview, which is of most use while something is wrong.
     pub(super) async fn nearly_certain(&self) {
-        let _ = self.confirm(OVERVIEW_WAIT).await;
+        let _ = self.confirm_for_call(OVERVIEW_WAIT).await;
     }
 
     /// Whether the topic, and this partition of it, are known here: otherwise [`Core::certain`] comes before an answer.

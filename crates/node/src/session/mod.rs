@@ -208,6 +208,10 @@ impl Session {
         let _active = self.begin()?;
         let (operation, resource) = request.needs();
         self.allow(operation, resource)?;
+        if C::IS_LED {
+            let follows = self.core().check_follows();
+            follows.map_err(|error| self.core().poisoned_first(error))?;
+        }
         if C::IS_LED && !self.is_of_peer() && !self.core().metadata.is_controller() {
             return self.ask_controller(&request).await;
         }

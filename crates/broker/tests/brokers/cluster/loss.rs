@@ -1,9 +1,12 @@
 //! Disks, brokers and racks that are lost, and what goes on without them.
 
+use std::sync::Arc;
+
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
 
 use crate::cluster::support::*;
+use crate::e2e::stall::Gate;
 
 #[tokio::test]
 async fn a_broker_that_lost_its_disk_gets_new_replicas() {
@@ -108,6 +111,13 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
             .iter()
             .find(|one| one.broker.as_ref().unwrap().broker_id == broken);
         assert!(!own.unwrap().writable);
+        // It does not wait for metadata that it will never have.
+        let listed = admin.list_topics(ListTopicsRequest::default()).await;
+        let refused = listed.unwrap_err();
+        assert!(
+            refused.message().contains("does not follow the metadata"),
+            "{refused}"
+        );
         // It hands a call on to who leads.
         let handed_on = put(cluster.at(broken).channel(), once("t", 1, "x", None)).await;
         handed_on.unwrap();
@@ -285,16 +295,57 @@ async fn a_leader_whose_disk_is_full_leaves_the_lead_to_one_with_space() {
     cluster.topic("t", 1, 3).await;
     let full = cluster.leader("t", 0).await.leader_id.unwrap();
     let disk = &cluster.at(full).disk;
-    let used = disk.files().iter().map(|(_, len)| len).sum();
-    disk.set_capacity(Some(used));
     let value = "x".repeat(100_000);
-    until("another one takes records", async || {
-        let any = cluster.another().await;
-        put(cluster.at(any).channel(), once("t", 0, &value, None))
-            .await
-            .ok()?;
-        let leader = cluster.leader("t", 0).await.leader_id?;
-        (leader != full).then_some(())
+    let fill = async || {
+        let used = disk.files().iter().map(|(_, len)| len).sum();
+        disk.set_capacity(Some(used));
+        until("another one takes records", async || {
+            let any = cluster.another().await;
+            put(cluster.at(any).channel(), once("t", 0, &value, None))
+                .await
+                .ok()?;
+            let leader = cluster.leader("t", 0).await.leader_id?;
+            (leader != full).then_some(())
+        })
+        .await;
+    };
+    fill().await;
+    // It gets the lead back, as from a controller that knows nothing of its disk.
+    disk.set_capacity(None);
+    transfer(&cluster, "t", full).await;
+    let again = tokio::time::timeout(PATIENCE / 2, fill()).await;
+    again.expect("it leaves the lead a second time");
+}
+
+#[tokio::test]
+async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others() {
+    let (mut cluster, gate) = (Cluster::of(3), Arc::new(Gate::default()));
+    cluster.at_mut(1).gate = Some(Arc::clone(&gate));
+    cluster.start_all().await;
+    cluster.topic("t", 1, 3).await;
+    transfer(&cluster, "t", 2).await;
+    let (hung, well) = (cluster.at(1), cluster.at(2));
+    let held = gate.hold("shard-");
+    until("it is not ready", async || {
+        let _ = put(well.channel(), once("t", 0, "x", None)).await;
+        let (_, why) = hung.http("/readyz").await;
+        why.contains("has not turned").then_some(())
     })
     .await;
+    let refused = hung.admin().create_topic(create("u", 1, 3)).await;
+    let refused = refused.unwrap_err();
+    assert!(
+        refused
+            .message()
+            .starts_with("broker 1 does not follow the metadata: shard "),
+        "{refused}"
+    );
+    assert_eq!(refused.code(), tonic::Code::Unavailable);
+    assert_eq!(hung.http("/metrics").await.0, 200);
+    drop(held);
+    until("it is ready again", async || {
+        (hung.http("/readyz").await.0 == 200).then_some(())
+    })
+    .await;
+    cluster.in_sync("t", 3).await;
 }

@@ -20,7 +20,7 @@ use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::*;
-use timberline_storage::disk::FaultDisk;
+use timberline_storage::disk::{Disk, FaultDisk};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
@@ -29,6 +29,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 pub(crate) use crate::e2e::support::{Fetching, Producing, batch, by_id, by_name, reason};
+
+use crate::e2e::stall::{Gate, StallDisk};
 
 /// Long enough for a slow machine, short enough to see a hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -75,6 +77,8 @@ pub(crate) struct Member {
     pub(crate) id: i32,
     pub(crate) config: BrokerConfig,
     pub(crate) disk: FaultDisk,
+    /// Where its threads can be held up at the disk.
+    pub(crate) gate: Option<Arc<Gate>>,
     up: Option<Up>,
     forks: u64,
 }
@@ -134,6 +138,7 @@ impl Member {
             id,
             config,
             disk: FaultDisk::new(id as u64),
+            gate: None,
             up: None,
             forks: 0,
         }
@@ -143,7 +148,11 @@ impl Member {
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         assert!(self.up.is_none(), "broker {} is up", self.id);
         let runtime = Own::new(self.id);
-        let disk = Arc::new(self.disk.clone());
+        let inner = self.disk.clone();
+        let disk: Arc<dyn Disk> = match self.gate.clone() {
+            Some(gate) => Arc::new(StallDisk { inner, gate }),
+            None => Arc::new(inner),
+        };
         let start = Broker::start_on(self.config.clone(), disk);
         let started = runtime.get().spawn(start);
         let started = tokio::time::timeout(PATIENCE, started);

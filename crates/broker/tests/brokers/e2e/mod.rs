@@ -1,6 +1,6 @@
 //! A real broker on loopback ports, driven with plain tonic clients.
 
-mod stall;
+pub(crate) mod stall;
 pub(crate) mod support;
 
 mod admin;

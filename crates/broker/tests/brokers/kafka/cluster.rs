@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    consumer_group_describe, consumer_group_heartbeat, fetch, heartbeat,
+    consumer_group_describe, consumer_group_heartbeat, fetch, heartbeat, metadata,
 };
 use timberline_proto::v1::{MovePartitionRequest, OperationState};
 
@@ -390,4 +390,31 @@ async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_whose_disk_has_failed_hangs_up_on_who_asks_for_a_newer_topic() {
+    let cluster = Cluster::start(3).await;
+    let failed = cluster.controller().await % 3 + 1;
+    let well = cluster.at(failed % 3 + 1);
+    cluster.topic("t", 1, 3).await;
+    cluster.at(failed).disk.fail_next_sync("");
+    until("its disk has failed", async || {
+        let _ = put(well.channel(), once("t", 0, "x", None)).await;
+        let (_, why) = cluster.at(failed).http("/readyz").await;
+        why.starts_with("read-only").then_some(())
+    })
+    .await;
+    let mut kafka = at(&cluster, failed).await;
+    assert_eq!(kafka.topic("t").await.error_code, 0);
+    let newer = metadata::MetadataRequestTopic {
+        name: Some("newer".to_owned()),
+        ..Default::default()
+    };
+    let request = metadata::Request {
+        topics: Some(vec![newer]),
+        ..Default::default()
+    };
+    kafka.send(&request, 12).await;
+    assert_eq!(kafka.frame().await, None);
 }
