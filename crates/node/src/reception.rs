@@ -391,6 +391,7 @@ impl PeerHandler for Reception {
             // It is about the time: the answer must not be late.
             None => None,
         };
+        self.identity.reached_as(request.seed);
         let asker = request.asker.as_ref();
         let asker = asker.and_then(|asker| Uuid::from_slice(&asker.directory_id).ok());
         let found = self.identity.found();

@@ -56,7 +56,7 @@ reasons! {
     /// No broker leads the partition now.
     NoLeader = "NO_LEADER", Unavailable, true, "Wait for an election; if it lasts, see `timberline cluster info`.";
     /// The broker has no cluster yet: it waits for other brokers, which the message names.
-    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing: a cluster is founded when all of cluster.seeds are there.";
+    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing: a cluster is founded when all of cluster.seeds reach each other. If they run, their logs say why they do not.";
     /// The broker is starting, draining or stopping.
     Draining = "DRAINING", Unavailable, true, "Retry on another broker, or once this one is back.";
     /// A queue or byte bound is full.

@@ -14,7 +14,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
-use super::identity::{Identity, OwnCluster};
+use super::identity::{Identity, OwnCluster, Past};
 use crate::Error;
 use crate::partition::{cluster_id, metadata_node};
 use crate::peer::{PeerInfo, Peers};
@@ -66,7 +66,7 @@ pub(crate) async fn find(
     let began = Instant::now();
     let mut refused_since = None;
     for round in 0usize.. {
-        let answers = ask(peers, seeds, &me).await;
+        let answers = ask(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
         let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
             match enter(node, peers, &answers, seeds, founded, directory).await {
@@ -91,6 +91,8 @@ pub(crate) async fn find(
             }
         } else if let Some(why) = hinders_founding(&answers, seeds) {
             why
+        } else if let Some(why) = shared_address(&known) {
+            why
         } else if let Some(entry) = agree(&known, &me)? {
             for answer in &known {
                 note(node, answer);
@@ -107,7 +109,7 @@ pub(crate) async fn find(
         };
         if round % ROUNDS_UNTIL_SAID == ROUNDS_UNTIL_SAID - 1 {
             let answering = known.len();
-            let silent = why_silent(peers, seeds, &me).await;
+            let silent = why_silent(node, peers, seeds, &me).await;
             tracing::warn!(
                 ?seeds,
                 answering,
@@ -145,31 +147,58 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     })
 }
 
-/// Asks every seed at once; in their order.
+/// Two seeds that tell the same address: neither would reach the other.
+fn shared_address(answers: &[&pb::StatusResponse]) -> Option<String> {
+    let mut brokers = BTreeMap::new();
+    let mut identities = answers.iter().filter_map(|answer| answer.answerer.as_ref());
+    identities.find_map(|one| {
+        let (id, address) = (one.broker_id, &one.peer_address);
+        let other = brokers.insert(address, id).filter(|other| *other != id)?;
+        Some(format!(
+            "brokers {other} and {id} both tell others the address {address}; set listen.peer_advertise of each to its own"
+        ))
+    })
+}
+
+fn question(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
+    pb::StatusRequest {
+        asker: Some(me.clone()),
+        seed: seed.to_owned(),
+    }
+}
+
+/// Asks every seed at once; in their order. For one that others have shown to be this broker it answers itself: its own address may
+/// not lead to it from here, as behind NAT.
 async fn ask(
+    node: &Identity,
     peers: &Peers,
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Vec<Option<pb::StatusResponse>> {
-    let asked = seeds.iter().map(|seed| {
-        let request = pb::StatusRequest {
-            asker: Some(me.clone()),
-        };
-        async move { peers.status(seed, request).await.ok() }
+    let asked = seeds.iter().map(|seed| async move {
+        if !node.is_seed(seed) {
+            return peers.status(seed, question(me, seed)).await.ok();
+        }
+        Some(pb::StatusResponse {
+            answerer: Some(node.identity()),
+            has_lost_cluster: node.past().await == Past::Hidden,
+            ..pb::StatusResponse::default()
+        })
     });
     futures::future::join_all(asked).await
 }
 
 /// Why seeds do not answer.
-async fn why_silent(peers: &Peers, seeds: &[String], me: &pb::PeerIdentity) -> Vec<String> {
-    let asked = seeds.iter().map(|seed| {
-        let request = pb::StatusRequest {
-            asker: Some(me.clone()),
-        };
-        async move { peers.status(seed, request).await.err() }
-    });
+async fn why_silent(
+    node: &Identity,
+    peers: &Peers,
+    seeds: &[String],
+    me: &pb::PeerIdentity,
+) -> Vec<String> {
+    let others = seeds.iter().filter(|seed| !node.is_seed(seed));
+    let asked = others.map(|seed| peers.status(seed, question(me, seed)));
     let answers = futures::future::join_all(asked).await;
-    let errors = answers.into_iter().flatten();
+    let errors = answers.into_iter().filter_map(Result::err);
     errors.map(|error| error.message).collect()
 }
 
@@ -256,9 +285,7 @@ async fn ask_soon<'a>(
     seeds: &'a [String],
 ) -> Vec<Answered<'a>> {
     let asked = seeds.iter().map(|seed| {
-        let request = pb::StatusRequest {
-            asker: Some(me.clone()),
-        };
+        let request = question(me, seed);
         async move {
             let answer = tokio::time::timeout(CHECK_TIMEOUT, peers.status(seed, request)).await;
             Some((seed.as_str(), answer.ok()?.ok()?))
@@ -496,6 +523,23 @@ mod tests {
         answers[0] = None;
         let why = hinders_founding(&answers, &seeds).unwrap();
         assert!(why.ends_with(": a:1"), "{why}");
+    }
+
+    #[test]
+    fn seeds_that_tell_the_same_address_found_nothing() {
+        let at = |id, address: &str| {
+            let mut answer = answer(id, "a", &[]);
+            address.clone_into(&mut answer.answerer.as_mut().unwrap().peer_address);
+            answer
+        };
+        let (one, two, three) = (at(1, "a:1"), at(2, "b:1"), at(3, "a:1"));
+        // One broker may be several seeds.
+        assert_eq!(shared_address(&[&one, &two, &one]), None);
+        let why = shared_address(&[&one, &two, &three]).unwrap();
+        assert!(
+            why.starts_with("brokers 1 and 3 both tell others the address a:1"),
+            "{why}"
+        );
     }
 
     #[test]

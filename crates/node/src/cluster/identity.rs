@@ -1,6 +1,6 @@
 //! What this broker says of itself to others, and what it learned of them before the metadata has them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -38,6 +38,8 @@ pub(crate) struct Identity {
     trusted: RwLock<BTreeMap<i32, pb::PeerIdentity>>,
     /// Where brokers that dialed this one said that they listen, until somebody looks.
     told: Mutex<BTreeMap<i32, PeerInfo>>,
+    /// Those of its seeds by which brokers have reached this one.
+    own_seeds: Mutex<BTreeSet<String>>,
 }
 
 /// The cluster that this broker belongs to.
@@ -78,6 +80,7 @@ impl Identity {
             metadata: OnceLock::new(),
             trusted: RwLock::default(),
             told: Mutex::default(),
+            own_seeds: Mutex::default(),
         })
     }
 
@@ -225,6 +228,18 @@ impl Identity {
     pub(crate) fn tell(&self, broker: i32, info: PeerInfo) {
         self.told.lock().insert(broker, info);
         self.cluster.changed();
+    }
+
+    /// A broker has dialed a seed, and reached this one.
+    pub(crate) fn reached_as(&self, seed: String) {
+        if self.identity.seeds.contains(&seed) {
+            self.own_seeds.lock().insert(seed);
+        }
+    }
+
+    /// Whether a seed is known to be this broker.
+    pub(crate) fn is_seed(&self, seed: &str) -> bool {
+        self.own_seeds.lock().contains(seed)
     }
 
     /// The directory of a broker that is let in although the metadata may not have it yet.

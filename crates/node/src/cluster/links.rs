@@ -99,6 +99,7 @@ impl Links {
         let (cluster, peers, seed) = (Arc::clone(cluster), peers.clone(), seed.to_owned());
         let request = pb::StatusRequest {
             asker: Some(me.clone()),
+            seed: seed.clone(),
         };
         self.asked.spawn(async move {
             let answer = peers.status(&seed, request).await.ok();

@@ -1244,6 +1244,9 @@ pub struct PeerAddress {
 pub struct StatusRequest {
     #[prost(message, optional, tag = "1")]
     pub asker: ::core::option::Option<PeerIdentity>,
+    /// The seed that the asker has dialed, as its configuration has it. Empty: it does not ask a seed.
+    #[prost(string, tag = "2")]
+    pub seed: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
