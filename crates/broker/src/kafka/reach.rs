@@ -8,7 +8,7 @@ use std::time::Duration;
 use timberline_kafka::frame;
 use timberline_kafka::messages::api_versions;
 use timberline_node::{Caller, Node, Session};
-use timberline_tls::{BrokerTls, Outgoing, dial};
+use timberline_tls::{BrokerTls, Outgoing, TLS_FAILED, dial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
@@ -44,7 +44,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     let address = address.map_or_else(String::new, |address| address.to_string());
     match why.starts_with(NOBODY) && !advertised.is_empty() {
         true => {
-            tracing::warn!(address = told, %why, "Kafka's clients are told the address of {advertise_key}; set {key}, which is {address}, to one that is reached by it, or correct {advertise_key}")
+            tracing::warn!(address = told, %why, "this broker does not reach itself at the address that Kafka's clients are told, as may be behind NAT. If they do not either, correct {advertise_key}, or {key}, which is {address}")
         }
         false => {
             tracing::warn!(address = told, %why, "Kafka's clients are told a wrong address; set {advertise_key} to one that reaches this broker from where they are")
@@ -72,6 +72,11 @@ async fn problem(
     match tokio::time::timeout(WITHIN, ask(session, told, &name, tls)).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("somebody else answers there".to_owned()),
+        // Somebody is there, and who it is can't be told.
+        Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
+            tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the address that they are told");
+            None
+        }
         // Those outside have their own ways.
         _ if listener == ListenerName::External => None,
         Ok(Err(error)) => Some(format!("{NOBODY}: {error}")),

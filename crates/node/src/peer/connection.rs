@@ -116,11 +116,14 @@ impl Connection {
             .parse()
             .map_err(|error| failed(&format!("not HOST:PORT: {error}")))?;
         let are_small = packets.is_small.load(Ordering::Relaxed);
-        let is_there = AtomicBool::new(false);
+        let (is_resolved, is_there) = (AtomicBool::new(false), AtomicBool::new(false));
         let connect = async {
-            let prepare = |socket: &TcpSocket| match are_small {
-                true => SockRef::from(socket).set_tcp_mss(SMALL_PACKET_BYTES),
-                false => Ok(()),
+            let prepare = |socket: &TcpSocket| {
+                is_resolved.store(true, Ordering::Relaxed);
+                match are_small {
+                    true => SockRef::from(socket).set_tcp_mss(SMALL_PACKET_BYTES),
+                    false => Ok(()),
+                }
             };
             let dialed = dial_prepared(address, prepare).await;
             let socket = dialed.map_err(|error| Failure {
@@ -170,7 +173,11 @@ impl Connection {
                 if is_there.load(Ordering::Relaxed) {
                     packets.change();
                 }
-                failed(&format!("no connection within {CONNECT_TIMEOUT:?}"))
+                let what = match is_resolved.load(Ordering::Relaxed) {
+                    true => "no connection",
+                    false => "its name is not resolved",
+                };
+                failed(&format!("{what} within {CONNECT_TIMEOUT:?}"))
             })??;
         let (packets, to) = (Arc::clone(packets), address.to_owned());
         let task = tokio::spawn(async move {

@@ -22,6 +22,9 @@ use super::limits::{ANSWER_BYTES_MAX, BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, S
 use crate::quiet::Quiet;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
+/// That a broker can't be reached is logged after so long, which a restart does not take, and again at [`TOLD_EVERY`].
+const TOLD_AFTER: Duration = Duration::from_secs(5);
+const TOLD_EVERY: Duration = Duration::from_secs(60);
 
 /// Everything towards one broker. Dropped, it hangs up.
 pub(super) struct Link {
@@ -157,6 +160,7 @@ impl Line {
         let mut backoff = Backoff::default();
         // Whether the end of the last connection may still turn out to be the end of the process.
         let mut was_up = false;
+        let mut tell_at = Instant::now() + TOLD_AFTER;
         loop {
             match self.dial().await {
                 Ok(established) => {
@@ -165,11 +169,18 @@ impl Line {
                     let why = self.end(established).await;
                     self.lost(&why);
                     was_up = true;
+                    tell_at = Instant::now() + TOLD_AFTER;
                     if since.elapsed() >= SOUND_AFTER {
                         backoff = Backoff::default();
                     }
                 }
                 Err(failure) => {
+                    if self.purpose == Use::Prompt && Instant::now() >= tell_at {
+                        tell_at = Instant::now() + TOLD_EVERY;
+                        let (error, next) =
+                            (&failure.error, failure.error.reason.map(Reason::advice));
+                        tracing::warn!(broker = self.broker, %error, next, "a broker is not connected");
+                    }
                     let refused = failure.refused;
                     self.failed(failure);
                     if refused && std::mem::take(&mut was_up) && self.purpose == Use::Prompt {
