@@ -15,7 +15,7 @@ use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
     DATA_DIR_UNUSABLE, Failure,
 };
-use crate::signals::Signals;
+use crate::signals::{Signals, outlive_hangup};
 use crate::telemetry::{self, Spans};
 use crate::values::parse_pair;
 
@@ -171,6 +171,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
 async fn serve(config: BrokerConfig) -> Result<(), Failure> {
     tokio::spawn(crate::runtime::keep_blocking_pool());
     let mut signals = Signals::listen()?;
+    outlive_hangup()?;
     let spans = Spans::start(&config)?;
     let announced = config.clone();
     let broker = tokio::select! {

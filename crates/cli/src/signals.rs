@@ -3,7 +3,7 @@
 //! Once anybody has listened for a signal it does nothing by itself any more. So whoever works for long listens once, from the
 //! beginning: one that comes between two waits is there at the next.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -66,6 +66,22 @@ pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
         std::process::exit(FAILED.into());
     });
     Signals::listen()
+}
+
+/// Keeps SIGHUP from ending a service: operators and their tools send it to have files read again. On a terminal it still means that the
+/// terminal is gone.
+pub(crate) fn outlive_hangup() -> Result<(), Failure> {
+    if !io::stderr().is_terminal() {
+        let mut hangup = listen(SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                tracing::info!(
+                    "SIGHUP changes nothing: certificates are read when they change, the configuration at a start"
+                );
+            }
+        });
+    }
+    Ok(())
 }
 
 fn listen(kind: SignalKind) -> Result<Signal, Failure> {
