@@ -145,6 +145,19 @@ groups:
             go by it.
           runbook_url: docs/runbook/ClockOff.md
 
+      # Certificates that live for days are renewed late, and by themselves.
+      - alert: TimberlineCertificateExpires
+        expr: timberline_certificate_remaining_seconds < clamp_max(timberline_certificate_lifetime_seconds / 5, 14 * 86400)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The certificate of {{ $labels.instance }} expires soon, or has expired'
+          description: >-
+            The certificate of {{ $labels.instance }} has less than 14 days and less than a fifth of its lifetime left. When it has expired,
+            clients and other brokers can't connect any more.
+          runbook_url: docs/runbook/CertificateExpires.md
+
       - alert: TimberlineDamaged
         expr: timberline_partitions{state="damaged"} > 0
         for: 10m

@@ -248,18 +248,24 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
 
 /// Certificates are renewed while brokers run.
 async fn keep_reading(tls: Arc<BrokerTls>) {
-    let mut warned: Option<Instant> = None;
+    // When the log told of the certificate's end, and whether that had come.
+    let mut warned: Option<(Instant, bool)> = None;
     loop {
-        let left_s = tls.valid_until_s().map(|until| until - now_ms() / 1000);
+        let left_s = tls.validity_s().map(|valid| valid.end - now_ms() / 1000);
         if let Some(left_s) = left_s.filter(|left_s| *left_s < CERTIFICATE_ENDS_S)
-            && warned.is_none_or(|at| at.elapsed() > WARN_EVERY)
+            && warned
+                .is_none_or(|(at, was_over)| at.elapsed() > WARN_EVERY || was_over != (left_s < 0))
         {
-            warned = Some(Instant::now());
-            let days = left_s / 86_400;
-            tracing::warn!(
-                days,
-                "the time of this broker's certificate is almost over, or is over"
-            );
+            warned = Some((Instant::now(), left_s < 0));
+            match left_s < 0 {
+                true => tracing::error!(
+                    "this broker's certificate has expired: new connections fail until it is renewed"
+                ),
+                false => tracing::warn!(
+                    days = left_s / 86_400,
+                    "this broker's certificate expires soon"
+                ),
+            }
         }
         tokio::time::sleep(CERTIFICATES_EVERY).await;
         let reader = Arc::clone(&tls);

@@ -31,7 +31,7 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         TLS_REFUSED,
         "client and broker can't agree on TLS",
-        "Compare the CA of --tls-ca (TIMBERLINE_TLS_CA), the certificate of --tls-certificate and the host of --bootstrap with those of the brokers; see docs/security.md.",
+        "Compare the CA of --tls-ca (TIMBERLINE_TLS_CA), the certificate of --tls-certificate and the host of --bootstrap with those of the brokers, and renew what has expired; see docs/security.md.",
     ),
     (
         NO_ANSWER,

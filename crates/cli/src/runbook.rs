@@ -22,6 +22,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("UnderReplicated"),
     page!("RackNotSurvivable"),
     page!("ClockOff"),
+    page!("CertificateExpires"),
     page!("Damaged"),
     page!("DiskFillsSoon"),
     page!("SlowSync"),

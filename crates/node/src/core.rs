@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::Limits;
 use timberline_storage::Store;
+use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
@@ -51,6 +52,8 @@ pub(crate) struct Core {
     pub(crate) cluster: Arc<Cluster>,
     /// Who may do what.
     pub(crate) access: AccessControl,
+    /// Its certificate, if a listener has TLS.
+    pub(crate) tls: Option<Arc<BrokerTls>>,
     /// The cluster's id, before the metadata has it too.
     pub(crate) cluster_id: String,
     pub(crate) budget: Arc<Budget>,

@@ -1,6 +1,7 @@
 //! A broker's certificate: shown to clients and other brokers, and by its own calls.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -124,10 +125,10 @@ impl BrokerTls {
         hosts.find_map(|host| loaded.check(&self.files, host).err())
     }
 
-    /// When the certificate's time is over, in seconds since the epoch.
-    pub fn valid_until_s(&self) -> Option<i64> {
+    /// From when until when the certificate is valid, in seconds since the epoch.
+    pub fn validity_s(&self) -> Option<Range<i64>> {
         let loaded = self.loaded.load();
-        files::valid_until_s(loaded.chain.first()?)
+        files::validity_s(loaded.chain.first()?)
     }
 
     /// Reads them again if one has changed. New connections go by what they say now; true: it is something new. A certificate that others
@@ -324,15 +325,15 @@ mod tests {
             server.session_storage.can_cache()
         };
         assert!(keeps_sessions(Purpose::Kafka) && !keeps_sessions(Purpose::Peer));
-        let until = tls.valid_until_s();
+        let until = tls.validity_s();
         for (host, year) in [("broker.example", 2001), ("other.example", 2100)] {
             issue(host, year);
             let refused = tls.reload().unwrap_err().to_string();
             assert!(refused.contains("broker.example"), "{refused}");
-            assert_eq!(tls.valid_until_s(), until);
+            assert_eq!(tls.validity_s(), until);
         }
         issue("broker.example", 2090);
         assert!(tls.reload().unwrap());
-        assert_ne!(tls.valid_until_s(), until);
+        assert_ne!(tls.validity_s(), until);
     }
 }

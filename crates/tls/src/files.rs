@@ -1,5 +1,6 @@
 //! PEM files.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -99,10 +100,11 @@ pub(crate) fn roots(file: Option<&PathBuf>) -> Result<RootCertStore, Error> {
     Ok(roots)
 }
 
-/// When a certificate's time is over, in seconds since the epoch.
-pub(crate) fn valid_until_s(certificate: &CertificateDer<'_>) -> Option<i64> {
+/// From when until when a certificate is valid, in seconds since the epoch.
+pub(crate) fn validity_s(certificate: &CertificateDer<'_>) -> Option<Range<i64>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(parsed.validity().not_after.timestamp())
+    let validity = parsed.validity();
+    Some(validity.not_before.timestamp()..validity.not_after.timestamp())
 }
 
 /// Whom a certificate is for.

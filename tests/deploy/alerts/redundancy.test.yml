@@ -87,6 +87,31 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="TimberlineClockOff", alertstate="firing", severity="warning", cluster="c", instance="b1"}', value: 1}
 
+  # ── CertificateExpires: 14 d and a fifth of its lifetime, for 5 m ──
+  - name: a certificate of two years has 13 days left, one of a day has eight hours, and a broker has none
+    interval: 30s
+    input_series:
+      - series: up{job="timberline", instance="b1"}
+        values: 1x60
+      - series: timberline_certificate_remaining_seconds{cluster="c", instance="b1"}
+        values: 1296000x1 1123200x30
+      - series: timberline_certificate_lifetime_seconds{cluster="c", instance="b1"}
+        values: 63072000x60
+      - series: timberline_certificate_remaining_seconds{cluster="c", instance="b2"}
+        values: 28800x60
+      - series: timberline_certificate_lifetime_seconds{cluster="c", instance="b2"}
+        values: 86400x60
+      - series: timberline_certificate_remaining_seconds{cluster="c", instance="b3"}
+        values: 0x60
+      - series: timberline_certificate_lifetime_seconds{cluster="c", instance="b3"}
+        values: 0x60
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 330s, exp_samples: []} # it began at 60 s
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="TimberlineCertificateExpires", alertstate="firing", severity="warning", cluster="c", instance="b1"}', value: 1}
+
   # ── Damaged: 10 m ──
   - name: one broker mends itself, another finds nobody who has the records
     interval: 30s

@@ -6,7 +6,9 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::{Broker, Ran, alone, binary, finish, run, spawn, wait_for};
+use rustix::process::Signal;
+
+use crate::harness::{Broker, Ran, alone, binary, finish, run, signal, spawn, wait_for};
 use crate::trio::{Trio, has_each_once};
 
 /// A directory with certificates, and a broker's environment that names them.
@@ -105,7 +107,30 @@ fn certificates_are_renewed_while_a_broker_runs() {
             .contains("new certificates are used")
             .then_some(())
     });
+    // As tools do that renew them.
+    signal(broker.pid(), Signal::HUP);
+    wait_for("the signal", || {
+        broker
+            .log()
+            .contains("SIGHUP changes nothing")
+            .then_some(())
+    });
     ours.run(&broker, &["topic", "create", "by-tls"]).ok();
+    let days = |name: &str| days_in_metric(&broker, name);
+    let remaining = days("timberline_certificate_remaining_seconds");
+    assert!((729.0..740.0).contains(&remaining), "{remaining}");
+    assert!(days("timberline_certificate_lifetime_seconds") >= remaining);
+}
+
+fn days_in_metric(broker: &Broker, name: &str) -> f64 {
+    let announced = broker.announced();
+    let (_, rest) = announced.split_once("http://").unwrap();
+    let mut stream = TcpStream::connect(rest.split('/').next().unwrap()).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).unwrap();
+    let value = page.lines().find_map(|line| line.strip_prefix(name));
+    value.unwrap().trim().parse::<f64>().unwrap() / 86_400.0
 }
 
 #[test]

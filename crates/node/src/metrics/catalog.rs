@@ -117,6 +117,10 @@ metrics! {
         "Registered brokers that this one is connected to, itself included.";
     CLOCK_OFFSET: Gauge "timberline_clock_offset_seconds" [] Broker ("1")
         "How far this host's clock is ahead of the time that the brokers agree on; where they don't, of the clock that is farthest off. Negative: behind.";
+    CERTIFICATE_REMAINING: Gauge "timberline_certificate_remaining_seconds" [] Broker ("1")
+        "How long the broker's certificate is still valid. Negative: it has expired. 0 without TLS.";
+    CERTIFICATE_LIFETIME: Gauge "timberline_certificate_lifetime_seconds" [] Broker ("1")
+        "For how long that certificate was issued. 0 without TLS.";
     TOPICS: Gauge "timberline_topics" [] Broker ("1") "Topics, internal ones included.";
 
     // Calls and traffic.

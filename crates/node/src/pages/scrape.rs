@@ -9,15 +9,17 @@ use super::Pages;
 use super::groups::GroupFigure;
 use super::text::Text;
 use super::{process, replicas};
+use crate::clock::now_ms;
 use crate::core::Core;
 use crate::metrics::catalog::{
-    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, CLOCK_OFFSET, CONTROLLER, DISK_FREE,
-    DISK_SIZE, GROUP_LAG_RECORDS, GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS,
-    GROUPS_BROKEN, GROUPS_DAMAGED, GROUPS_LEFT_OUT, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS,
-    PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED,
-    PEER_NEWS_DROPPED, PEER_RECEIVED, PEER_SENT, POOL_SIZE, PRODUCERS_DROPPED, QUEUE_BYTES,
-    QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS, REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED,
-    TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN, WRITABLE,
+    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, CERTIFICATE_LIFETIME,
+    CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE, GROUP_LAG_RECORDS,
+    GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS, GROUPS_BROKEN, GROUPS_DAMAGED,
+    GROUPS_LEFT_OUT, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS, PEER_BATCHES, PEER_BYTES_DROPPED,
+    PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED, PEER_NEWS_DROPPED, PEER_RECEIVED, PEER_SENT,
+    POOL_SIZE, PRODUCERS_DROPPED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
+    REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN,
+    WRITABLE,
 };
 use crate::peer::PeerStats;
 use timberline_state::metadata::leaders::rack_loss_survivable;
@@ -41,6 +43,7 @@ fn page(pages: &Pages, names_groups: bool) -> String {
         String::new()
     }));
     disk(core, &mut text);
+    certificate(core, &mut text);
     cluster(core, &mut text);
     partitions(core, &mut text);
     replication(core, &mut text);
@@ -82,6 +85,15 @@ fn disk(core: &Core, text: &mut Text) {
     }
     text.metric(&QUEUE_ITEMS)
         .add(&["shard_inbox"], core.shards.queued());
+}
+
+/// By the host's clock, as TLS judges it.
+fn certificate(core: &Core, text: &mut Text) {
+    let now_s = now_ms() / 1000;
+    let valid = core.tls.as_ref().and_then(|tls| tls.validity_s());
+    let valid = valid.unwrap_or(now_s..now_s);
+    text.one(&CERTIFICATE_REMAINING, valid.end - now_s);
+    text.one(&CERTIFICATE_LIFETIME, valid.end - valid.start);
 }
 
 fn cluster(core: &Core, text: &mut Text) {

@@ -61,6 +61,7 @@ const LOGS_LOST: &str = "damage took the lists of logs, and maybe this log";
 
 /// What is made before the metadata are read.
 struct Basis {
+    tls: Option<Arc<BrokerTls>>,
     config: BrokerConfig,
     addresses: Addresses,
     store: Store,
@@ -91,7 +92,6 @@ pub(super) async fn run(
     } = start;
     let opened = open_store(&config, disk).await?;
     let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
-    let tls = tls.filter(|_| config.tls.peer.dials());
     let basis = Basis::new(
         config,
         (addresses, tls),
@@ -209,6 +209,7 @@ impl Basis {
                 address: addresses.peer.clone(),
                 version: VERSION_MAX,
             };
+            let tls = tls.clone().filter(|_| config.tls.peer.dials());
             Peers::new(identity, count as u16, tls)
         });
         let directory = Arc::new(Directory::default());
@@ -235,6 +236,7 @@ impl Basis {
                 why: error.to_string(),
             })?;
         Ok(Basis {
+            tls,
             lifecycle: Arc::clone(lifecycle),
             clock: Arc::clone(clock),
             timing: timing(&config),
@@ -416,6 +418,7 @@ impl Basis {
         );
         let core = Arc::new(Core {
             access: AccessControl::new(&config)?,
+            tls: self.tls.clone(),
             budget: Budget::new(
                 config.limits.broker_in_flight_bytes.0,
                 config.limits.partition_in_flight_bytes.0,
