@@ -320,7 +320,10 @@ impl ApiError {
 
 impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
+        match self.message.is_empty() {
+            true => f.write_str(self.code.description())?,
+            false => f.write_str(&self.message)?,
+        }
         if let Some(reason) = self.reason {
             write!(f, " [{reason}]")?;
         }

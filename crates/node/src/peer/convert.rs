@@ -19,6 +19,7 @@ const BATCH_MESSAGE: u64 = 1;
 const BATCH_LEADERSHIP: u64 = 2;
 const MESSAGE_APPEND: u64 = 9;
 const APPEND_FRAME: u64 = 4;
+const FRAME_PAYLOAD: u64 = 2;
 
 /// Bytes of a beat among others, see `PeerBatch.beats`, and the kinds that there are.
 const BEAT_LEN: usize = 1 + 5 * 8;
@@ -357,13 +358,29 @@ pub(super) struct Received {
     pub(super) connected: Vec<i32>,
 }
 
-/// Reads an encoded batch.
+/// Reads an encoded hello, and compares its checksum if it has one.
 ///
 /// # Errors
-/// `MALFORMED_MESSAGE`: bytes that are no batch, more items than are allowed, or an item that [`from_wire`] refuses.
+/// `MALFORMED_MESSAGE`.
+pub(super) fn read_hello(bytes: Bytes, checksum: Option<u32>) -> Result<pb::PeerHello, ApiError> {
+    compare(checksum, crc32c::crc32c(&bytes))?;
+    pb::PeerHello::decode(bytes).map_err(|error| malformed(error.to_string()))
+}
+
+fn compare(told: Option<u32>, found: u32) -> Result<(), ApiError> {
+    match told.is_none_or(|told| told == found) {
+        true => Ok(()),
+        false => Err(malformed("a message was damaged on its way")),
+    }
+}
+
+/// Reads an encoded batch, and compares its checksum if it has one.
+///
+/// # Errors
+/// `MALFORMED_MESSAGE`: bytes that are damaged or no batch, more items than are allowed, or an item that [`from_wire`] refuses.
 /// Nothing of the batch is used then.
-pub(super) fn read_batch(bytes: Bytes) -> Result<Received, ApiError> {
-    check_counts(&bytes)?;
+pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received, ApiError> {
+    compare(checksum, count_and_sum(&bytes)?)?;
     let batch = pb::PeerBatch::decode(bytes).map_err(|error| malformed(error.to_string()))?;
     if let Some(odd) = batch.leaderships.iter().find(|l| l.topic_id.len() != 16) {
         let length = odd.topic_id.len();
@@ -388,8 +405,18 @@ pub(super) fn read_batch(bytes: Bytes) -> Result<Received, ApiError> {
 }
 
 /// Bounds the items of an encoded batch. A decoder makes an item of some hundred bytes out of two: it must not see what
-/// is not counted.
-fn check_counts(batch: &[u8]) -> Result<(), ApiError> {
+/// is not counted. Returns the batch's checksum, see `PeerMessage.checksum`.
+fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
+    let (mut checksum, mut summed) = (0, 0);
+    let mut leave_out = |field, payload: &[u8]| {
+        if field == FRAME_PAYLOAD {
+            // Fields are slices of the batch, in their order.
+            let at = payload.as_ptr().addr() - batch.as_ptr().addr();
+            checksum = crc32c::crc32c_append(checksum, &batch[summed..at]);
+            summed = at + payload.len();
+        }
+        Ok(())
+    };
     let (mut messages, mut leaderships, mut frames) = (0, 0, 0);
     each_field(batch, &mut |field, bytes| {
         match field {
@@ -399,9 +426,10 @@ fn check_counts(batch: &[u8]) -> Result<(), ApiError> {
                     if field != MESSAGE_APPEND {
                         return Ok(());
                     }
-                    each_field(bytes, &mut |field, _| {
+                    each_field(bytes, &mut |field, frame| {
                         if field == APPEND_FRAME {
                             count(&mut frames, BATCH_FRAMES, "frames")?;
+                            each_field(frame, &mut leave_out)?;
                         }
                         Ok(())
                     })
@@ -411,7 +439,8 @@ fn check_counts(batch: &[u8]) -> Result<(), ApiError> {
             _ => {}
         }
         Ok(())
-    })
+    })?;
+    Ok(crc32c::crc32c_append(checksum, &batch[summed..]))
 }
 
 fn count(so_far: &mut usize, bound: usize, what: &str) -> Result<(), ApiError> {

@@ -2,6 +2,7 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use timberline_proto::pieces::{Incoming, Outgoing};
 use timberline_storage::EntryKind;
 
 use super::*;
@@ -101,6 +102,7 @@ fn envelope() -> impl Strategy<Value = Envelope> {
 fn on_the_wire(batch: pb::PeerBatch) -> Bytes {
     let sent = pb::OutgoingPeerMessage {
         message: Some(pb::outgoing_peer_message::Message::Batch(batch)),
+        checksum: None,
     };
     let received = pb::PeerMessage::decode(sent.encode_to_vec().as_slice()).unwrap();
     match received.message {
@@ -133,12 +135,12 @@ proptest! {
     fn every_envelope_comes_back(envelopes in vec(envelope(), 0..8)) {
         let (beats, others): (Vec<_>, Vec<_>) = envelopes.iter().cloned().partition(Envelope::is_beat);
         let expected = [others, beats].concat();
-        prop_assert_eq!(read_batch(batch(envelopes)).unwrap().messages, expected);
+        prop_assert_eq!(read_batch(batch(envelopes), None).unwrap().messages, expected);
     }
 
     #[test]
     fn random_bytes_never_panic(bytes in vec(any::<u8>(), 0..300)) {
-        let _ = read_batch(bytes.into());
+        let _ = read_batch(bytes.into(), None);
     }
 
     #[test]
@@ -148,7 +150,7 @@ proptest! {
         let mut bytes = batch(envelopes).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
-        if let Ok(received) = read_batch(bytes.into()) {
+        if let Ok(received) = read_batch(bytes.into(), None) {
             for message in received.messages {
                 if let Body::Append(append) = message.body {
                     for frame in append.frames {
@@ -172,7 +174,7 @@ fn a_batch_cut_anywhere_is_refused_or_shorter() {
     ];
     let bytes = batch(sent.clone());
     for end in 0..bytes.len() {
-        if let Ok(received) = read_batch(bytes.slice(..end)) {
+        if let Ok(received) = read_batch(bytes.slice(..end), None) {
             assert!(received.messages.len() < sent.len());
             assert_eq!(received.messages, sent[..received.messages.len()]);
         }
@@ -182,7 +184,7 @@ fn a_batch_cut_anywhere_is_refused_or_shorter() {
 #[test]
 fn payloads_are_not_copied() {
     let bytes = batch(vec![one(append(0, vec![vec![7; 5000]]))]);
-    let received = read_batch(bytes.clone()).unwrap();
+    let received = read_batch(bytes.clone(), None).unwrap();
     let Body::Append(append) = &received.messages[0].body else {
         panic!("an append was sent");
     };
@@ -191,8 +193,75 @@ fn payloads_are_not_copied() {
     assert!(message.contains(&payload));
 }
 
+/// The bytes of a message and their checksum, as a lane sends them.
+async fn with_checksum(message: pb::outgoing_peer_message::Message) -> (Bytes, Option<u32>) {
+    use pb::peer_message::Message::{Batch, Hello};
+    let sent = pb::OutgoingPeerMessage {
+        message: Some(message),
+        checksum: Some(0),
+    };
+    let body = Outgoing::of_server(futures::stream::iter([Ok(sent)]));
+    let mut incoming = Incoming::<_, pb::PeerMessage>::of_request(body, usize::MAX);
+    let received = incoming.message().await.unwrap().unwrap();
+    let (Batch(bytes) | Hello(bytes)) = received.message.unwrap();
+    (bytes, received.checksum)
+}
+
+fn each_with_a_wrong_bit(bytes: &Bytes) -> impl Iterator<Item = Bytes> {
+    (0..bytes.len() * 8).map(|bit| {
+        let mut damaged = bytes.to_vec();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        damaged.into()
+    })
+}
+
+#[tokio::test]
+async fn no_wrong_bit_of_a_batch_goes_unnoticed() {
+    let sent = |payloads| {
+        let beat = Body::Beat {
+            commit: 230,
+            quiesce: false,
+        };
+        let envelopes = vec![one(append(4, payloads)), one(Body::TimeoutNow), one(beat)];
+        let batch = to_wire(envelopes, Vec::new(), ShardBeats::default(), vec![1, 2]);
+        with_checksum(pb::outgoing_peer_message::Message::Batch(batch))
+    };
+    // One that leaves as a piece of its own.
+    let (large, checksum) = sent(vec![vec![1; 9], vec![7; 100_000], vec![2; 9]]).await;
+    assert_eq!(read_batch(large, checksum).unwrap().messages.len(), 3);
+    let (bytes, checksum) = sent(vec![vec![1; 9], Vec::new(), vec![2; 200]]).await;
+    assert_eq!(
+        read_batch(bytes.clone(), checksum).unwrap().messages.len(),
+        3
+    );
+    for damaged in each_with_a_wrong_bit(&bytes) {
+        assert!(
+            read_batch(damaged.clone(), checksum).is_err(),
+            "{damaged:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn no_wrong_bit_of_a_hello_goes_unnoticed() {
+    let hello = pb::PeerHello {
+        broker_id: 1,
+        boot: 7,
+        ..pb::PeerHello::default()
+    };
+    let sent = pb::outgoing_peer_message::Message::Hello(hello.clone());
+    let (bytes, checksum) = with_checksum(sent).await;
+    assert_eq!(read_hello(bytes.clone(), checksum).unwrap(), hello);
+    for damaged in each_with_a_wrong_bit(&bytes) {
+        assert!(
+            read_hello(damaged.clone(), checksum).is_err(),
+            "{damaged:?}"
+        );
+    }
+}
+
 fn refused(bytes: Bytes, why: &str) {
-    let error = read_batch(bytes).unwrap_err();
+    let error = read_batch(bytes, None).unwrap_err();
     assert_eq!(error.reason, Some(Reason::MalformedMessage));
     assert!(
         error.message.contains(why),
@@ -293,7 +362,10 @@ fn counts_are_bounded_before_anything_is_made_of_them() {
         "more than 65536 frames",
     );
     let full = vec![one(Body::TimeoutNow); BATCH_MESSAGES];
-    assert_eq!(read_batch(batch(full.clone())).unwrap().messages, full);
+    assert_eq!(
+        read_batch(batch(full.clone()), None).unwrap().messages,
+        full
+    );
 }
 
 #[test]
@@ -310,10 +382,13 @@ fn beats_that_are_none_are_refused() {
     )
     .beats;
     let with = |beats: Vec<u8>| {
-        read_batch(on_the_wire(pb::PeerBatch {
-            beats: beats.into(),
-            ..pb::PeerBatch::default()
-        }))
+        read_batch(
+            on_the_wire(pb::PeerBatch {
+                beats: beats.into(),
+                ..pb::PeerBatch::default()
+            }),
+            None,
+        )
     };
     assert_eq!(with(beats.to_vec()).unwrap().messages, [beat]);
     let (mut kind, mut nobody) = (beats.to_vec(), beats.to_vec());
@@ -336,7 +411,7 @@ fn shards_that_a_broker_cannot_have_are_refused() {
             shard_beats: shard_beats.into(),
             ..pb::PeerBatch::default()
         };
-        read_batch(batch.encode_to_vec().into()).map(|received| received.shard_beats)
+        read_batch(batch.encode_to_vec().into(), None).map(|received| received.shard_beats)
     };
     let mut beats = ShardBeats::default();
     for shard in [9, 0] {
@@ -370,7 +445,7 @@ fn connections_to_more_brokers_than_there_are_places_are_refused() {
             ShardBeats::default(),
             (1..=count).collect(),
         );
-        read_batch(batch.encode_to_vec().into()).map(|received| received.connected)
+        read_batch(batch.encode_to_vec().into(), None).map(|received| received.connected)
     };
     assert_eq!(read(3).unwrap(), [1, 2, 3]);
     let most = PEER_CONNECTIONS_MAX as i32;

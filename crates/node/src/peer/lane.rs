@@ -403,6 +403,7 @@ impl Stream for LaneStream {
         let this = self.get_mut();
         let message = |message| pb::OutgoingPeerMessage {
             message: Some(message),
+            checksum: Some(0),
         };
         if let Some(hello) = this.hello.take() {
             return Poll::Ready(Some(message(Message::Hello(hello))));

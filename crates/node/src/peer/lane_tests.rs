@@ -69,6 +69,7 @@ fn next_batch(stream: &mut LaneStream) -> Option<pb::PeerBatch> {
         Poll::Pending => None,
         Poll::Ready(Some(pb::OutgoingPeerMessage {
             message: Some(pb::outgoing_peer_message::Message::Batch(batch)),
+            checksum: Some(_),
         })) => Some(batch),
         other => panic!("not a batch: {other:?}"),
     }
@@ -79,7 +80,7 @@ fn commits(batch: &pb::PeerBatch) -> Vec<u64> {
         beats: batch.beats.clone(),
         ..pb::PeerBatch::default()
     };
-    let received = read_batch(alone.encode_to_vec().into()).unwrap();
+    let received = read_batch(alone.encode_to_vec().into(), None).unwrap();
     let commit = |message: &Envelope| match message.body {
         Body::Beat { commit, .. } => commit,
         ref other => panic!("not a beat: {other:?}"),

@@ -80,11 +80,11 @@ struct Service {
 }
 
 impl Service {
-    /// Reads and judges the first message.
+    /// Reads and judges the first message. Who speaks, in which version, and whether with checksums.
     async fn handshake(
         &self,
         inbound: &mut Streaming<pb::PeerMessage>,
-    ) -> Result<(Hello, u32), ApiError> {
+    ) -> Result<(Hello, u32, bool), ApiError> {
         let first = async {
             // A first message may be as large as a later one: not too many at a time. Never closed.
             let _permit = self.handshakes.acquire().await;
@@ -94,14 +94,16 @@ impl Service {
             .await
             .map_err(|_| ApiError::new(Reason::HandshakeRequired, "no hello in time"))?
             .map_err(|status| ApiError::from_status(&status))?;
-        let Some(Message::Hello(hello)) = first.and_then(|first| first.message) else {
+        let pb::PeerMessage { message, checksum } = first.unwrap_or_default();
+        let Some(Message::Hello(hello)) = message else {
             let why = "the first message of a stream must be a hello";
             return Err(ApiError::new(Reason::HandshakeRequired, why));
         };
+        let hello = convert::read_hello(hello, checksum)?;
         let (hello, version) =
             Hello::from_wire(hello, self.peers.broker_id(), self.peers.newest_version())?;
         self.handler.hello(&hello)?;
-        Ok((hello, version))
+        Ok((hello, version, checksum.is_some()))
     }
 }
 
@@ -117,11 +119,11 @@ impl PeerService for Service {
         let from = from.map(|origin| origin.address);
         let mut inbound = request.into_inner();
         let greeted = self.handshake(&mut inbound).await;
-        let entered = greeted.and_then(|(hello, version)| {
+        let entered = greeted.and_then(|(hello, version, has_checksums)| {
             let session = self.sessions.begin(&hello)?;
-            Ok((hello, version, session))
+            Ok((hello, version, has_checksums, session))
         });
-        let (hello, version, session) = entered.map_err(|error| {
+        let (hello, version, has_checksums, session) = entered.map_err(|error| {
             if let Some(left_out) = self
                 .refusals
                 .due((from.map(|from| from.ip()), error.reason))
@@ -149,6 +151,7 @@ impl PeerService for Service {
         let receiver = Receiver {
             service: self.clone(),
             hello,
+            has_checksums,
             session,
             answers,
         };
@@ -161,6 +164,7 @@ impl PeerService for Service {
 struct Receiver {
     service: Service,
     hello: Hello,
+    has_checksums: bool,
     session: Session,
     answers: mpsc::Sender<Result<pb::PeerAnswer, Status>>,
 }
@@ -234,7 +238,10 @@ impl Receiver {
             }
             None => return Err(malformed("a message of an unknown kind")),
         };
-        let batch = convert::read_batch(bytes)?;
+        if self.has_checksums && message.checksum.is_none() {
+            return Err(malformed("a message has lost its checksum"));
+        }
+        let batch = convert::read_batch(bytes, message.checksum)?;
         if !batch.messages.is_empty() {
             self.service.peers.counters().received(batch.messages.len());
             self.service

@@ -938,6 +938,10 @@ impl OperationResult {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMessage {
+    /// CRC-32C of those bytes without the contents of Frame.payload, which its header covers: TCP's own checksum lets damage through.
+    /// Older brokers leave it out. On a stream whose hello has one, every message has.
+    #[prost(fixed32, optional, tag = "3")]
+    pub checksum: ::core::option::Option<u32>,
     #[prost(oneof = "peer_message::Message", tags = "1, 2")]
     pub message: ::core::option::Option<peer_message::Message>,
 }
@@ -945,8 +949,9 @@ pub struct PeerMessage {
 pub mod peer_message {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Message {
-        #[prost(message, tag = "1")]
-        Hello(super::PeerHello),
+        /// An encoded PeerHello.
+        #[prost(bytes, tag = "1")]
+        Hello(::prost::bytes::Bytes),
         /// An encoded PeerBatch: the receiver bounds its counts before it is decoded.
         #[prost(bytes, tag = "2")]
         Batch(::prost::bytes::Bytes),
@@ -955,6 +960,9 @@ pub mod peer_message {
 /// PeerMessage as its sender writes it: the same bytes, without a copy of the batch.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OutgoingPeerMessage {
+    /// If it is present, its value is set while the message is written.
+    #[prost(fixed32, optional, tag = "3")]
+    pub checksum: ::core::option::Option<u32>,
     #[prost(oneof = "outgoing_peer_message::Message", tags = "1, 2")]
     pub message: ::core::option::Option<outgoing_peer_message::Message>,
 }

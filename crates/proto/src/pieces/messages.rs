@@ -62,19 +62,33 @@ impl Pieces for ProduceRequest {
 
 impl Pieces for pb::OutgoingPeerMessage {
     fn gather(self, into: &mut Gathered) {
+        const HELLO: u32 = 1;
         const BATCH: u32 = 2;
-        const MESSAGES: u32 = 1;
-        let mut batch = match self.message {
-            Some(outgoing_peer_message::Message::Batch(batch)) => batch,
-            message => return into.message(&pb::OutgoingPeerMessage { message }),
+        let checksum = match self.message {
+            Some(outgoing_peer_message::Message::Hello(hello)) => {
+                into.begin(HELLO, hello.encoded_len());
+                into.checksum_of(|into| into.message(&hello))
+            }
+            Some(outgoing_peer_message::Message::Batch(batch)) => {
+                into.begin(BATCH, batch.encoded_len());
+                into.checksum_of(|into| peer_batch(batch, into))
+            }
+            None => 0,
         };
-        into.begin(BATCH, batch.encoded_len());
-        for message in std::mem::take(&mut batch.messages) {
-            into.begin(MESSAGES, message.encoded_len());
-            raft_message(message, into);
-        }
-        into.message(&batch);
+        into.message(&pb::OutgoingPeerMessage {
+            message: None,
+            checksum: self.checksum.and(Some(checksum)),
+        });
     }
+}
+
+fn peer_batch(mut batch: pb::PeerBatch, into: &mut Gathered) {
+    const MESSAGES: u32 = 1;
+    for message in std::mem::take(&mut batch.messages) {
+        into.begin(MESSAGES, message.encoded_len());
+        raft_message(message, into);
+    }
+    into.message(&batch);
 }
 
 fn raft_message(mut message: pb::RaftMessage, into: &mut Gathered) {
@@ -191,7 +205,10 @@ mod tests {
             ..pb::PeerBatch::default()
         };
         let message = Some(outgoing_peer_message::Message::Batch(batch.clone()));
-        let sent = sent(pb::OutgoingPeerMessage { message });
+        let sent = sent(pb::OutgoingPeerMessage {
+            message,
+            checksum: Some(0),
+        });
         let Some(pb::peer_message::Message::Batch(bytes)) =
             pb::PeerMessage::decode(&*sent).unwrap().message
         else {

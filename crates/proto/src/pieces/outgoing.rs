@@ -24,19 +24,38 @@ const TOGETHER_BYTES: usize = 32 << 10;
 pub struct Gathered {
     ready: VecDeque<Bytes>,
     small: BytesMut,
+    /// Within [`Gathered::checksum_of`]: of what was written so far.
+    checksum: Option<u32>,
 }
 
 impl Gathered {
     /// A message, but for the fields that were taken out of it.
     pub(super) fn message(&mut self, message: &impl Message) {
         self.small.reserve(message.encoded_len());
-        message.encode_raw(&mut self.small);
+        self.write(|small| message.encode_raw(small));
+    }
+
+    /// CRC-32C of what `gather` adds, without the contents of a [`Gathered::field`].
+    pub(super) fn checksum_of(&mut self, gather: impl FnOnce(&mut Gathered)) -> u32 {
+        self.checksum = Some(0);
+        gather(self);
+        self.checksum.take().unwrap_or_default()
+    }
+
+    fn write(&mut self, write: impl FnOnce(&mut BytesMut)) {
+        let from = self.small.len();
+        write(&mut self.small);
+        if let Some(checksum) = &mut self.checksum {
+            *checksum = crc32c::crc32c_append(*checksum, &self.small[from..]);
+        }
     }
 
     /// A field's number and length. Its bytes must follow.
     pub(super) fn begin(&mut self, number: u32, len: usize) {
-        encode_varint(u64::from(number << 3 | 2), &mut self.small);
-        encode_varint(len as u64, &mut self.small);
+        self.write(|small| {
+            encode_varint(u64::from(number << 3 | 2), small);
+            encode_varint(len as u64, small);
+        });
     }
 
     /// A field of bytes.

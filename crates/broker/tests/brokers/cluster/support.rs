@@ -768,6 +768,7 @@ pub(crate) async fn hello(
         receiver_broker_id: 1,
         ..Default::default()
     };
+    let hello = prost::Message::encode_to_vec(&hello).into();
     exchange(peer, vec![pb::peer_message::Message::Hello(hello)]).await
 }
 
@@ -778,6 +779,7 @@ pub(crate) async fn exchange(
 ) -> Result<pb::peer_answer::Answer, ApiError> {
     let messages = messages.into_iter().map(|message| pb::PeerMessage {
         message: Some(message),
+        checksum: None,
     });
     let mut service = PeerServiceClient::new(channel(peer));
     let failed = |status: Status| ApiError::from_status(&status);

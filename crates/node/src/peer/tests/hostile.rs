@@ -30,13 +30,17 @@ fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
 
 fn greeting(hello: pb::PeerHello) -> pb::PeerMessage {
     pb::PeerMessage {
-        message: Some(pb::peer_message::Message::Hello(hello)),
+        message: Some(pb::peer_message::Message::Hello(
+            prost::Message::encode_to_vec(&hello).into(),
+        )),
+        checksum: None,
     }
 }
 
 fn batch(bytes: impl Into<bytes::Bytes>) -> pb::PeerMessage {
     pb::PeerMessage {
         message: Some(pb::peer_message::Message::Batch(bytes.into())),
+        checksum: None,
     }
 }
 
