@@ -32,6 +32,10 @@ pub(super) fn malformed(why: impl Into<String>) -> ApiError {
     ApiError::new(Reason::MalformedMessage, why)
 }
 
+pub(super) fn damaged() -> ApiError {
+    malformed("a message was damaged on its way")
+}
+
 /// `None` for beats, which go together.
 fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
     let body = match envelope.body {
@@ -370,7 +374,7 @@ pub(super) fn read_hello(bytes: Bytes, checksum: Option<u32>) -> Result<pb::Peer
 fn compare(told: Option<u32>, found: u32) -> Result<(), ApiError> {
     match told.is_none_or(|told| told == found) {
         true => Ok(()),
-        false => Err(malformed("a message was damaged on its way")),
+        false => Err(damaged()),
     }
 }
 

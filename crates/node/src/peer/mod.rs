@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - `lane`: bounded queues that the streams pull from. `room`: how much of entries waits there. `link`: dials, and knows whether the other is there.
-//! - `hello`, `sessions`: who may speak. `server`: listens. `convert`: the wire's form of envelopes.
+//! - `hello`, `sessions`: who may speak. `server`: listens. `convert`: the wire's form of envelopes. `lengths`: damage that no checksum shows.
 //! - `connection`: one HTTP/2 connection. `turning`: which shards are alive. `limits`: every bound. `stats`: counts.
 //!
 //! **Invariants.** Nothing that is prompt waits for entries or a disk: it has a connection of its own. Within a lane and a
@@ -25,6 +25,7 @@ mod handler;
 mod hello;
 mod journals;
 mod lane;
+mod lengths;
 mod limits;
 mod link;
 mod room;

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::convert::{self, malformed};
 use super::hello::{Hello, LaneId};
+use super::lengths::WithCheckedLengths;
 use super::limits::{
     BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, CALL_BYTES_MAX, CONNECTION_STREAMS_MAX,
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, HANDSHAKES_MAX, HEADER_BYTES_MAX, HELLO_TIMEOUT,
@@ -58,9 +59,9 @@ pub(super) fn serve(
         // Which connection is for what is not known here, and who dials looks after each.
         .http2_keepalive_interval(Some(BULK_KEEPALIVE))
         .http2_keepalive_timeout(Some(BULK_KEEPALIVE_TIMEOUT))
-        .add_service(
+        .add_service(WithCheckedLengths(
             PeerServiceServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-        )
+        ))
         .add_service(PeerCallServiceServer::new(service).max_decoding_message_size(CALL_BYTES_MAX));
     let incoming = futures::stream::unfold(listener, |listener| async move {
         let connection = listener.next().await;
