@@ -125,7 +125,7 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// wait: `WouldBlock` while anybody, this process included, holds it.
     fn lock(&self, path: &Path) -> io::Result<DirLock>;
 
-    /// Bytes that this process may still allocate on the file system that holds `path`.
+    /// Bytes that this process may still allocate on the file system that holds `path`; 0 when no file can be made there.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
     /// Size in bytes of the file system that holds `path`.

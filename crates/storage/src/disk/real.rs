@@ -145,7 +145,11 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        // No segment can be made without an inode. File systems that have no number of them say 0 of 0.
+        match stat.f_files > 0 && stat.f_favail == 0 {
+            true => Ok(0),
+            false => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
+        }
     }
 
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -317,6 +321,10 @@ impl DiskFile for RealFile {
             // ext4 keeps, and shows as length, what it found before space ran out: give it back.
             if error.kind() == ErrorKind::StorageFull && self.len()? > before {
                 self.set_len(before)?;
+            }
+            if error.kind() == ErrorKind::Unsupported {
+                let why = "the file system has no fallocate; use one such as ext4 or xfs";
+                return Err(io::Error::new(ErrorKind::Unsupported, why));
             }
             return Err(error);
         }
