@@ -371,6 +371,14 @@ impl Log {
         self.files.read().len()
     }
 
+    /// Whether a segment is one of its files.
+    pub(crate) fn has_segment(&self, segment: &Arc<Segment>) -> bool {
+        self.files
+            .read()
+            .iter()
+            .any(|one| Arc::ptr_eq(one, segment))
+    }
+
     /// Ranges of offsets found damaged so far.
     pub fn quarantined(&self) -> Vec<Range<i64>> {
         let files = self.files.read();

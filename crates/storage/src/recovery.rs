@@ -15,7 +15,7 @@
 //! Cost: the bytes since the last checkpoint. A replica that nothing happened to is taken from its table row.
 
 pub(crate) mod files;
-mod format;
+pub(crate) mod format;
 pub(crate) mod lost;
 mod replica;
 mod walk;

@@ -356,6 +356,11 @@ impl Segment {
                 // Not under the lock: others may have to be closed for it.
                 let file = shared
                     .open(&self.path, OpenMode::Existing)
+                    .inspect_err(|error| {
+                        if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
+                            *shared.not_found.lock() = Arc::downgrade(self);
+                        }
+                    })
                     .map_err(Error::io(format!("opening {}", self.name())))?;
                 let opened = Handle {
                     file,

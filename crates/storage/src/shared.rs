@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -117,6 +117,8 @@ pub(crate) struct Shared {
     /// Of frames that are not durable yet, of all logs.
     pub(crate) held_bytes: Arc<AtomicU64>,
     pub(crate) producer_dropped_ms: AtomicI64,
+    /// The last segment whose file was not there to be opened.
+    pub(crate) not_found: Mutex<Weak<Segment>>,
     next_file: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     /// Wakes the flusher.
@@ -146,6 +148,7 @@ impl Shared {
             spare: Spare::new(options.spare_bytes),
             pool: Pool::default(),
             compactors: Compactors::default(),
+            not_found: Mutex::default(),
             capturing: Mutex::default(),
             captures: AtomicU64::new(0),
             captured_durably: AtomicU64::new(0),

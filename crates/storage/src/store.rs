@@ -10,11 +10,12 @@ use uuid::Uuid;
 
 use crate::checkpoint::Checkpoints;
 use crate::cycles::{Journal, JournalFigures};
-use crate::disk::{DirLock, Disk};
+use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
 use crate::ids::{ReplicaId, ReplicaSpec};
 use crate::log::{Log, LogParts};
 use crate::options::{LogConfig, StoreOptions};
+use crate::recovery::format::JOURNAL;
 use crate::recovery::{self, RecoveryReport};
 use crate::shared::{Queue, Shared};
 use crate::spare::{Need, is_full};
@@ -243,13 +244,27 @@ impl Store {
         })
     }
 
-    /// Looks whether the directory is still there: what is written to files that were deleted is gone with the process. Then the
-    /// store is read-only.
+    /// Looks whether somebody has deleted the directory, its journal, or a segment that a reader missed. Then the store is read-only: what
+    /// is written to deleted files is gone with the process, and only a start finds out what is left.
     pub fn look_for_directory(&self) {
+        let shared = self.shared();
         if !self.inner.lock.is_there() {
-            self.shared().poison(
-                "the data directory was deleted or replaced while the broker runs".to_owned(),
-            );
+            let why = "the data directory was deleted or replaced while the broker runs";
+            return shared.poison(why.to_owned());
+        }
+        let missed = std::mem::take(&mut *shared.not_found.lock()).upgrade();
+        // What a start has found missing is repaired already.
+        let missed = missed.filter(|segment| segment.damage().is_empty());
+        let missed = missed.filter(|one| self.logs().iter().any(|log| log.has_segment(one)));
+        let missed = missed.map(|segment| segment.path.clone());
+        for path in missed.into_iter().chain([shared.dir.join(JOURNAL)]) {
+            let opened = shared.disk.open(&path, OpenMode::ReadOnly);
+            if opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+                shared.poison(format!(
+                    "{} was deleted while the broker runs",
+                    path.display()
+                ));
+            }
         }
     }
 

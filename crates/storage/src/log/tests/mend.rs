@@ -100,6 +100,28 @@ fn reopen(disk: &FaultDisk) -> (Store, Arc<Log>) {
 type Harm = fn(&FaultDisk, &Path);
 
 #[test]
+fn files_that_are_deleted_under_a_running_store_end_its_writes() {
+    let (mine, _) = twins();
+    let sealed = segments(&mine).remove(0);
+    for deleted in [sealed, Path::new(super::DIR).join("journal")] {
+        let disk = mine.fork(7);
+        disk.kill();
+        let (store, log) = reopen(&disk);
+        store.look_for_directory();
+        assert_eq!(store.poisoned(), None);
+        store.shared().handles.close_unused(usize::MAX);
+        disk.delete_outside(&deleted).unwrap();
+        let read = log.frames(1, 2, 4000);
+        if let Ok(FramesOutcome::Cold(cold)) = read {
+            let _ = cold.run();
+        }
+        store.look_for_directory();
+        let why = format!("{} was deleted while the broker runs", deleted.display());
+        assert_eq!(store.poisoned(), Some(why));
+    }
+}
+
+#[test]
 fn whatever_is_damaged_of_a_replica_comes_back_from_another() {
     let flip: Harm = |disk, path| {
         let byte = disk.raw(path).unwrap()[9000];
