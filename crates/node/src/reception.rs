@@ -27,7 +27,7 @@ use crate::coordinators::GROUPS_TOPIC;
 use crate::leadership::Cluster;
 use crate::node::Node;
 use crate::partition::{METADATA_REPLICA, metadata_tag};
-use crate::peer::{Hello, PeerHandler, PeerInfo, Peers, ShardBeats};
+use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardBeats};
 use crate::positions;
 use crate::session::{Caller, Session, calls};
 use crate::shard::{Shards, Work};
@@ -222,10 +222,7 @@ impl Reception {
 impl PeerHandler for Reception {
     fn hello(&self, hello: &Hello) -> Result<(), ApiError> {
         let Some(mine) = self.identity.found().map(|found| found.cluster_id) else {
-            return Err(ApiError::new(
-                Reason::UnknownBroker,
-                "this broker has no cluster yet",
-            ));
+            return Err(ApiError::new(Reason::UnknownBroker, NO_CLUSTER_YET));
         };
         if hello.cluster_id != mine {
             return Err(ApiError::new(

@@ -77,6 +77,8 @@ async fn problem(
             tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the address that they are told");
             None
         }
+        // This host has no port left to call from.
+        Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
         // Those outside have their own ways.
         _ if listener == ListenerName::External => None,
         Ok(Err(error)) => Some(format!("{NOBODY}: {error}")),

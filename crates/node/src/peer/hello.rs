@@ -26,6 +26,9 @@ pub(crate) const KNOWS_UPGRADES: u32 = 6;
 /// The first version that knows transactions with epochs of their own, and calls about them from clients.
 pub(crate) const KNOWS_EPOCHS: u32 = 7;
 
+/// Why a seed refuses those that have founded a moment before it. Worth no warning.
+pub(crate) const NO_CLUSTER_YET: &str = "this broker has no cluster yet";
+
 /// Which stream of a sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LaneId {

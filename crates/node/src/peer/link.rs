@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::Peers;
 use super::connection::{Connection, Failure, PacketSize, Use, unreachable};
-use super::hello::{LaneId, VERSION_MIN};
+use super::hello::{LaneId, NO_CLUSTER_YET, VERSION_MIN};
 use super::lane::{Bounds, Lane};
 use super::limits::{ANSWER_BYTES_MAX, BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, SOUND_AFTER};
 use crate::quiet::Quiet;
@@ -342,7 +342,8 @@ impl Line {
             self.peers
                 .tell(|handler| handler.refused(self.broker, &failure.error));
         }
-        match refused.then(|| self.refusals.due(reason)).flatten() {
+        let is_news = refused && failure.error.message != NO_CLUSTER_YET;
+        match is_news.then(|| self.refusals.due(reason)).flatten() {
             Some(left_out) => {
                 tracing::warn!(broker = self.broker, line = ?self.purpose, error = %failure.error, left_out, "refused by a peer");
             }

@@ -70,7 +70,8 @@ pub(crate) use ask::question;
 pub(crate) use convert::ShardBeats;
 pub(crate) use handler::PeerHandler;
 pub(crate) use hello::{
-    Hello, KNOWS_BOOTS, KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, LaneId, VERSION_MAX,
+    Hello, KNOWS_BOOTS, KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, LaneId, NO_CLUSTER_YET,
+    VERSION_MAX,
 };
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
 pub(crate) use stats::PeerStats;

@@ -18,7 +18,7 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert::{self, malformed};
-use super::hello::{Hello, LaneId};
+use super::hello::{Hello, LaneId, NO_CLUSTER_YET};
 use super::lengths::WithCheckedLengths;
 use super::limits::{
     BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, CALL_BYTES_MAX, CONNECTION_STREAMS_MAX,
@@ -125,9 +125,10 @@ impl PeerService for Service {
             Ok((hello, version, has_checksums, session))
         });
         let (hello, version, has_checksums, session) = entered.map_err(|error| {
-            if let Some(left_out) = self
-                .refusals
-                .due((from.map(|from| from.ip()), error.reason))
+            if error.message != NO_CLUSTER_YET
+                && let Some(left_out) = self
+                    .refusals
+                    .due((from.map(|from| from.ip()), error.reason))
             {
                 tracing::warn!(?from, %error, left_out, "a peer was refused");
             }
