@@ -208,7 +208,8 @@ impl Session {
         let _active = self.begin()?;
         let (operation, resource) = request.needs();
         self.allow(operation, resource)?;
-        if C::IS_LED {
+        // What another broker hands on has nowhere else to go, and a controller can commit without its own disk.
+        if C::IS_LED && !self.is_of_peer() {
             let follows = self.core().check_follows();
             follows.map_err(|error| self.core().poisoned_first(error))?;
         }

@@ -349,3 +349,24 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
     .await;
     cluster.in_sync("t", 3).await;
 }
+
+#[tokio::test]
+async fn a_controller_whose_syncs_hang_makes_the_changes_that_others_hand_on() {
+    let mut cluster = Cluster::of(3);
+    for member in cluster.members.values_mut() {
+        member.gate = Some(Arc::default());
+    }
+    cluster.start_all().await;
+    cluster.topic("t", 1, 3).await;
+    let controller = cluster.controller().await;
+    let (hung, well) = (cluster.at(controller), cluster.at(controller % 3 + 1));
+    transfer(&cluster, "t", well.id).await;
+    let _held = hung.gate.as_ref().unwrap().hold("flusher");
+    until("it is not ready", async || {
+        let _ = put(well.channel(), once("t", 0, "x", None)).await;
+        let (_, why) = hung.http("/readyz").await;
+        why.contains("the flusher has not turned").then_some(())
+    })
+    .await;
+    well.admin().create_topic(create("u", 1, 3)).await.unwrap();
+}
