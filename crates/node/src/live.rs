@@ -5,8 +5,8 @@
 //! runtime, which put the questions, are judged by their counters when somebody probes. So a probe waits for nothing, and what is
 //! only busy is not taken for dead.
 //!
-//! Not asked: other brokers, whether there is a leader, whether the disk is well. That is `/readyz` and the metrics: to
-//! start this process again would help none of it.
+//! Not asked: other brokers, whether there is a leader, whether a sync has failed. `/readyz` and the metrics have those
+//! from elsewhere, and they do not fail `/livez`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -253,7 +253,7 @@ impl Store {
             return shared.poison(why.to_owned());
         }
         let missed = std::mem::take(&mut *shared.not_found.lock()).upgrade();
-        // What a start has found missing is repaired already.
+        // One that is known to be damaged waits for its repair.
         let missed = missed.filter(|segment| segment.damage().is_empty());
         let missed = missed.filter(|one| self.logs().iter().any(|log| log.has_segment(one)));
         let missed = missed.map(|segment| segment.path.clone());

@@ -160,7 +160,7 @@ fn shared_address(answers: &[&pb::StatusResponse]) -> Option<String> {
     })
 }
 
-fn question(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
+fn status_request(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
     pb::StatusRequest {
         asker: Some(me.clone()),
         seed: seed.to_owned(),
@@ -176,8 +176,8 @@ async fn ask(
     me: &pb::PeerIdentity,
 ) -> Vec<Option<pb::StatusResponse>> {
     let asked = seeds.iter().map(|seed| async move {
-        if !node.is_seed(seed) {
-            return peers.status(seed, question(me, seed)).await.ok();
+        if !node.is_reached_as(seed) {
+            return peers.status(seed, status_request(me, seed)).await.ok();
         }
         Some(pb::StatusResponse {
             answerer: Some(node.identity()),
@@ -195,8 +195,8 @@ async fn why_silent(
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Vec<String> {
-    let others = seeds.iter().filter(|seed| !node.is_seed(seed));
-    let asked = others.map(|seed| peers.status(seed, question(me, seed)));
+    let others = seeds.iter().filter(|seed| !node.is_reached_as(seed));
+    let asked = others.map(|seed| peers.status(seed, status_request(me, seed)));
     let answers = futures::future::join_all(asked).await;
     let errors = answers.into_iter().filter_map(Result::err);
     errors.map(|error| error.message).collect()
@@ -285,7 +285,7 @@ async fn ask_soon<'a>(
     seeds: &'a [String],
 ) -> Vec<Answered<'a>> {
     let asked = seeds.iter().map(|seed| {
-        let request = question(me, seed);
+        let request = status_request(me, seed);
         async move {
             let answer = tokio::time::timeout(CHECK_TIMEOUT, peers.status(seed, request)).await;
             Some((seed.as_str(), answer.ok()?.ok()?))

@@ -238,7 +238,7 @@ impl Identity {
     }
 
     /// Whether a seed is known to be this broker.
-    pub(crate) fn is_seed(&self, seed: &str) -> bool {
+    pub(crate) fn is_reached_as(&self, seed: &str) -> bool {
         self.own_seeds.lock().contains(seed)
     }
 
