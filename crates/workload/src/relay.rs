@@ -161,10 +161,10 @@ impl Relay {
 
     /// The broker that has the other end; 0 when it is none of them, but a client in this process.
     async fn owner(&self, address: SocketAddr) -> i32 {
+        let Some(socket) = socket_at(address) else {
+            return 0;
+        };
         for _ in 0..LOOKS_MAX {
-            let Some(socket) = socket_at(address) else {
-                return 0;
-            };
             let processes = self
                 .processes
                 .lock()
