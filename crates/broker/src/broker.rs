@@ -281,11 +281,6 @@ async fn keep_reading(tls: Arc<BrokerTls>) {
 }
 
 impl RunningBroker {
-    #[cfg(test)]
-    pub(crate) fn node(&self) -> &Arc<Node> {
-        &self.node
-    }
-
     /// The clients' gRPC address, with the port that was taken.
     pub fn grpc_addr(&self) -> SocketAddr {
         self.grpc_addr
@@ -389,6 +384,3 @@ impl Drop for RunningBroker {
         self.stopped.notify_waiters();
     }
 }
-
-#[cfg(test)]
-mod tests;

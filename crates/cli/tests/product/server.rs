@@ -2,7 +2,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 
 use serde_json::json;
@@ -183,4 +183,32 @@ fn an_idle_broker_returns_what_a_burst_took() {
     wait_for("the memory to be returned", || {
         (own_kib() < before + KEPT_KIB_MAX).then_some(())
     });
+}
+
+#[test]
+fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
+    let listen = "--kafka-listen=127.0.0.1:0";
+    let advertising = |listener: &TcpListener| {
+        let address = listener.local_addr().unwrap();
+        format!("--set=listen.kafka_advertise={address}")
+    };
+    let warns = |broker: &Broker, why: &str| {
+        wait_for(why, || broker.log().contains(why).then_some(()));
+    };
+    let right = Broker::start_with(&[listen]);
+
+    let nobody = advertising(&TcpListener::bind("127.0.0.1:0").unwrap());
+    warns(
+        &Broker::start_with(&[listen, &nobody]),
+        "nobody answers there",
+    );
+
+    let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
+    let broker = Broker::start_with(&[listen, &advertising(&stranger)]);
+    stranger.set_nonblocking(true).unwrap();
+    let (mut stream, _) = wait_for("the broker's call", || stranger.accept().ok());
+    stream.write_all(&[0; 64]).unwrap();
+    warns(&broker, "somebody else answers there");
+
+    assert!(!right.log().contains("Kafka's clients"), "{}", right.log());
 }

@@ -10,6 +10,7 @@ mod console;
 mod consume;
 pub(crate) mod disk;
 mod groups;
+mod hanging;
 mod lifecycle;
 mod live;
 mod many;

@@ -1,16 +1,21 @@
-//! What no client can bring about, on a running broker.
+//! A transaction that hangs. No client can bring one about, so the test calls a node that has no listeners.
 
-use std::time::Duration;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use timberline_node::config::{Maybe, Span};
-use timberline_node::{AnswerTo, Caller, Sending, Session};
+use timberline_node::config::Span;
+use timberline_node::{
+    AnswerTo, Caller, Lifecycle, Metrics, OwnHost, Phase, RunningNode, Sending, Session, Start,
+};
 use timberline_proto::v1::CreateTopicRequest;
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
+use timberline_state::metadata::table::KafkaAddresses;
+use timberline_storage::disk::RealDisk;
 use tokio::sync::oneshot;
 
-use crate::{Broker, BrokerConfig};
+use crate::e2e::support::{PATIENCE, config};
 
-const PATIENCE: Duration = Duration::from_secs(20);
 const TIMEOUT_MS: i32 = 1000;
 
 async fn until<T>(what: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
@@ -26,17 +31,32 @@ async fn until<T>(what: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
     seen.unwrap_or_else(|_| panic!("{what}"))
 }
 
+async fn start_node(directory: &Path) -> RunningNode {
+    let mut config = config(directory);
+    config.transactions.max_timeout = Span(TIMEOUT_MS as u64);
+    let lifecycle = Lifecycle::new();
+    let start = Start {
+        own_host: OwnHost::find(&config).await.unwrap(),
+        grpc_address: config.listen.grpc.to_string(),
+        http_address: config.listen.http.to_string(),
+        kafka_addresses: KafkaAddresses::default(),
+        tls: None,
+        config,
+        disk: Arc::new(RealDisk::new()),
+        lifecycle: Arc::clone(&lifecycle),
+        metrics: Arc::new(Metrics::new().unwrap()),
+        began: Instant::now(),
+    };
+    let running = RunningNode::start(start).await.unwrap();
+    lifecycle.enter(Phase::Serving);
+    running
+}
+
 #[tokio::test]
 async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     let directory = tempfile::tempdir().unwrap();
-    let mut config = BrokerConfig::default();
-    config.storage.data_dir = directory.path().to_owned();
-    let anywhere = "127.0.0.1:0".parse().unwrap();
-    (config.listen.grpc, config.listen.http) = (anywhere, anywhere);
-    (config.listen.kafka, config.listen.peer) = (Maybe(None), anywhere);
-    config.transactions.max_timeout = Span(TIMEOUT_MS as u64);
-    let broker = Broker::start(config).await.unwrap();
-    let session = Session::new(broker.node(), Caller::client(None));
+    let running = start_node(directory.path()).await;
+    let session = Session::new(running.node(), Caller::client(None));
     let request = CreateTopicRequest {
         name: "t".to_owned(),
         partitions: 1,
@@ -69,5 +89,5 @@ async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     let open = || session.producers("t", 0).unwrap()[0].open_since;
     assert_eq!(open(), Some(0));
     until("its end", async || open().is_none().then_some(())).await;
-    broker.shutdown().await.unwrap();
+    running.stop().await.unwrap();
 }
