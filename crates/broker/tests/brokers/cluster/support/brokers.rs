@@ -1,0 +1,228 @@
+//! A cluster in one process, and what its brokers agree on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use timberline_broker::BrokerConfig;
+use timberline_proto::v1::*;
+
+use super::{Member, by_name, create, free_peer, until};
+
+/// Brokers that were told of the same seeds.
+pub(crate) struct Cluster {
+    pub(crate) seeds: Vec<String>,
+    pub(crate) members: BTreeMap<i32, Member>,
+}
+
+impl Cluster {
+    /// As many seeds, ids from 1, each in a rack of its own; none is up.
+    pub(crate) fn of(count: i32) -> Cluster {
+        let seeds: Vec<String> = (0..count).map(|_| free_peer()).collect();
+        let member = |id: i32| Member::new(id, &rack(id), &seeds[id as usize - 1], &seeds);
+        let members = (1..=count).map(|id| (id, member(id))).collect();
+        Cluster { seeds, members }
+    }
+
+    /// As [`Cluster::of`], founded: all see all.
+    pub(crate) async fn start(count: i32) -> Cluster {
+        Self::start_with(count, |_| {}).await
+    }
+
+    pub(crate) async fn start_with(count: i32, tweak: fn(&mut BrokerConfig)) -> Cluster {
+        if std::env::var_os("RUST_LOG").is_some() {
+            let filter = tracing_subscriber::EnvFilter::from_default_env();
+            let subscriber = tracing_subscriber::fmt().with_env_filter(filter);
+            subscriber
+                .with_ansi(false)
+                .with_thread_names(true)
+                .try_init()
+                .ok();
+        }
+        let mut cluster = Cluster::of(count);
+        let members = cluster.members.values_mut();
+        members.for_each(|member| tweak(&mut member.config));
+        cluster.start_all().await;
+        cluster
+    }
+
+    /// Starts all that are down, together, and waits until all see all.
+    pub(crate) async fn start_all(&mut self) {
+        let down = self.members.values_mut().filter(|one| !one.is_up());
+        let started = futures::future::join_all(down.map(Member::start)).await;
+        started.into_iter().for_each(|one| one.unwrap());
+        self.all_live().await;
+    }
+
+    /// As [`Cluster::start_all`], without this one.
+    pub(crate) async fn start_all_but(&mut self, id: i32) {
+        let down = self.members.values_mut();
+        let down = down.filter(|one| !one.is_up() && one.id != id);
+        let started = futures::future::join_all(down.map(Member::start)).await;
+        started.into_iter().for_each(|one| one.unwrap());
+        self.all_live().await;
+    }
+
+    /// Adds one that knows only the first seed that is up.
+    pub(crate) async fn join(&mut self, id: i32) {
+        let through = self.up().next().unwrap().config.listen.peer.to_string();
+        let mut member = Member::new(id, &rack(id), &free_peer(), &[through]);
+        member.config.cluster.replacement_after = self
+            .members
+            .values()
+            .next()
+            .unwrap()
+            .config
+            .cluster
+            .replacement_after;
+        member.start().await.unwrap();
+        self.members.insert(id, member);
+        self.all_live().await;
+    }
+
+    pub(crate) fn at(&self, id: i32) -> &Member {
+        &self.members[&id]
+    }
+
+    pub(crate) fn at_mut(&mut self, id: i32) -> &mut Member {
+        self.members.get_mut(&id).unwrap()
+    }
+
+    pub(crate) fn up(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|one| one.is_up())
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.up().map(Member::address).collect()
+    }
+
+    /// Waits until everybody that is up says the same of who lives and who controls.
+    pub(crate) async fn all_live(&self) {
+        let up: Vec<i32> = self.up().map(|one| one.id).collect();
+        until("everybody sees everybody", async || {
+            let mut controllers = BTreeSet::new();
+            for member in self.up() {
+                let cluster = member.sees_cluster().await?;
+                let live = cluster.brokers.iter().filter(|broker| broker.live);
+                let live: Vec<i32> = live.map(|broker| broker.broker_id).collect();
+                if live != up || cluster.cluster_id.is_empty() {
+                    return None;
+                }
+                controllers.insert(cluster.controller_id.filter(|id| up.contains(id))?);
+            }
+            (controllers.len() == 1).then_some(())
+        })
+        .await;
+    }
+
+    /// The controller that all agree on.
+    pub(crate) async fn controller(&self) -> i32 {
+        until("one controller", async || {
+            let mut said = BTreeSet::new();
+            for member in self.up() {
+                said.insert(member.sees_cluster().await?.controller_id?);
+            }
+            let one = said.pop_first()?;
+            (said.is_empty() && self.at(one).is_up()).then_some(one)
+        })
+        .await
+    }
+
+    /// Somebody up who is not the controller.
+    pub(crate) async fn another(&self) -> i32 {
+        let controller = self.controller().await;
+        self.up().find(|one| one.id != controller).unwrap().id
+    }
+
+    /// Creates a topic and waits until all replicas are in sync and all brokers know.
+    pub(crate) async fn topic(&self, name: &str, partitions: i32, replicas: i32) -> Bytes {
+        let request = create(name, partitions, replicas);
+        let any = self.up().next().unwrap();
+        let made = any.admin().create_topic(request).await.unwrap();
+        let id = made.into_inner().topic.unwrap().topic_id;
+        self.in_sync(name, replicas as usize).await;
+        id
+    }
+
+    /// Waits until every partition has a leader that all agree on, and so many in sync.
+    pub(crate) async fn in_sync(&self, topic: &str, replicas: usize) {
+        until("all replicas in sync", async || {
+            let mut seen = BTreeSet::new();
+            for member in self.up() {
+                let mut topics = member.sees().await.topics.into_iter();
+                let topic = topics.find(|one| one.name == topic)?;
+                let whole = topic.partitions.iter().all(|one| {
+                    let leader = one.leader_id.filter(|id| self.at(*id).is_up());
+                    leader.is_some() && one.in_sync.len() == replicas && one.adding.is_empty()
+                });
+                let leaders: Vec<_> = topic.partitions.iter().map(|p| p.leader_id).collect();
+                whole.then(|| seen.insert(leaders))?;
+            }
+            (seen.len() == 1).then_some(())
+        })
+        .await;
+    }
+
+    /// The leader that all agree on, among those up.
+    pub(crate) async fn leader(&self, topic: &str, number: i32) -> PartitionInfo {
+        until("one leader", async || {
+            let mut said = BTreeMap::new();
+            for member in self.up() {
+                let seen = member.sees_partition(topic, number).await?;
+                said.insert((seen.leader_id?, seen.leader_epoch), seen);
+            }
+            let ((id, _), seen) = said.pop_first()?;
+            (said.is_empty() && self.at(id).is_up()).then_some(seen)
+        })
+        .await
+    }
+
+    /// The leader, once it is the preferred one: nobody hands its leadership on any more.
+    pub(crate) async fn settled_leader(&self, topic: &str, number: i32) -> i32 {
+        until("the preferred leader leads", async || {
+            let seen = self.leader(topic, number).await;
+            seen.leader_id.filter(|id| *id == seen.replicas[0])
+        })
+        .await
+    }
+
+    /// All records of a partition, from the beginning to its end as its leader has it now.
+    pub(crate) async fn read(&self, topic: &str, number: i32) -> Vec<(i64, String)> {
+        until("the partition is read", async || {
+            let leader = self.leader(topic, number).await.leader_id?;
+            let mut consumer = self.at(leader).consumer();
+            let item = ListOffsetsItem {
+                topic: Some(by_name(topic)),
+                partition: number,
+                at: Some(list_offsets_item::At::Latest(true)),
+            };
+            let items = vec![item];
+            let ends = consumer.list_offsets(ListOffsetsRequest { items }).await;
+            let end = ends.ok()?.into_inner().results.pop()?;
+            let end = end.error.is_none().then_some(end.offset)?;
+            let mut read = Vec::new();
+            let mut offset = 0;
+            while offset < end {
+                let request = FetchOnceRequest {
+                    topic: Some(by_name(topic)),
+                    partition: number,
+                    offset,
+                    max_wait_ms: 100,
+                    ..Default::default()
+                };
+                let got = consumer.fetch_once(request).await.ok()?.into_inner();
+                offset = got.next_offset;
+                read.extend(got.records.into_iter().map(|record| {
+                    let value = record.value.unwrap();
+                    (record.offset, String::from_utf8(value.to_vec()).unwrap())
+                }));
+            }
+            Some(read)
+        })
+        .await
+    }
+}
+
+/// The rack of a broker.
+pub(crate) fn rack(id: i32) -> String {
+    format!("rack-{id}")
+}

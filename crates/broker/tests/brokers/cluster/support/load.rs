@@ -1,0 +1,157 @@
+//! A producer that goes where it is sent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use timberline_proto::error::ApiError;
+use tokio::task::JoinHandle;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::{Cluster, LOOK_EVERY, PATIENCE, channel, once, put, until};
+
+/// Whether a client that follows leaders goes on after such an answer.
+fn goes_on(error: &ApiError) -> bool {
+    match error.reason {
+        Some(reason) => reason.is_retriable(),
+        // The connection broke, or nobody listens.
+        None => matches!(
+            error.code,
+            Code::Unavailable | Code::Unknown | Code::Cancelled
+        ),
+    }
+}
+
+/// A producer of one partition that never gives up and never skips: value n is sequence n.
+pub(crate) struct Load {
+    stop: Arc<AtomicBool>,
+    /// Offsets by value.
+    acked: Arc<Mutex<Vec<i64>>>,
+    task: JoinHandle<Result<(), ApiError>>,
+    topic: String,
+    partition: i32,
+    /// Where it asks; those that come later are added.
+    pub(crate) brokers: Arc<Mutex<Vec<String>>>,
+}
+
+/// How long a producer waits for an answer before it sends the same again.
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+
+impl Load {
+    pub(crate) async fn start(cluster: &Cluster, topic: &str, partition: i32) -> Load {
+        let any = cluster.up().next().unwrap();
+        let id = any.new_producer().await;
+        let brokers = Arc::new(Mutex::new(cluster.addresses()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let acked = Arc::new(Mutex::new(Vec::new()));
+        let load = Sender {
+            id,
+            topic: topic.to_owned(),
+            partition,
+            brokers: Arc::clone(&brokers),
+            stop: Arc::clone(&stop),
+            acked: Arc::clone(&acked),
+        };
+        Load {
+            stop,
+            acked,
+            task: tokio::spawn(load.run()),
+            topic: topic.to_owned(),
+            partition,
+            brokers,
+        }
+    }
+
+    pub(crate) fn acked(&self) -> usize {
+        self.acked.lock().len()
+    }
+
+    /// Waits until so many more than now were acknowledged.
+    pub(crate) async fn goes_on(&self, more: usize) {
+        let goal = self.acked() + more;
+        until("the producer goes on", async || {
+            assert!(
+                !self.task.is_finished() || self.stop.load(Ordering::SeqCst),
+                "the producer had an error"
+            );
+            (self.acked() >= goal).then_some(())
+        })
+        .await;
+    }
+
+    /// Ends it, and checks that everything acknowledged is there where it was said to be, once, and nothing else but what
+    /// was under way.
+    pub(crate) async fn check(self, cluster: &Cluster) {
+        self.stop.store(true, Ordering::SeqCst);
+        let ended = tokio::time::timeout(PATIENCE, self.task).await;
+        if let Err(error) = ended.expect("the last answer").unwrap() {
+            panic!("the producer had an error: {error}");
+        }
+        let mut read = cluster.read(&self.topic, self.partition).await;
+        // What tests write beside it is no number.
+        read.retain(|(_, value)| value.parse::<usize>().is_ok());
+        let acked = self.acked.lock().clone();
+        let values: Vec<String> = read.iter().map(|(_, value)| value.clone()).collect();
+        let sent: Vec<String> = (0..read.len()).map(|n| n.to_string()).collect();
+        assert_eq!(values, sent, "each once and in order");
+        for (value, offset) in acked.iter().enumerate() {
+            assert_eq!(
+                read.get(value).map(|(at, _)| at),
+                Some(offset),
+                "value {value}"
+            );
+        }
+    }
+}
+
+struct Sender {
+    id: i64,
+    topic: String,
+    partition: i32,
+    brokers: Arc<Mutex<Vec<String>>>,
+    stop: Arc<AtomicBool>,
+    acked: Arc<Mutex<Vec<i64>>>,
+}
+
+impl Sender {
+    async fn run(self) -> Result<(), ApiError> {
+        let mut next = 0usize;
+        let mut address = self.brokers.lock()[0].clone();
+        let mut channels: BTreeMap<String, Channel> = BTreeMap::new();
+        for sequence in 0.. {
+            if self.stop.load(Ordering::SeqCst) {
+                return Ok(());
+            }
+            let value = sequence.to_string();
+            let stamp = Some((self.id, sequence));
+            let offset = loop {
+                let connected = channels.entry(address.clone());
+                let to = connected.or_insert_with(|| channel(&address)).clone();
+                let sent = put(to, once(&self.topic, self.partition, &value, stamp));
+                let error = match tokio::time::timeout(ANSWER_WAIT, sent).await {
+                    Ok(Ok(offset)) => break offset,
+                    Ok(Err(error)) => Some(error),
+                    Err(_) => None,
+                };
+                if let Some(error) = error.as_ref().filter(|error| !goes_on(error)) {
+                    return Err(error.clone());
+                }
+                let told = error.and_then(|error| error.metadata.get("leader_address").cloned());
+                address = match told.filter(|told| *told != address) {
+                    Some(told) => told,
+                    None => {
+                        tokio::time::sleep(LOOK_EVERY).await;
+                        let brokers = self.brokers.lock();
+                        next += 1;
+                        brokers[next % brokers.len()].clone()
+                    }
+                };
+            };
+            self.acked.lock().push(offset);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,271 @@
+//! One broker of a cluster in this process, on a disk that can fail.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_broker::config::{ByteSize, HostPorts, Maybe, Span};
+use timberline_broker::{Broker, BrokerConfig, Error, RunningBroker};
+use timberline_proto::v1::admin_service_client::AdminServiceClient;
+use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
+use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
+use timberline_proto::v1::producer_service_client::ProducerServiceClient;
+use timberline_proto::v1::*;
+use timberline_storage::disk::{Disk, FaultDisk};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
+use tonic::transport::Channel;
+
+use crate::e2e::stall::{Gate, StallDisk};
+
+use super::{PATIENCE, by_name, until};
+
+/// A broker, up or down.
+pub(crate) struct Member {
+    pub(crate) id: i32,
+    pub(crate) config: BrokerConfig,
+    pub(crate) disk: FaultDisk,
+    /// Where its threads can be held up at the disk.
+    pub(crate) gate: Option<Arc<Gate>>,
+    up: Option<Up>,
+    forks: u64,
+}
+
+/// A runtime that may be dropped anywhere: what runs on it ends at its next await.
+struct Own(Option<Runtime>);
+
+impl Own {
+    fn new(id: i32) -> Own {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.thread_name(format!("broker-{id}"));
+        Own(Some(
+            builder.worker_threads(2).enable_all().build().unwrap(),
+        ))
+    }
+
+    fn get(&self) -> &Runtime {
+        self.0.as_ref().unwrap()
+    }
+
+    /// Ends what runs on it, and waits for that. Blocking.
+    fn end(mut self) {
+        self.0.take().unwrap().shutdown_timeout(PATIENCE);
+    }
+}
+
+impl Drop for Own {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+struct Up {
+    runtime: Own,
+    broker: Arc<RunningBroker>,
+    channel: Channel,
+}
+
+impl Member {
+    pub(crate) fn new(id: i32, rack: &str, peer: &str, seeds: &[String]) -> Member {
+        let mut config = BrokerConfig::default();
+        config.broker.id = id;
+        config.broker.rack = rack.to_owned();
+        config.broker.shards = 2;
+        config.storage.data_dir = PathBuf::from("/data");
+        config.storage.journal_bytes = ByteSize(2 << 20);
+        config.storage.sync_threads = 2;
+        config.listen.grpc = "127.0.0.1:0".parse().unwrap();
+        config.listen.http = "127.0.0.1:0".parse().unwrap();
+        config.listen.kafka = Maybe("127.0.0.1:0".parse().ok());
+        config.listen.peer = peer.parse().unwrap();
+        config.shutdown.drain_timeout = Span(500);
+        config.cluster.seeds = HostPorts(seeds.to_vec());
+        Member {
+            id,
+            config,
+            disk: FaultDisk::new(id as u64),
+            gate: None,
+            up: None,
+            forks: 0,
+        }
+    }
+
+    /// Starts it, on a runtime of its own. It has to have a cluster for that to end.
+    pub(crate) async fn start(&mut self) -> Result<(), Error> {
+        assert!(self.up.is_none(), "broker {} is up", self.id);
+        let runtime = Own::new(self.id);
+        let inner = self.disk.clone();
+        let disk: Arc<dyn Disk> = match self.gate.clone() {
+            Some(gate) => Arc::new(StallDisk { inner, gate }),
+            None => Arc::new(inner),
+        };
+        let start = Broker::start_on(self.config.clone(), disk);
+        let started = runtime.get().spawn(start);
+        let started = tokio::time::timeout(PATIENCE, started);
+        let broker = started.await.expect("it starts in time").unwrap()?;
+        let address = format!("http://{}", broker.grpc_addr());
+        let channel = Channel::from_shared(address).unwrap().connect_lazy();
+        self.up = Some(Up {
+            runtime,
+            broker: Arc::new(broker),
+            channel,
+        });
+        Ok(())
+    }
+
+    /// Ends it as a crash of the process does, or with `power_loss` one of the machine. The disk is what it was at the
+    /// moment when nobody heard of the broker any more.
+    pub(crate) async fn crash(&mut self, power_loss: bool) {
+        let Some(up) = self.up.take() else { return };
+        let before = self.disk.clone();
+        self.forks += 1;
+        let seed = self.forks * 1000 + self.id as u64;
+        let ended = tokio::task::spawn_blocking(move || {
+            up.runtime.end();
+            let left = before.fork(seed);
+            drop(up.broker);
+            left
+        });
+        self.disk = ended.await.unwrap();
+        match power_loss {
+            true => self.disk.power_loss(),
+            false => self.disk.kill(),
+        }
+    }
+
+    /// Stops it cleanly.
+    pub(crate) async fn stop(&mut self) {
+        let Some(up) = self.up.take() else { return };
+        let broker = Arc::clone(&up.broker);
+        let stopped = up
+            .runtime
+            .get()
+            .spawn(async move { broker.shutdown().await });
+        stopped.await.unwrap().unwrap();
+        self.up = Some(up);
+        self.crash(false).await;
+    }
+
+    /// The machine came back with an empty disk.
+    pub(crate) fn lose_disk(&mut self) {
+        assert!(self.up.is_none());
+        self.forks += 1;
+        self.disk = FaultDisk::new(self.forks * 77 + self.id as u64);
+    }
+
+    /// Status and body of an HTTP request.
+    pub(crate) async fn http(&self, path: &str) -> (u16, String) {
+        let address = self.up.as_ref().unwrap().broker.http_addr();
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+        (status, body.to_owned())
+    }
+
+    /// The broker itself.
+    pub(crate) fn broker(&self) -> Arc<RunningBroker> {
+        Arc::clone(&self.up.as_ref().unwrap().broker)
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.up.is_some()
+    }
+
+    fn up(&self) -> &Up {
+        let up = self.up.as_ref();
+        up.unwrap_or_else(|| panic!("broker {} is down", self.id))
+    }
+
+    pub(crate) fn cluster_id(&self) -> String {
+        self.up().broker.cluster_id()
+    }
+
+    pub(crate) fn channel(&self) -> Channel {
+        self.up().channel.clone()
+    }
+
+    pub(crate) fn address(&self) -> String {
+        self.up().broker.advertised().to_owned()
+    }
+
+    pub(crate) fn admin(&self) -> AdminServiceClient<Channel> {
+        AdminServiceClient::new(self.channel())
+    }
+
+    pub(crate) fn producer(&self) -> ProducerServiceClient<Channel> {
+        ProducerServiceClient::new(self.channel())
+    }
+
+    pub(crate) fn consumer(&self) -> ConsumerServiceClient<Channel> {
+        ConsumerServiceClient::new(self.channel())
+    }
+
+    pub(crate) fn metadata(&self) -> MetadataServiceClient<Channel> {
+        MetadataServiceClient::new(self.channel())
+    }
+
+    /// A producer id.
+    pub(crate) async fn new_producer(&self) -> i64 {
+        let request = InitProducerRequest::default();
+        let answer = self.producer().init_producer(request).await;
+        answer.unwrap().into_inner().producer_id
+    }
+
+    /// What it says of the cluster, as soon as it can know.
+    pub(crate) async fn sees(&self) -> GetMetadataResponse {
+        let look = async || {
+            let all = GetMetadataRequest::default();
+            match self.metadata().get_metadata(all).await {
+                Err(status) if status.code() == tonic::Code::Unavailable => None,
+                answer => Some(answer.unwrap().into_inner()),
+            }
+        };
+        until("the metadata are known", look).await
+    }
+
+    /// Brokers and controller as it sees them.
+    pub(crate) async fn sees_cluster(&self) -> Option<ClusterInfo> {
+        let request = GetMetadataRequest {
+            no_topics: true,
+            ..GetMetadataRequest::default()
+        };
+        let answer = self.metadata().get_metadata(request).await;
+        answer.unwrap().into_inner().cluster
+    }
+
+    /// One partition as it sees it.
+    pub(crate) async fn sees_partition(&self, topic: &str, number: i32) -> Option<PartitionInfo> {
+        let request = GetMetadataRequest {
+            topics: vec![by_name(topic)],
+            ..GetMetadataRequest::default()
+        };
+        let answer = self.metadata().get_metadata(request).await.ok()?;
+        let topic = answer.into_inner().topics.into_iter().next()?;
+        topic.partitions.into_iter().nth(number as usize)
+    }
+
+    /// Files on its disk that belong to a topic.
+    pub(crate) fn files_of(&self, topic: &Bytes) -> usize {
+        let hex: String = topic.iter().map(|byte| format!("{byte:02x}")).collect();
+        let dir = PathBuf::from("/data/logs").join(hex);
+        let files = self.disk.files().into_iter();
+        files.filter(|(path, _)| path.starts_with(&dir)).count()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Some(up) = self.up.take() {
+            drop(up.runtime);
+            // Joins threads: they end by themselves, beside the next test.
+            std::thread::spawn(move || drop(up.broker));
+        }
+    }
+}

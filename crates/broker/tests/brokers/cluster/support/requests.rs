@@ -1,0 +1,91 @@
+//! Requests of clients and operators.
+
+use timberline_proto::error::ApiError;
+use timberline_proto::v1::producer_service_client::ProducerServiceClient;
+use timberline_proto::v1::*;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{Cluster, Member, by_name, reason, until};
+
+pub(crate) fn create(name: &str, partitions: i32, replicas: i32) -> CreateTopicRequest {
+    CreateTopicRequest {
+        name: name.to_owned(),
+        partitions,
+        replication_factor: replicas,
+        ..Default::default()
+    }
+}
+
+/// Connects to what a broker advertises.
+pub(crate) fn channel(address: &str) -> Channel {
+    let uri = format!("http://{address}");
+    Channel::from_shared(uri).unwrap().connect_lazy()
+}
+
+/// One record for one partition, stamped.
+pub(crate) fn once(
+    topic: &str,
+    partition: i32,
+    value: &str,
+    stamp: Option<(i64, i32)>,
+) -> ProduceOnceRequest {
+    ProduceOnceRequest {
+        topic: Some(by_name(topic)),
+        partition: Some(partition),
+        records: vec![ProduceRecord {
+            value: Some(value.to_owned().into()),
+            ..Default::default()
+        }],
+        producer_id: stamp.map(|(id, _)| id),
+        producer_epoch: stamp.map(|_| 0),
+        base_sequence: stamp.map(|(_, sequence)| sequence),
+    }
+}
+
+/// Sends it to one broker, and gives the offset or what it said.
+pub(crate) async fn put(channel: Channel, request: ProduceOnceRequest) -> Result<i64, ApiError> {
+    let mut producer = ProducerServiceClient::new(channel);
+    let answer = producer.produce_once(request).await;
+    let answer = answer.map_err(|status: Status| ApiError::from_status(&status))?;
+    let result = answer.into_inner().results.pop().unwrap();
+    match result.error {
+        Some(error) => Err(ApiError::from_item(&error)),
+        None => Ok(result.offset),
+    }
+}
+
+/// Waits until an operation has ended, as some broker tells it.
+pub(crate) async fn ended(broker: &Member, operation: &Operation) -> Operation {
+    until("the operation ends", async || {
+        let get = GetOperationRequest {
+            operation_id: operation.operation_id.clone(),
+        };
+        let now = broker.admin().get_operation(get).await.ok()?;
+        let now = now.into_inner().operation?;
+        (now.state() != OperationState::Running).then_some(now)
+    })
+    .await
+}
+
+/// Has a broker lead partition 0, and waits until all agree that it does.
+pub(crate) async fn transfer(cluster: &Cluster, topic: &str, to: i32) {
+    until("the leadership is handed over", async || {
+        let request = TransferLeaderRequest {
+            topic: Some(by_name(topic)),
+            broker_id: Some(to),
+            ..Default::default()
+        };
+        let any = cluster.up().next()?;
+        let moved = any.admin().transfer_leader(request).await;
+        if let Err(refused) = &moved {
+            let why = reason(refused);
+            // It has to catch up first, or an election came between.
+            let again = ["NOT_IN_SYNC", "NOT_LEADER", "NO_LEADER", "TIMEOUT"];
+            assert!(again.contains(&why.as_str()), "{refused}");
+            return None;
+        }
+        (cluster.leader(topic, 0).await.leader_id == Some(to)).then_some(())
+    })
+    .await;
+}
