@@ -26,6 +26,7 @@ pub(crate) mod install;
 pub(crate) mod kept;
 mod mend;
 mod midway;
+mod missing;
 mod outline;
 mod raft;
 mod read;
@@ -369,14 +370,6 @@ impl Log {
     /// Number of segment files.
     pub fn segments(&self) -> usize {
         self.files.read().len()
-    }
-
-    /// Whether a segment is one of its files.
-    pub(crate) fn has_segment(&self, segment: &Arc<Segment>) -> bool {
-        self.files
-            .read()
-            .iter()
-            .any(|one| Arc::ptr_eq(one, segment))
     }
 
     /// Ranges of offsets found damaged so far.

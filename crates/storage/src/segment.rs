@@ -358,7 +358,7 @@ impl Segment {
                     .open(&self.path, OpenMode::Existing)
                     .inspect_err(|error| {
                         if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
-                            *shared.not_found.lock() = Arc::downgrade(self);
+                            shared.missed_a_file.store(true, Ordering::Release);
                         }
                     })
                     .map_err(Error::io(format!("opening {}", self.name())))?;
@@ -411,6 +411,10 @@ impl Segment {
         true
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.handle.lock().is_some()
+    }
+
     pub(crate) fn is_mapped(&self) -> bool {
         self.handle
             .lock()
@@ -423,6 +427,14 @@ impl Segment {
         let handle = self.handle(shared)?;
         let map = match handle.map.get() {
             Some(map) => map.clone(),
+            // What was trusted is not there while the file is made again.
+            None if self.is_missing() => {
+                return Err(Error::Damaged {
+                    from: self.first.next_offset,
+                    to: self.first.next_offset,
+                    what: format!("{} is missing", self.name()),
+                });
+            }
             None => {
                 let map = handle
                     .file
@@ -584,6 +596,15 @@ impl Segment {
     /// Whether the file as a whole is gone.
     pub(crate) fn is_missing(&self) -> bool {
         self.damage_at(0).is_some_and(|d| d.pos.1 == u64::MAX)
+    }
+
+    /// The file is gone, and with it the records below this offset.
+    pub(crate) fn set_missing(&self, end_offset: i64) {
+        self.add_damage(DamagedRange {
+            pos: (0, u64::MAX),
+            offsets: (self.first.next_offset, end_offset),
+            what: format!("{} is missing", self.name()),
+        });
     }
 
     pub(crate) fn damage_of_offset(&self, offset: i64) -> Option<DamagedRange> {

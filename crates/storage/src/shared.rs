@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -117,8 +117,8 @@ pub(crate) struct Shared {
     /// Of frames that are not durable yet, of all logs.
     pub(crate) held_bytes: Arc<AtomicU64>,
     pub(crate) producer_dropped_ms: AtomicI64,
-    /// The last segment whose file was not there to be opened.
-    pub(crate) not_found: Mutex<Weak<Segment>>,
+    /// A segment's file was not there to be opened, and nobody has looked for the others since.
+    pub(crate) missed_a_file: AtomicBool,
     next_file: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     /// Wakes the flusher.
@@ -148,7 +148,7 @@ impl Shared {
             spare: Spare::new(options.spare_bytes),
             pool: Pool::default(),
             compactors: Compactors::default(),
-            not_found: Mutex::default(),
+            missed_a_file: AtomicBool::new(false),
             capturing: Mutex::default(),
             captures: AtomicU64::new(0),
             captured_durably: AtomicU64::new(0),
@@ -252,6 +252,12 @@ impl Shared {
         }
         self.wake.notify_all();
         self.wake_upkeep.notify_all();
+    }
+
+    /// Somebody has deleted a file that is written to.
+    pub(crate) fn poison_for_deletion(&self, path: &Path) {
+        let path = path.display();
+        self.poison(format!("{path} was deleted while the broker runs"));
     }
 
     /// Poisons on an error and hands it on.

@@ -244,26 +244,22 @@ impl Store {
         })
     }
 
-    /// Looks whether somebody has deleted the directory, its journal, or a segment that a reader missed. Then the store is read-only: what
-    /// is written to deleted files is gone with the process, and only a start finds out what is left.
+    /// Looks whether somebody has deleted the directory or its journal. Then the store is read-only: what is written to deleted files is
+    /// gone with the process, and only a start finds out what is left. After a reader has missed a segment it looks for all of them.
     pub fn look_for_directory(&self) {
         let shared = self.shared();
         if !self.inner.lock.is_there() {
             let why = "the data directory was deleted or replaced while the broker runs";
             return shared.poison(why.to_owned());
         }
-        let missed = std::mem::take(&mut *shared.not_found.lock()).upgrade();
-        // One that is known to be damaged waits for its repair.
-        let missed = missed.filter(|segment| segment.damage().is_empty());
-        let missed = missed.filter(|one| self.logs().iter().any(|log| log.has_segment(one)));
-        let missed = missed.map(|segment| segment.path.clone());
-        for path in missed.into_iter().chain([shared.dir.join(JOURNAL)]) {
-            let opened = shared.disk.open(&path, OpenMode::ReadOnly);
-            if opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
-                shared.poison(format!(
-                    "{} was deleted while the broker runs",
-                    path.display()
-                ));
+        let journal = shared.dir.join(JOURNAL);
+        let opened = shared.disk.open(&journal, OpenMode::ReadOnly);
+        if opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+            return shared.poison_for_deletion(&journal);
+        }
+        if shared.missed_a_file.swap(false, Ordering::AcqRel) {
+            for log in self.logs() {
+                log.find_missing_files();
             }
         }
     }

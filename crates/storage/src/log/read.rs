@@ -76,11 +76,11 @@ impl ColdRead {
             ColdTask::RebuildIndex => self.log.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => self.log.verify(&self.segment, pos),
         };
-        // Its file may be gone: the next read goes to the one in its place.
-        if self.segment.is_replaced() {
-            Ok(())
-        } else {
-            done
+        match done {
+            // Its file may be gone: the next read goes to the one in its place.
+            _ if self.segment.is_replaced() => Ok(()),
+            Err(error) if error.is_not_found() && self.log.find_missing_files() => Ok(()),
+            done => done,
         }
     }
 }
@@ -119,6 +119,22 @@ impl Log {
     /// # Errors
     /// As [`Log::read`].
     pub fn read_to(
+        self: &Arc<Self>,
+        cursor: &mut Cursor,
+        end: i64,
+        max_bytes: usize,
+    ) -> Result<ReadOutcome> {
+        let offset = cursor.offset;
+        match self.read_files(cursor, end, max_bytes) {
+            Err(error) if error.is_not_found() && self.find_missing_files() => {
+                *cursor = self.cursor(offset);
+                self.read_files(cursor, end, max_bytes)
+            }
+            read => read,
+        }
+    }
+
+    fn read_files(
         self: &Arc<Self>,
         cursor: &mut Cursor,
         end: i64,
@@ -463,7 +479,7 @@ impl Log {
         })
     }
 
-    fn offset_after(&self, segment: &Segment) -> i64 {
+    pub(super) fn offset_after(&self, segment: &Segment) -> i64 {
         let files = self.files.read();
         let next = files
             .iter()

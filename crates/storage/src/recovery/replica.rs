@@ -20,7 +20,7 @@ use crate::options::{HardState, LogConfig};
 use crate::position::LogPosition;
 use crate::producers::Producers;
 use crate::ranges::Ranges;
-use crate::segment::{DamagedRange, Segment};
+use crate::segment::Segment;
 use crate::shared::Shared;
 use crate::table::{Table, TableReplica};
 
@@ -454,16 +454,8 @@ impl<'a> Story<'a> {
         }
         // Nothing can go on in it.
         self.row.tail_closed |= next.is_none();
-        let range = DamagedRange {
-            pos: (0, u64::MAX),
-            offsets: (
-                segment.first.next_offset,
-                next.map_or(self.row.tail.next_offset, |n| n.first.next_offset),
-            ),
-            what: format!("{} is missing", segment.name()),
-        };
-        report.damage.push(range.what.clone());
-        segment.add_damage(range);
+        segment.set_missing(next.map_or(self.row.tail.next_offset, |n| n.first.next_offset));
+        report.damage.push(format!("{} is missing", segment.name()));
     }
 
     /// Nothing happened since the table: its row is the log.

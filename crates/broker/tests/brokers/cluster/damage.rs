@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_broker::Broker;
+use timberline_broker::config::ByteSize;
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
 use timberline_storage::disk::FaultDisk;
@@ -83,6 +84,46 @@ async fn a_damaged_replica_gets_what_it_lacks_and_readers_notice_nothing() {
     }
     is_whole(cluster.at(hit)).await;
     cluster.in_sync("t", 3).await;
+}
+
+/// As by a cleanup job. With few open files the leader has closed most of its sealed segments.
+#[tokio::test]
+async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs() {
+    let cluster = Cluster::start_with(3, |config| {
+        config.log.segment_bytes = ByteSize(1 << 20);
+        config.storage.open_files_max = 16;
+    })
+    .await;
+    let topic = cluster.topic("t", 1, 3).await;
+    let hit = cluster.at(cluster.settled_leader("t", 0).await);
+    let large = "x".repeat(600_000);
+    for _ in 0..24 {
+        put(hit.channel(), once("t", 0, &large, None))
+            .await
+            .unwrap();
+    }
+    let mut oldest = segments(&hit.disk, &topic, 0);
+    oldest.sort();
+    // A seal gives back the space that was reserved in whole pages.
+    let is_sealed = |path: &PathBuf| !hit.disk.raw(path).unwrap().len().is_multiple_of(4096);
+    until("most are sealed", async || {
+        oldest[..22].iter().all(is_sealed).then_some(())
+    })
+    .await;
+    oldest.truncate(3);
+    for path in &oldest {
+        hit.disk.delete_outside(path).unwrap();
+    }
+
+    let read = cluster.read("t", 0).await;
+    assert!(read.len() == 24 && read.iter().all(|(_, value)| *value == large));
+    until("they are there again", async || {
+        let files = segments(&hit.disk, &topic, 0);
+        oldest.iter().all(|path| files.contains(path)).then_some(())
+    })
+    .await;
+    is_whole(hit).await;
+    assert_eq!(hit.http("/readyz").await.0, 200);
 }
 
 #[tokio::test]

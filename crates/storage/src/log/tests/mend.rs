@@ -100,24 +100,66 @@ fn reopen(disk: &FaultDisk) -> (Store, Arc<Log>) {
 type Harm = fn(&FaultDisk, &Path);
 
 #[test]
-fn files_that_are_deleted_under_a_running_store_end_its_writes() {
+fn a_journal_or_an_active_file_that_is_deleted_under_a_running_store_ends_its_writes() {
     let (mine, _) = twins();
-    let sealed = segments(&mine).remove(0);
-    for deleted in [sealed, Path::new(super::DIR).join("journal")] {
+    let active = segments(&mine).remove(1);
+    for deleted in [active, Path::new(super::DIR).join("journal")] {
         let disk = mine.fork(7);
         disk.kill();
         let (store, log) = reopen(&disk);
+        log.commit_to(log.last_index());
+        store.checkpoint_now(false).unwrap();
         store.look_for_directory();
         assert_eq!(store.poisoned(), None);
         store.shared().handles.close_unused(usize::MAX);
         disk.delete_outside(&deleted).unwrap();
-        let read = log.frames(1, 2, 4000);
-        if let Ok(FramesOutcome::Cold(cold)) = read {
-            let _ = cold.run();
-        }
+        let _ = log.read_blocking(&mut log.cursor(40), 4000);
         store.look_for_directory();
         let why = format!("{} was deleted while the broker runs", deleted.display());
         assert_eq!(store.poisoned(), Some(why));
+    }
+}
+
+#[test]
+fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_replica() {
+    let (mine, other) = twins();
+    let (_kept, whole) = reopen(&other);
+    for was_read in [false, true] {
+        let disk = mine.fork(7);
+        disk.kill();
+        let (store, log) = reopen(&disk);
+        log.commit_to(log.last_index());
+        let mut cursor = log.cursor(0);
+        if was_read {
+            // What is verified is served from the map, without a look at it.
+            log.read_blocking(&mut cursor, 1).unwrap();
+        }
+        store.shared().handles.close_unused(usize::MAX);
+        disk.delete_outside(&segments(&disk)[0]).unwrap();
+
+        let read = log.read_blocking(&mut cursor, 4000);
+        assert!(
+            matches!(read, Err(Error::Damaged { to: 31, .. })),
+            "{read:?}"
+        );
+        store.look_for_directory();
+        assert_eq!(store.poisoned(), None);
+        assert_eq!(log.quarantined().pop(), Some(0..31));
+        assert_eq!(values(&log, 31).len(), 29);
+
+        let file = log.file_ids()[0];
+        let mut gap = log.check_file(file, |_| {}).unwrap().remove(0);
+        let begin = frames(&whole, gap.from(), gap.from() + 3);
+        assert!(!log.mend(&mut gap, &begin, whole.commit_index()).unwrap());
+        let half_made = log.frames(1, 20, 1 << 20);
+        assert!(matches!(half_made, Err(Error::Damaged { .. })));
+
+        assert_eq!(mend(&log, &whole), 1);
+        assert_eq!(values(&log, 0).len(), 60);
+        store.checkpoint_now(false).unwrap();
+        drop((store, log));
+        let (_store, log) = reopen(&disk);
+        assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
     }
 }
 
