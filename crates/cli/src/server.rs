@@ -10,6 +10,7 @@ use timberline_broker::config::{
 };
 use timberline_broker::{Broker, BrokerConfig, Error, RunningBroker};
 use timberline_storage::Error as StorageError;
+use timberline_storage::disk::is_in_memory;
 
 use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
@@ -181,6 +182,10 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
             return Err(Failure::failed(format!("{name} before the broker served")));
         }
     };
+    let data_dir = &announced.storage.data_dir;
+    if is_in_memory(data_dir) {
+        tracing::warn!(data_dir = %data_dir.display(), "the data directory is in memory: all records of this broker are lost when the machine stops");
+    }
     announce(&announced, &broker);
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use fault::{FaultDisk, HeldSlices};
-pub use real::RealDisk;
+pub use real::{RealDisk, is_in_memory};
 
 /// The unit, in bytes, that a power loss leaves either old or new.
 pub const SECTOR: usize = 512;

@@ -158,6 +158,14 @@ impl Disk for RealDisk {
     }
 }
 
+/// Whether a path is on tmpfs or ramfs, where a sync succeeds and keeps nothing.
+pub fn is_in_memory(path: &Path) -> bool {
+    // From statfs(2).
+    const TMPFS: u32 = 0x0102_1994;
+    const RAMFS: u32 = 0x8584_58f6;
+    rustix::fs::statfs(path).is_ok_and(|stat| matches!(stat.f_type as u32, TMPFS | RAMFS))
+}
+
 /// An open file. The descriptor of direct reads is opened per call: only recovery and scrubbing use it, and a
 /// second descriptor per segment would halve the number of files the process can hold.
 #[derive(Debug)]
