@@ -7,7 +7,6 @@ status 1 if anything did.
 import concurrent.futures
 import pathlib
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -40,16 +39,26 @@ def mutants(rule: str):
         yield f"without {label}", rule.replace(label, 'nothing=""', 1)
 
 
-def noticed(text: str, alert: str) -> bool:
-    """Whether a test that names the alert fails with these rules."""
+def noticed(rules: str, alert: str) -> bool:
+    """Whether a test of the file that names the alert fails with these rules. The cases that name it are tried first, one by one."""
+    files = [text for text in (one.read_text() for one in TESTS) if alert in text]
+    assert files, f"no test names {alert}"
+    parts = [re.split(r"^(?=  - name: )", text, flags=re.MULTILINE) for text in files]
+    named = [head + case for head, *cases in parts for case in cases if alert in case]
+    return any(fails(rules, test) for test in named + files)
+
+
+def fails(rules: str, test: str) -> bool:
+    """Whether a file of tests fails with these rules."""
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
-        (folder / "deploy/prometheus").mkdir(parents=True)
-        (folder / "deploy/prometheus" / RULES.name).write_text(text)
-        shutil.copytree(ROOT / "tests/deploy/alerts", folder / "tests/deploy/alerts")
-        tests = [folder / "tests/deploy/alerts" / one.name for one in TESTS if alert in one.read_text()]
-        assert tests, f"no test names {alert}"
-        return subprocess.run(["promtool", "test", "rules", *tests], capture_output=True).returncode != 0
+        for path, text in ((RULES, rules), (TESTS[0], test)):
+            copy = folder / path.relative_to(ROOT)
+            copy.parent.mkdir(parents=True)
+            copy.write_text(text)
+        done = subprocess.run(["promtool", "test", "rules", copy], capture_output=True, text=True)
+    assert done.returncode == 0 or "exp:" in done.stderr + done.stdout, done.stderr
+    return done.returncode != 0
 
 
 def main() -> int:
