@@ -176,7 +176,8 @@ pub trait DiskFile: Send + Sync + Debug {
     /// leaves length and content as they were (of holes that `set_len` made some may stay filled). Must not run beside writes behind the current length.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
 
-    /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath.
+    /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath. `OutOfMemory` where the
+    /// address space is limited.
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>>;
 }
 

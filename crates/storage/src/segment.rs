@@ -436,10 +436,12 @@ impl Segment {
                 });
             }
             None => {
-                let map = handle
-                    .file
-                    .map(self.map_len.load(Ordering::Acquire))
-                    .map_err(Error::io(format!("mapping {}", self.name())))?;
+                let map = match handle.file.map(self.map_len.load(Ordering::Acquire)) {
+                    Err(error) if error.kind() == std::io::ErrorKind::OutOfMemory => {
+                        return self.copy(&*handle.file, from, len);
+                    }
+                    mapped => mapped.map_err(Error::io(format!("mapping {}", self.name())))?,
+                };
                 let map = handle.map.get_or_init(|| map).clone();
                 let mut maps = self.maps.lock();
                 maps.made.retain(|map| map.strong_count() > 0);
@@ -448,6 +450,14 @@ impl Segment {
             }
         };
         Ok(map.bytes(from, len))
+    }
+
+    /// [`Segment::slice`] where there is no room for a map. Short if a cut comes in between.
+    fn copy(&self, file: &dyn DiskFile, from: u64, len: usize) -> Result<Bytes> {
+        let mut bytes = vec![0; len];
+        let read = file.read_at(from, &mut bytes);
+        bytes.truncate(read.map_err(|error| Error::io(format!("reading {}", self.name()))(error))?);
+        Ok(bytes.into())
     }
 
     /// At most `want` bytes from a position on, as far as they are trusted; none where they are not. The part behind

@@ -1,10 +1,12 @@
 //! Starting, stopping, and checking what lies on disk.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
 use crate::harness::{Broker, alone, segments, wait_for};
@@ -211,4 +213,25 @@ fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
     warns(&broker, "somebody else answers there");
 
     assert!(!right.log().contains("Kafka's clients"), "{}", right.log());
+}
+
+/// Maps of these segments would take 16 GiB.
+#[test]
+fn all_partitions_are_read_in_a_limited_address_space() {
+    let broker = Broker::start();
+    let bytes = Some(8 << 30);
+    let limit = Rlimit {
+        current: bytes,
+        maximum: bytes,
+    };
+    prlimit(Pid::from_raw(broker.pid() as i32), Resource::As, limit).unwrap();
+    broker
+        .run(&["topic", "create", "t", "--partitions=64"])
+        .ok();
+    let written: BTreeSet<String> = (0..2000).map(|n| format!("{n}:{n}")).collect();
+    let lines: String = written.iter().flat_map(|line| [line, "\n"]).collect();
+    broker.run_with(&["produce", "t", "-K", ":"], lines).ok();
+    let read = broker.run(&["consume", "t", "--until-end", "-f", "%k:%v\\n"]);
+    let read: BTreeSet<String> = read.ok().out.lines().map(str::to_owned).collect();
+    assert_eq!(read, written);
 }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxFlags};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
 use crate::system::mapping::{self, Mapping};
@@ -340,6 +341,10 @@ impl DiskFile for RealFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>> {
+        // Maps are as long as segments may become, and would leave nothing to the heap and to threads.
+        if getrlimit(Resource::As).current.is_some() {
+            return Err(ErrorKind::OutOfMemory.into());
+        }
         Ok(Arc::new(Mapping::new(&self.file, len)?))
     }
 }
