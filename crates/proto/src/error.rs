@@ -172,7 +172,7 @@ reasons! {
     /// The peer's protocol version is not supported.
     UnsupportedVersion = "UNSUPPORTED_VERSION", FailedPrecondition, false, "Upgrade the older side.";
     /// A broker of another cluster.
-    WrongCluster = "WRONG_CLUSTER", FailedPrecondition, false, "Point the seeds at brokers of this cluster; a data directory never changes its cluster.";
+    WrongCluster = "WRONG_CLUSTER", FailedPrecondition, false, "Point the seeds at brokers of this cluster; a data directory never changes its cluster. If the address of a broker that is down went to another cluster, start that broker at a new one.";
     /// Another data directory is registered, or connected, under this broker id.
     DuplicateBroker = "DUPLICATE_BROKER", AlreadyExists, false, "Give each broker an id and a data directory of its own.";
     /// The broker that was dialed is not the one that was meant.

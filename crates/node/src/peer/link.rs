@@ -177,9 +177,9 @@ impl Line {
                 Err(failure) => {
                     if self.purpose == Use::Prompt && Instant::now() >= tell_at {
                         tell_at = Instant::now() + TOLD_EVERY;
-                        let (error, next) =
-                            (&failure.error, failure.error.reason.map(Reason::advice));
-                        tracing::warn!(broker = self.broker, %error, next, "a broker is not connected");
+                        let error = &failure.error;
+                        let next = error.reason.unwrap_or(Reason::PeerUnreachable).advice();
+                        tracing::warn!(broker = self.broker, address = self.address, %error, next, "a broker is not connected");
                     }
                     let refused = failure.refused;
                     self.failed(failure);
@@ -345,7 +345,7 @@ impl Line {
         let is_news = refused && failure.error.message != NO_CLUSTER_YET;
         match is_news.then(|| self.refusals.due(reason)).flatten() {
             Some(left_out) => {
-                tracing::warn!(broker = self.broker, line = ?self.purpose, error = %failure.error, left_out, "refused by a peer");
+                tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "refused by a peer");
             }
             None => {
                 tracing::debug!(broker = self.broker, error = %failure.error, "no connection to a peer");
