@@ -1,6 +1,6 @@
 //! Starting and stopping a broker: the node, and the listeners around it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,6 +43,7 @@ pub struct Broker;
 /// lost, the next start recovers.
 pub struct RunningBroker {
     node: Arc<Node>,
+    own_host: OwnHost,
     grpc_addr: SocketAddr,
     http_addr: SocketAddr,
     kafka_addr: Option<SocketAddr>,
@@ -166,6 +167,7 @@ impl Broker {
         tasks.extend(tls.map(|tls| tokio::spawn(keep_reading(tls))));
         Ok(RunningBroker {
             node,
+            own_host,
             grpc_addr,
             http_addr,
             kafka_addr,
@@ -337,6 +339,7 @@ impl RunningBroker {
         {
             lifecycle.hang_up.notify_waiters();
             grpc.abort();
+            let _ = grpc.await;
         }
         let stopped = parts.running.stop().await;
         parts.tasks.iter().for_each(JoinHandle::abort);
@@ -344,6 +347,9 @@ impl RunningBroker {
         lifecycle.enter(Phase::Stopped);
         lifecycle.hang_up.notify_waiters();
         parts.http.abort();
+        // Their ports are free only then.
+        let _ = parts.http.await;
+        futures::future::join_all(parts.tasks).await;
         self.stopped.notify_waiters();
         stopped
     }
@@ -354,6 +360,12 @@ impl RunningBroker {
             () = self.ended() => {}
             () = self.node.lifecycle().gave_up() => {}
         }
+    }
+
+    /// Ends when the host has lost the address that this broker has found for itself and tells others, and has this one instead. Nobody
+    /// reaches the broker then until it is started again. Never ends where addresses are configured.
+    pub fn host_address_changed(&self) -> BoxFuture<'_, IpAddr> {
+        Box::pin(self.own_host.changed(self.node.config()))
     }
 
     /// Why the broker ended by itself, if it did: it serves nobody and will not do so again.

@@ -26,6 +26,7 @@ mod explain;
 mod failure;
 mod generate;
 mod group;
+mod host;
 mod json;
 mod last_resort;
 mod mirror;

@@ -10,12 +10,12 @@ use timberline_broker::config::{
 };
 use timberline_broker::{Broker, BrokerConfig, Error, RunningBroker};
 use timberline_storage::Error as StorageError;
-use timberline_storage::disk::is_in_memory;
 
 use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
     DATA_DIR_UNUSABLE, Failure,
 };
+use crate::host;
 use crate::signals::{Signals, outlive_hangup};
 use crate::telemetry::{self, Spans};
 use crate::values::parse_pair;
@@ -174,39 +174,56 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     outlive_hangup()?;
     let spans = Spans::start(&config)?;
-    let announced = config.clone();
+    host::warn_of_limits();
+    while let Stopped::ForNewAddress = serve_once(&config, &mut signals).await? {}
+    spans.stop().await;
+    tracing::info!("stopped");
+    Ok(())
+}
+
+/// Why a broker has stopped cleanly.
+enum Stopped {
+    ForGood,
+    /// Its host has another address, which only a start tells the others.
+    ForNewAddress,
+}
+
+async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stopped, Failure> {
     let broker = tokio::select! {
-        started = Box::pin(Broker::start(config)) => started.map_err(start_failure)?,
+        started = Box::pin(Broker::start(config.clone())) => started.map_err(start_failure)?,
         name = signals.next() => {
             // What recovery did is found again by the next start.
             return Err(Failure::failed(format!("{name} before the broker served")));
         }
     };
-    let data_dir = &announced.storage.data_dir;
-    if is_in_memory(data_dir) {
-        tracing::warn!(data_dir = %data_dir.display(), "the data directory is in memory: all records of this broker are lost when the machine stops");
-    }
-    announce(&announced, &broker);
+    host::warn_of_data_dir(config);
+    announce(config, &broker);
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),
         () = broker.wait() => tracing::warn!("the broker stopped by itself"),
+        address = broker.host_address_changed() => {
+            tracing::warn!(%address, "this host has another address: the broker stops and starts again");
+            // A signal that comes meanwhile is met by the next start.
+            shut_down(&broker).await?;
+            return Ok(Stopped::ForNewAddress);
+        }
     }
     tokio::select! {
-        stopped = broker.shutdown() => {
-            stopped.map_err(|error| Failure::failed(format!("stopping: {error}")))?;
-            if let Some(why) = broker.given_up() {
-                return Err(Failure::removed(why));
-            }
-            spans.stop().await;
-            tracing::info!("stopped");
-            Ok(())
-        }
+        stopped = shut_down(&broker) => stopped.map(|()| Stopped::ForGood),
         name = signals.again() => {
             tracing::warn!(signal = name, "ending at once; the next start recovers");
             telemetry::finish_logging();
             std::process::exit(1)
         }
     }
+}
+
+async fn shut_down(broker: &RunningBroker) -> Result<(), Failure> {
+    let stopped = broker.shutdown().await;
+    stopped.map_err(|error| Failure::failed(format!("stopping: {error}")))?;
+    broker
+        .given_up()
+        .map_or(Ok(()), |why| Err(Failure::removed(why)))
 }
 
 /// Says on standard output where it listens and where the data lies. Nobody has to be listening.
@@ -264,7 +281,7 @@ fn start_failure(error: Error) -> Failure {
         }
         Error::Storage(StorageError::Io { source, .. }) => match source.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => failure.next(
-                "Choose another --data-dir, or give the broker's user the right to write there.",
+                "Give the broker's user the data directory and all that is in it (chown -R), on a file system that it may write to.",
             ),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failure.next(NO_SPACE),
             _ => failure,

@@ -2,6 +2,7 @@
 //!
 //! In a cluster it is the one from which the seeds are reached. A broker that is alone tells each client the address by which that one came.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,6 +11,8 @@ use crate::config::{BrokerConfig, ConfigError};
 
 /// How long the seeds' names may take to be looked up.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
+/// Between two looks whether the host still has its address.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Routes of an IPv4 host, as the kernel tells them: gateways are hexadecimal, in the order of the bytes.
 const ROUTES: &str = "/proc/net/route";
 
@@ -76,9 +79,31 @@ impl OwnHost {
             None => Err(ConfigError::Conflict {
                 key,
                 message: format!(
-                    "others can't connect to {address}, and nothing tells by which address they reach this host: name it"
+                    "others can't connect to {address}, and nothing tells by which address they reach this host: it has no route to a seed, or can't look one up. Start when its network is up, or name the address"
                 ),
             }),
+        }
+    }
+
+    /// Ends when the host has lost this address and reaches the seeds from another one, as after a new lease.
+    pub async fn changed(self, config: &BrokerConfig) -> IpAddr {
+        let Some(own) = self.0 else {
+            return std::future::pending().await;
+        };
+        let mut had_it = true;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let has_it = !is_lost(own);
+            if std::mem::replace(&mut had_it, has_it) && !has_it {
+                tracing::warn!(address = %own, "this host has lost the address that others are told");
+            }
+            if !has_it
+                && let Ok(OwnHost(Some(new))) = OwnHost::find(config).await
+                && new != own
+                && !new.is_loopback()
+            {
+                return new;
+            }
         }
     }
 
@@ -137,6 +162,11 @@ fn among(
         }
     }
     found
+}
+
+/// Whether an address is not this host's, for certain: a host that is short of descriptors can't tell.
+fn is_lost(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// From which address of this host another one is reached. Nothing is sent.

@@ -88,6 +88,8 @@ impl RunningNode {
             peers.close();
         }
         tasks.iter().for_each(JoinHandle::abort);
+        // The peer listener's port is free only then.
+        futures::future::join_all(tasks).await;
         match stopped {
             Ok(result) => result.map_err(Error::from),
             Err(error) => Err(Error::Start(error.to_string())),
