@@ -189,7 +189,7 @@ impl Member<'_> {
                 }
                 Ok(()) = self.outages.told.changed() => {}
                 () = &mut starved => {
-                    return Err(self.args.starved(patience));
+                    return Err(self.args.starved(patience, None));
                 }
                 found = late_ends(&mut self.goal) => found?,
                 () = sleep_until(give_up) => return Err(self.lost_contact()),

@@ -141,6 +141,9 @@ enum RecordFormat {
     Jsonl,
 }
 
+/// What to do about a leader that does not answer.
+const ADVERTISE: &str = "Start the broker, then read again. If it runs, let it announce an address that is reached from here, with --grpc-advertise.";
+
 impl ConsumeArgs {
     /// How long an outage may last; `None`: as long as it takes.
     fn outage_limit(&self) -> Option<Duration> {
@@ -149,7 +152,11 @@ impl ConsumeArgs {
     }
 
     /// Nothing came for as long as was to be waited.
-    fn starved(&self, patience: Duration) -> Failure {
+    fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
+        if let Some(error) = unreached {
+            let what = format!("no record came for {patience:?}: {}", told(error));
+            return Failure::timed_out(what).reason(UNREACHABLE).next(ADVERTISE);
+        }
         let next = match self.committed && self.until_end {
             true => {
                 "Readers of committed records wait for the oldest open transaction: see `timberline transaction list`."
@@ -205,6 +212,9 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         signals: listen_while_writing()?,
         args: &args,
     };
+    if let Some(why) = reading.unreached().map(told) {
+        let _ = writeln!(io::stderr(), "waiting: {why}");
+    }
     reading.begin(ranges).await?;
     reading.printer.begin()?;
     let outcome = reading.run().await;
@@ -303,7 +313,7 @@ impl Reading<'_> {
                 _ = self.outages.told.changed() => {}
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
                 () = &mut starved => {
-                    return Err(self.args.starved(patience));
+                    return Err(self.args.starved(patience, self.unreached()));
                 }
                 _ = self.signals.next() => {
                     self.left = 0;
@@ -313,13 +323,16 @@ impl Reading<'_> {
         }
     }
 
+    /// Why partitions that have a leader are not begun.
+    fn unreached(&self) -> Option<&Error> {
+        let mut errors = self.late.missing().values();
+        errors.find(|error| matches!(error, Error::Transport { .. } | Error::Timeout { .. }))
+    }
+
     fn lost_contact(&self) -> Failure {
-        let missing = self.late.missing();
-        let partitions: Vec<i32> = missing.keys().copied().collect();
-        let unreachable = |error: &&Error| matches!(error, Error::Transport { .. });
-        let unreachable = missing.values().find(unreachable);
+        let partitions: Vec<i32> = self.late.missing().keys().copied().collect();
         self.outages
-            .not_all_read(self.args, &partitions, unreachable)
+            .not_all_read(self.args, &partitions, self.unreached())
     }
 
     fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
@@ -449,9 +462,13 @@ impl Outages {
             format!("{}/{} {why}", args.topic, partitions.join(","))
         });
         let limit = args.client.request_timeout;
-        Failure::timed_out(format!("no contact for {limit:?}, and not all is read: {why}"))
-            .reason(UNREACHABLE)
-            .next("Start the broker, then read again. If it runs, let it announce an address that is reached from here, with --grpc-advertise. --request-timeout says how long an outage may last.")
+        Failure::timed_out(format!(
+            "no contact for {limit:?}, and not all is read: {why}"
+        ))
+        .reason(UNREACHABLE)
+        .next(format!(
+            "{ADVERTISE} --request-timeout says how long an outage may last."
+        ))
     }
 }
 

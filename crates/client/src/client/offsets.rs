@@ -214,7 +214,9 @@ impl<'a> Finding<'a> {
                 client.shun(address);
                 client.inner.leaders.lock().await.remove(address);
             }
-            return Err(timed_out("ListOffsets", self.patience));
+            let at = leader.map(|address| format!(" at {address}"));
+            let what = format!("ListOffsets{}", at.unwrap_or_default());
+            return Err(timed_out(&what, self.patience));
         };
         let (v1::ListOffsetsResponse { results, .. }, connection) = answer?;
         if results.len() != places.len() {
