@@ -71,7 +71,7 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         ADDRESS_IN_USE,
         "somebody listens on the address already",
-        "Stop who listens there, or choose another with --grpc-listen or --http-listen.",
+        "Stop who listens there, or choose another with --grpc-listen, --kafka-listen, --peer-listen or --http-listen.",
     ),
     (
         ADDRESS_UNUSABLE,
