@@ -29,7 +29,7 @@ pub(super) struct Begun {
 pub(super) enum Outcome {
     Send(Vec<Bytes>),
     /// Nothing comes after it.
-    Last(&'static [u8]),
+    Last(Vec<Bytes>),
     /// Nothing is said.
     Silence,
     /// Nothing sensible can be said: the client finds out by the end of the connection.

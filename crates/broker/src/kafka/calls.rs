@@ -1,6 +1,7 @@
 //! Which calls there are, in one table: what clients are told of them, and what answers each.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -37,11 +38,14 @@ macro_rules! calls {
                     };
                     // Each apart: they are large, and one of them runs.
                     match Box::pin($answer(&client, request, head.version)).await {
-                        Ok(response) => Outcome::Send(frame::response::<Request>(
-                            &response,
-                            head.version,
-                            head.correlation_id,
-                        )),
+                        Ok(response) => {
+                            let (version, id) = (head.version, head.correlation_id);
+                            let pieces = frame::response::<Request>(&response, version, id);
+                            match client.is_sent_away.load(Ordering::Relaxed) {
+                                true => Outcome::Last(pieces),
+                                false => Outcome::Send(pieces),
+                            }
+                        }
                         Err(error) => {
                             tracing::debug!(%error, call = messages::$module::API.name, "refused");
                             Outcome::Close

@@ -1,6 +1,7 @@
 //! Brokers, topics, and who leads what.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
@@ -149,7 +150,18 @@ pub(super) async fn metadata(
     if is_sure && known.topics.iter().any(elects) {
         known = led(client, &asked, known).await?;
     }
-    let live = client.live(&known);
+    let mut live = client.live(&known);
+    let controller_id = client.controller(&known, &live);
+    // The others may do well without this broker. Clients forget those that are not listed, and ask here while their connection lasts.
+    if client.session.lacks_controller() {
+        let all = client.session.brokers();
+        let all = all.iter().map(|(id, one)| client.endpoint(*id, one));
+        live = all.flatten().collect();
+        let mut partitions = known.topics.iter().flat_map(|one| &one.partitions);
+        if !known.unknown.is_empty() || partitions.any(|one| one.leader_id.is_none()) {
+            client.is_sent_away.store(true, Ordering::Relaxed);
+        }
+    }
     let mut topics: Vec<_> = known.topics.iter().map(topic).collect();
     if request.include_topic_authorized_operations {
         for one in &mut topics {
@@ -168,7 +180,7 @@ pub(super) async fn metadata(
         topics.push(told);
     }
     Ok(metadata::Response {
-        controller_id: client.controller(&known, &live),
+        controller_id,
         cluster_authorized_operations: match request.include_cluster_authorized_operations {
             true => client.operations(Resource::Cluster),
             false => i32::MIN,

@@ -64,6 +64,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         login: tokio::sync::Mutex::default(),
         says_bare: AtomicBool::new(false),
         owes: AtomicBool::new(false),
+        is_sent_away: AtomicBool::new(false),
         busy: BusyTime::default(),
         unaware: parking_lot::Mutex::default(),
     });
@@ -102,7 +103,7 @@ async fn read(
             Ok(frame) => frame,
             Err(End::OtherProtocol(why, last)) => {
                 tracing::warn!(peer = client.host, why, "no client of Kafka");
-                let answer: Answer = Box::pin(async move { Outcome::Last(last) });
+                let answer: Answer = Box::pin(async move { Outcome::Last(vec![last.into()]) });
                 let _ = answers.send((Pending::Answer(answer), None)).await;
                 return Ok(());
             }
@@ -170,8 +171,8 @@ async fn write(pending: mpsc::Receiver<(Pending, Room)>, mut output: WriteHalf<C
     while let Some((answer, permit)) = turns.next().await {
         let pieces = match answer.await {
             Outcome::Send(pieces) => pieces,
-            Outcome::Last(bytes) => {
-                let _ = output.write_all(bytes).await;
+            Outcome::Last(pieces) => {
+                let _ = output.write_all_buf(&mut Pieces(pieces.into())).await;
                 let _ = output.shutdown().await;
                 return;
             }

@@ -203,6 +203,8 @@ struct Client {
     says_bare: AtomicBool,
     /// It sent more than its limit: nothing more is read before that is settled.
     owes: AtomicBool,
+    /// The connection ends after the answer that is being made.
+    is_sent_away: AtomicBool,
     /// By this connection.
     busy: BusyTime,
     /// While it writes here.

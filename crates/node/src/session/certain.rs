@@ -57,6 +57,11 @@ impl Session {
         self.core().check_follows().is_ok()
     }
 
+    /// Whether this broker has known no controller for longer than elections take: it may be the one that is cut off.
+    pub fn lacks_controller(&self) -> bool {
+        self.core().lonely().is_some()
+    }
+
     /// Waits for confirmed metadata, before a list is told. Only clients wait: the console shows what is known.
     ///
     /// # Errors

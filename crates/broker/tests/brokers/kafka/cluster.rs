@@ -418,3 +418,26 @@ async fn a_broker_whose_disk_has_failed_hangs_up_on_who_asks_for_a_newer_topic()
     kafka.send(&request, 12).await;
     assert_eq!(kafka.frame().await, None);
 }
+
+/// It can't tell whether the others are down or only it is cut off.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.topic("t", 1, 3).await;
+    for id in [2, 3] {
+        cluster.at_mut(id).crash(false).await;
+    }
+    until("it is not ready", async || {
+        let (_, why) = cluster.at(1).http("/readyz").await;
+        why.starts_with("no controller").then_some(())
+    })
+    .await;
+    let mut kafka = at(&cluster, 1).await;
+    let only_brokers = metadata::Request {
+        topics: Some(Vec::new()),
+        ..Default::default()
+    };
+    assert_eq!(kafka.ask(&only_brokers, 12).await.brokers.len(), 3);
+    assert_eq!(kafka.topic("t").await.partitions[0].leader_id, -1);
+    assert_eq!(kafka.frame().await, None);
+}
