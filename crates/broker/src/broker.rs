@@ -92,6 +92,9 @@ impl Broker {
             why: error.to_string(),
         })?);
         let own_host = OwnHost::find(&config).await?;
+        if let Some(host) = own_host.ip() {
+            tracing::info!(%host, "the address by which this host reaches the seeds is told to others");
+        }
         let descriptors = Descriptors::of_process();
         let tls = load_tls(&config, own_host)?;
         let listen = &config.listen;
@@ -362,10 +365,11 @@ impl RunningBroker {
         }
     }
 
-    /// Ends when the host has lost the address that this broker has found for itself and tells others, and has this one instead. Nobody
-    /// reaches the broker then until it is started again. Never ends where addresses are configured.
+    /// Ends when others can't reach the address that this broker has found for itself and tells them, and a start would find this one
+    /// instead. Never ends where addresses are configured.
     pub fn host_address_changed(&self) -> BoxFuture<'_, IpAddr> {
-        Box::pin(self.own_host.changed(self.node.config()))
+        let is_unreached = || self.node.is_unreached();
+        Box::pin(self.own_host.changed(self.node.config(), is_unreached))
     }
 
     /// Why the broker ended by itself, if it did: it serves nobody and will not do so again.

@@ -72,10 +72,7 @@ impl OwnHost {
             }
         }
         match among(&seeds, listen.peer.port(), source_for) {
-            Some(host) => {
-                tracing::info!(%host, missing = key, "the address by which this host reaches the seeds is told to others");
-                Ok(OwnHost(Some(host)))
-            }
+            Some(host) => Ok(OwnHost(Some(host))),
             None => Err(ConfigError::Conflict {
                 key,
                 message: format!(
@@ -85,8 +82,9 @@ impl OwnHost {
         }
     }
 
-    /// Ends when the host has lost this address and reaches the seeds from another one, as after a new lease.
-    pub async fn changed(self, config: &BrokerConfig) -> IpAddr {
+    /// Ends when the host reaches the seeds from another address, and has lost this one or is not reached by it: after a new lease, or when
+    /// an interface has come up late.
+    pub async fn changed(self, config: &BrokerConfig, is_unreached: impl Fn() -> bool) -> IpAddr {
         let Some(own) = self.0 else {
             return std::future::pending().await;
         };
@@ -97,7 +95,7 @@ impl OwnHost {
             if std::mem::replace(&mut had_it, has_it) && !has_it {
                 tracing::warn!(address = %own, "this host has lost the address that others are told");
             }
-            if !has_it
+            if (!has_it || is_unreached())
                 && let Ok(OwnHost(Some(new))) = OwnHost::find(config).await
                 && new != own
                 && !new.is_loopback()

@@ -1,7 +1,7 @@
 //! What a running broker consists of, below its coordinators and its doors.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
@@ -39,6 +39,9 @@ const CONTROLLER_GRACE: Duration = Duration::from_secs(5);
 /// Long polls that one broker hands on at a time.
 pub(crate) const POLLS_ELSEWHERE_MAX: usize = 64;
 
+/// What a broker that nobody connects to says of itself.
+pub(crate) const UNREACHED: &str = "this broker reaches other brokers, but none of them connects to it: see listen.peer_advertise, and this host's firewall";
+
 /// See the module.
 pub(crate) struct Core {
     pub(crate) config: BrokerConfig,
@@ -61,6 +64,8 @@ pub(crate) struct Core {
     pub(crate) boot: Boot,
     /// Whether this start was compared with those that the metadata know.
     pub(crate) judged: AtomicBool,
+    /// Other brokers answer this one, and none of them connects to it.
+    pub(crate) is_unreached: AtomicBool,
     /// When the feature level was last tried to be raised for groups.
     pub(crate) level_tried: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Which replicas lack something.
@@ -205,7 +210,7 @@ impl Core {
     }
 
     /// Whether this broker has been without a controller for longer than elections take.
-    fn lonely(&self) -> Option<String> {
+    pub(crate) fn lonely(&self) -> Option<String> {
         let missed = self.cluster.without_controller_for();
         let missed = missed.filter(|span| *span >= CONTROLLER_GRACE)?;
         Some(format!(
@@ -221,6 +226,7 @@ impl Core {
             Phase::Starting => Some("starting".to_owned()),
             Phase::Serving => match self.store.poisoned() {
                 Some(why) => Some(format!("read-only until a restart: {why}")),
+                None if self.is_unreached.load(Ordering::Relaxed) => Some(UNREACHED.to_owned()),
                 None => self.lifecycle.stalled().or_else(|| self.lonely()),
             },
             Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),

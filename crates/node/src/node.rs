@@ -1,6 +1,7 @@
 //! One running broker: what it consists of, and the ways in.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -43,6 +44,11 @@ impl Node {
     /// Where it stands between start and stop.
     pub fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.core.lifecycle
+    }
+
+    /// Whether other brokers answer it, and none of them has connected to it for a while.
+    pub fn is_unreached(&self) -> bool {
+        self.core.is_unreached.load(Ordering::Relaxed)
     }
 
     /// HOST:PORT that clients are told.

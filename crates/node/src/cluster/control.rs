@@ -19,6 +19,7 @@ use super::found::{self, REFUSED_FOR};
 use super::identity::Identity;
 use super::links::Links;
 use super::members;
+use super::reach::Reach;
 use super::reassign::{idle, reassign_led, view};
 use super::tidy::Tidy;
 use crate::core::Core;
@@ -84,8 +85,7 @@ struct Rounds {
     refused_since: Option<Instant>,
     /// Replicas on disk that the metadata do not know: since when, and whether the log tells.
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
-    /// Another broker that tells clients this one's address, as the log has it.
-    shares_address: Option<i32>,
+    reach: Reach,
     links: Links,
     tidy: Tidy,
     /// Leaderships that are being handed over.
@@ -97,7 +97,7 @@ impl Rounds {
         self.links.follow(core, node, seeds);
         core.metadata.carry_out(&core.store).await;
         self.tell_unknown(core);
-        self.tell_shared_address(core);
+        self.reach.look(core);
         let judged = core.judged.load(Ordering::Relaxed) || !node.tells_boot();
         if self.is_out(core) {
             // It does not put itself in again.
@@ -143,22 +143,6 @@ impl Rounds {
                 tracing::warn!(%replica, topic = %spec.topic, partition = spec.partition,
                     "a replica on disk is not in the metadata; it is left alone");
             }
-        }
-    }
-
-    fn tell_shared_address(&mut self, core: &Core) {
-        let (brokers, live) = (core.cluster.brokers(), core.cluster.live_brokers());
-        let mut others = brokers
-            .iter()
-            .filter(|(id, _)| **id != core.cluster.me() && live.contains(id));
-        let other = others.find(|(_, broker)| broker.grpc == core.grpc_address);
-        let other = other.map(|(id, _)| *id);
-        if std::mem::replace(&mut self.shares_address, other) != other && other.is_some() {
-            tracing::warn!(
-                other,
-                address = core.grpc_address,
-                "another broker tells clients the same address; set listen.grpc_advertise of each to one that leads to it alone"
-            );
         }
     }
 

@@ -19,6 +19,7 @@ pub(crate) mod level;
 mod links;
 mod members;
 pub(crate) mod mend;
+pub(crate) mod reach;
 pub(crate) mod reassign;
 pub(crate) mod rollback;
 pub(crate) mod survivor;

@@ -182,6 +182,7 @@ struct Shared {
     /// The directory here is an older copy.
     is_older: AtomicBool,
     journals: journals::Journals,
+    sessions: Arc<sessions::Sessions>,
 }
 
 #[derive(Clone)]
@@ -209,6 +210,7 @@ impl Peers {
                 closed: watch::Sender::new(false),
                 is_older: AtomicBool::new(false),
                 journals: journals::Journals::default(),
+                sessions: Arc::default(),
             }),
         }
     }
@@ -488,6 +490,11 @@ impl Peers {
             bulk: link.bulk.connected.load(Ordering::SeqCst),
             last_error: error.or_else(|| link.bulk.last_error.lock().clone()),
         })
+    }
+
+    /// Whether any broker is connected to this one's listener.
+    pub(crate) fn is_called(&self) -> bool {
+        !self.shared.sessions.is_empty()
     }
 
     /// The data directory that a broker runs on, or ran on when it was connected last. `None`: it did not say.

@@ -44,9 +44,9 @@ pub(super) fn serve(
 ) -> JoinHandle<Result<(), tonic::transport::Error>> {
     let closed = peers.closed();
     let service = Service {
+        sessions: Arc::clone(&peers.shared.sessions),
         peers,
         handler,
-        sessions: Arc::default(),
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
         refusals: Arc::default(),
     };

@@ -69,6 +69,10 @@ impl Session {
 }
 
 impl Sessions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.brokers.lock().is_empty()
+    }
+
     /// Whether another broker speaks here, from this one's data directory or a copy of it.
     pub(super) fn hear_another(&self, asker: &pb::PeerIdentity) -> bool {
         let brokers = self.brokers.lock();

@@ -433,6 +433,7 @@ impl Basis {
             metadata,
             boot: self.identity.boot(),
             judged: AtomicBool::new(false),
+            is_unreached: AtomicBool::new(false),
             level_tried: Default::default(),
             damage: Damage::default(),
             polls_elsewhere: Semaphore::new(POLLS_ELSEWHERE_MAX),
