@@ -2,6 +2,8 @@
 //!
 //! A sealed one is damage, as if a start had missed it: the rest of the log is served, and other replicas give it back. One that is
 //! still written to may have had entries that no sync has covered, and makes the store read-only.
+//!
+//! Not here: files that are open, which serve on until they are closed; the repair (`mend`).
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -10,11 +12,10 @@ use super::Log;
 use crate::disk::OpenMode;
 
 impl Log {
-    /// Looks for all its files that are not open. True: one is missing that was not known to be. Blocking.
-    pub(crate) fn find_missing_files(&self) -> bool {
+    /// Looks for all its files that are not open. Blocking.
+    pub(crate) fn find_missing_files(&self) {
         let mut closed = self.files.read().clone();
         closed.retain(|file| !file.is_open() && !file.is_missing());
-        let mut found = false;
         for file in closed {
             let opened = self.shared.disk.open(&file.path, OpenMode::ReadOnly);
             let is_gone = opened.is_err_and(|error| error.kind() == ErrorKind::NotFound);
@@ -24,11 +25,9 @@ impl Log {
             }
             if file.is_sealed() {
                 file.set_missing(self.offset_after(&file));
-                found = true;
             } else {
                 self.shared.poison_for_deletion(&file.path);
             }
         }
-        found
     }
 }

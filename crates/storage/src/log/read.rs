@@ -76,11 +76,15 @@ impl ColdRead {
             ColdTask::RebuildIndex => self.log.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => self.log.verify(&self.segment, pos),
         };
-        match done {
-            // Its file may be gone: the next read goes to the one in its place.
-            _ if self.segment.is_replaced() => Ok(()),
-            Err(error) if error.is_not_found() && self.log.find_missing_files() => Ok(()),
-            done => done,
+        let is_gone = done.as_ref().is_err_and(Error::is_not_found);
+        if is_gone && !self.segment.is_replaced() {
+            self.log.find_missing_files();
+        }
+        // The next read goes to the file in its place, or answers with the damage.
+        if self.segment.is_replaced() || is_gone && self.segment.is_missing() {
+            Ok(())
+        } else {
+            done
         }
     }
 }
@@ -126,7 +130,8 @@ impl Log {
     ) -> Result<ReadOutcome> {
         let offset = cursor.offset;
         match self.read_files(cursor, end, max_bytes) {
-            Err(error) if error.is_not_found() && self.find_missing_files() => {
+            Err(error) if error.is_not_found() => {
+                self.find_missing_files();
                 *cursor = self.cursor(offset);
                 self.read_files(cursor, end, max_bytes)
             }

@@ -7,7 +7,9 @@ use bytes::Bytes;
 
 use super::{batch, open, settle, spec, values};
 use crate::disk::FaultDisk;
-use crate::{EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, LogConfig, Store};
+use crate::{
+    EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, LogConfig, ReadOutcome, Store,
+};
 
 /// Two replicas' disks with the same entries: some in a sealed file, some behind it, some not committed.
 fn twins() -> (FaultDisk, FaultDisk) {
@@ -161,6 +163,23 @@ fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_r
         let (_store, log) = reopen(&disk);
         assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
     }
+}
+
+#[test]
+fn a_reader_that_misses_a_file_after_another_one_is_told_of_the_damage_too() {
+    let (mine, _) = twins();
+    mine.kill();
+    let (store, log) = reopen(&mine);
+    store.shared().handles.close_unused(usize::MAX);
+    mine.delete_outside(&segments(&mine)[0]).unwrap();
+    let read = || log.read(&mut log.cursor(0), 4000);
+    for outcome in [read(), read()] {
+        let Ok(ReadOutcome::Cold(cold)) = outcome else {
+            panic!("the file is not read yet");
+        };
+        cold.run().unwrap();
+    }
+    assert!(matches!(read(), Err(Error::Damaged { to: 31, .. })));
 }
 
 #[test]
