@@ -8,7 +8,7 @@ use timberline_storage::disk::is_in_memory;
 /// Logs limits of this process that a broker will meet.
 pub(crate) fn warn_of_limits() {
     if let Some(limit) = getrlimit(Resource::As).current.map(ByteSize) {
-        tracing::warn!(%limit, "the address space is limited (ulimit -v, LimitAS=): segments are copied instead of mapped, which is slower. Limit memory by a control group instead");
+        tracing::warn!(%limit, "the address space is limited (ulimit -v, LimitAS=): segments are copied instead of mapped. Limit memory by a control group instead");
     }
     if let Some(limit) = getrlimit(Resource::Fsize).current.map(ByteSize) {
         tracing::warn!(%limit, "the size of files is limited (ulimit -f, LimitFSIZE=): the system kills this broker when its journal or a segment grows beyond that");

@@ -150,13 +150,13 @@ pub(super) async fn metadata(
     if is_sure && known.topics.iter().any(elects) {
         known = led(client, &asked, known).await?;
     }
-    let mut live = client.live(&known);
-    let controller_id = client.controller(&known, &live);
+    let mut listed = client.live(&known);
+    let controller_id = client.controller(&known, &listed);
     // The others may do well without this broker. Clients forget those that are not listed, and ask here while their connection lasts.
     if client.session.lacks_controller() {
         let all = client.session.brokers();
         let all = all.iter().map(|(id, one)| client.endpoint(*id, one));
-        live = all.flatten().collect();
+        listed = all.flatten().collect();
         let mut partitions = known.topics.iter().flat_map(|one| &one.partitions);
         if !known.unknown.is_empty() || partitions.any(|one| one.leader_id.is_none()) {
             client.is_sent_away.store(true, Ordering::Relaxed);
@@ -187,7 +187,7 @@ pub(super) async fn metadata(
         },
         cluster_id: known.cluster.map(|cluster| cluster.cluster_id),
         topics,
-        brokers: live
+        brokers: listed
             .into_iter()
             .map(|one| metadata::MetadataResponseBroker {
                 node_id: one.id,

@@ -142,7 +142,7 @@ enum RecordFormat {
 }
 
 /// What to do about a leader that does not answer.
-const ADVERTISE: &str = "Start the broker, then read again. If it runs, let it announce an address that is reached from here, with --grpc-advertise.";
+const UNREACHED_ADVICE: &str = "Start the broker, then read again. If it runs, let it announce an address that is reached from here, with --grpc-advertise.";
 
 impl ConsumeArgs {
     /// How long an outage may last; `None`: as long as it takes.
@@ -155,7 +155,9 @@ impl ConsumeArgs {
     fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
             let what = format!("no record came for {patience:?}: {}", told(error));
-            return Failure::timed_out(what).reason(UNREACHABLE).next(ADVERTISE);
+            return Failure::timed_out(what)
+                .reason(UNREACHABLE)
+                .next(UNREACHED_ADVICE);
         }
         let next = match self.committed && self.until_end {
             true => {
@@ -467,7 +469,7 @@ impl Outages {
         ))
         .reason(UNREACHABLE)
         .next(format!(
-            "{ADVERTISE} --request-timeout says how long an outage may last."
+            "{UNREACHED_ADVICE} --request-timeout says how long an outage may last."
         ))
     }
 }

@@ -3,7 +3,7 @@
 //! - `found`: how a cluster begins, and how a broker finds it. `identity`: what it says of itself. `clocks`: the time they agree on.
 //! - `control`: rounds of looking after everything. `controller`: how any broker has the controller do something. `members`: who
 //!   votes on the metadata. `confirm`: whether what is known here is current. `terms`: whether
-//!   partitions are still led here. `level`: what older brokers can't read keeps them out.
+//!   partitions are still led here. `level`: what older brokers can't read keeps them out. `reach`: whether others reach this broker.
 //! - `handover`: leaderships that move. `reassign`: replicas that become others. `transfer`: sealed segments for followers. `mend`: what
 //!   damaged replicas lack. `survivor`: what is left of a partition whose majority is lost. `tidy`: what the metadata need not remember.
 
@@ -19,7 +19,7 @@ pub(crate) mod level;
 mod links;
 mod members;
 pub(crate) mod mend;
-pub(crate) mod reach;
+mod reach;
 pub(crate) mod reassign;
 pub(crate) mod rollback;
 pub(crate) mod survivor;

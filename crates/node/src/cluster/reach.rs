@@ -1,4 +1,7 @@
-//! Whether other brokers and clients reach this broker at the addresses that it tells them. What is wrong is logged.
+//! Whether other brokers and clients reach this broker at the addresses that it tells them. What is wrong is logged, and a
+//! broker that no other one connects to is not ready.
+//!
+//! Not here: connections of its own. It judges by the metadata and by the streams that others have opened.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -6,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::core::{Core, UNREACHED};
 
-/// Brokers that this one is connected to call back within less.
+/// Brokers that this one is connected to connect to it sooner.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
 /// Between two lines of the log about that.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
@@ -24,7 +27,7 @@ pub(super) struct Reach {
 
 impl Reach {
     pub(super) fn look(&mut self, core: &Core) {
-        self.look_for_callers(core);
+        self.look_for_inbound_streams(core);
         let (me, brokers) = (core.cluster.me(), core.cluster.brokers());
         let live = core.cluster.live_brokers();
         let others = || {
@@ -52,9 +55,12 @@ impl Reach {
         }
     }
 
-    fn look_for_callers(&mut self, core: &Core) {
-        let is_called = core.cluster.peers().is_none_or(|peers| peers.is_called());
-        if is_called || core.cluster.connected_brokers().len() == 1 {
+    fn look_for_inbound_streams(&mut self, core: &Core) {
+        let has_inbound = core
+            .cluster
+            .peers()
+            .is_none_or(|peers| peers.has_inbound_streams());
+        if has_inbound || core.cluster.connected_brokers().len() == 1 {
             self.unreached_at = None;
             core.is_unreached.store(false, Ordering::Relaxed);
             return;

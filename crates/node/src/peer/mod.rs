@@ -493,7 +493,7 @@ impl Peers {
     }
 
     /// Whether any broker is connected to this one's listener.
-    pub(crate) fn is_called(&self) -> bool {
+    pub(crate) fn has_inbound_streams(&self) -> bool {
         !self.shared.sessions.is_empty()
     }
 
