@@ -281,7 +281,7 @@ fn start_failure(error: Error) -> Failure {
         }
         Error::Storage(StorageError::Io { source, .. }) => match source.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => failure.next(
-                "Give the broker's user the data directory and all that is in it (chown -R), on a file system that it may write to.",
+                "Give the broker's user the data directory and all that is in it (chown -R), or name one that it may write to: `--data-dir`.",
             ),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failure.next(NO_SPACE),
             _ => failure,
