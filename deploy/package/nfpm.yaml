@@ -15,6 +15,8 @@ contents:
   - {src: timberline.service, dst: /usr/lib/systemd/system/timberline.service, file_info: {mode: 0644}}
   - {src: timberline.toml, dst: /etc/timberline/timberline.toml, type: config|noreplace, file_info: {mode: 0644}}
   - {src: reference.toml, dst: /usr/share/doc/timberline/timberline.toml, file_info: {mode: 0644}}
+  - {src: docs/*.md, dst: /usr/share/doc/timberline/, file_info: {mode: 0644}}
+  - {src: docs/runbook/*.md, dst: /usr/share/doc/timberline/runbook/, file_info: {mode: 0644}}
   - {src: LICENSE, dst: /usr/share/doc/timberline/copyright, file_info: {mode: 0644}}
   - {src: man/*.1.gz, dst: /usr/share/man/man1/, file_info: {mode: 0644}}
   - {src: timberline.bash, dst: /usr/share/bash-completion/completions/timberline, file_info: {mode: 0644}}
@@ -23,6 +25,7 @@ contents:
   - {src: timberline.zsh, dst: /usr/share/zsh/site-functions/_timberline, packager: rpm, file_info: {mode: 0644}}
   - {src: needrestart.conf, dst: /etc/needrestart/conf.d/timberline.conf, type: config, packager: deb, file_info: {mode: 0644}}
 scripts:
+  preinstall: preinstall
   postinstall: postinstall
   preremove: preremove
   postremove: postremove
