@@ -345,7 +345,12 @@ impl Line {
         let is_news = refused && failure.error.message != NO_CLUSTER_YET;
         match is_news.then(|| self.refusals.due(reason)).flatten() {
             Some(left_out) => {
-                tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "refused by a peer");
+                // Only a broker gives a reason.
+                let what = match reason {
+                    Some(_) => "refused by a peer",
+                    None => "the connection to a peer broke, or no broker answers there",
+                };
+                tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "{what}");
             }
             None => {
                 tracing::debug!(broker = self.broker, error = %failure.error, "no connection to a peer");
