@@ -98,6 +98,15 @@ pub(crate) const ADDRESS_IN_USE: &str = "ADDRESS_IN_USE";
 pub(crate) const ADDRESS_UNUSABLE: &str = "ADDRESS_UNUSABLE";
 pub(crate) const NOT_BUILT: &str = "NOT_BUILT";
 
+/// An error's cause in a few words, without advice.
+pub(crate) fn cause_of(error: &ClientError) -> String {
+    match error {
+        ClientError::Transport { address, message } => format!("cannot reach {address}: {message}"),
+        ClientError::Api(error) => error.message.clone(),
+        _ => error.to_string(),
+    }
+}
+
 /// A failure as it is reported.
 #[derive(Debug)]
 pub(crate) struct Failure {

@@ -23,11 +23,11 @@ use timberline_client::{
 
 use crate::complete::{groups, topics};
 use crate::connect::{ClientArgs, RackArgs, topic_of};
-use crate::failure::{Failure, UNREACHABLE};
+use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::json::RecordJson;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
-use crate::waiting::{Watch, leaderless};
+use crate::waiting::{PATIENCE, Watch, leaderless};
 use format::Template;
 use plan::{Late, Planner, Ranges};
 use tokio::sync::watch;
@@ -154,7 +154,7 @@ impl ConsumeArgs {
     /// Nothing came for as long as was to be waited.
     fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
-            let what = format!("no record came for {patience:?}: {}", told(error));
+            let what = format!("no record came for {patience:?}: {}", cause_of(error));
             return Failure::timed_out(what)
                 .reason(UNREACHABLE)
                 .next(UNREACHED_ADVICE);
@@ -206,6 +206,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         outages: Outages::new(consumer.outages()),
         consumer,
         late: Late::look_for(planner, missing),
+        tell_unreached_at: Some(Instant::now() + PATIENCE),
         heard_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
@@ -214,9 +215,6 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         signals: listen_while_writing()?,
         args: &args,
     };
-    if let Some(why) = reading.unreached().map(told) {
-        let _ = writeln!(io::stderr(), "waiting: {why}");
-    }
     reading.begin(ranges).await?;
     reading.printer.begin()?;
     let outcome = reading.run().await;
@@ -230,6 +228,8 @@ struct Reading<'a> {
     outages: Outages,
     /// Partitions that had no leader at the start.
     late: Late,
+    /// When a leader that was not reached by then is named, once.
+    tell_unreached_at: Option<Instant>,
     /// When something came last.
     heard_at: Instant,
     /// Partitions that are still read, and where each ends.
@@ -314,6 +314,12 @@ impl Reading<'_> {
                 // The sender lives as long as the consumer.
                 _ = self.outages.told.changed() => {}
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
+                () = sleep_until(self.tell_unreached_at) => {
+                    self.tell_unreached_at = None;
+                    if let Some(why) = self.unreached().map(cause_of) {
+                        let _ = writeln!(io::stderr(), "waiting: {why}");
+                    }
+                }
                 () = &mut starved => {
                     return Err(self.args.starved(patience, self.unreached()));
                 }
@@ -440,7 +446,7 @@ impl Outages {
             let _ = writeln!(
                 io::stderr(),
                 "warning: lost contact: {}; {then}",
-                told(&outage.error)
+                cause_of(&outage.error)
             );
         }
         Some(outage.since)
@@ -454,11 +460,11 @@ impl Outages {
         unreachable: Option<&Error>,
     ) -> Failure {
         let last = self.told.borrow();
-        let why = last.as_ref().map(|outage| told(&outage.error));
+        let why = last.as_ref().map(|outage| cause_of(&outage.error));
         let why = why.unwrap_or_else(|| {
             let partitions: Vec<String> = missing.iter().map(i32::to_string).collect();
             let why = match unreachable {
-                Some(error) => format!("is not read: {}", told(error)),
+                Some(error) => format!("is not read: {}", cause_of(error)),
                 None => "has no leader".to_owned(),
             };
             format!("{}/{} {why}", args.topic, partitions.join(","))
@@ -482,15 +488,6 @@ fn give_up_at(
 ) -> Option<Instant> {
     let since = since.min()?.max(heard_at);
     since.checked_add(limit?)
-}
-
-/// An outage's cause in a few words.
-fn told(error: &Error) -> String {
-    match error {
-        Error::Transport { address, message } => format!("cannot reach {address}: {message}"),
-        Error::Api(error) => error.message.clone(),
-        _ => error.to_string(),
-    }
 }
 
 async fn sleep_until(at: Option<Instant>) {
