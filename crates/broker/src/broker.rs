@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use timberline_node::{
@@ -11,7 +12,7 @@ use timberline_node::{
     takes,
 };
 use timberline_storage::disk::{Disk, RealDisk};
-use timberline_tls::{BrokerFiles, BrokerTls, ClientsShow, Purpose};
+use timberline_tls::Purpose;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -19,19 +20,10 @@ use crate::config::BrokerConfig;
 use crate::console::Slot;
 use crate::kafka::ListenerName;
 use crate::waiting::WaitingStart;
-use crate::{canary, grpc, http, kafka};
-use timberline_node::config::{AccessMode, ByteSize, MEMORY_MIN, TlsUse, memory_limit};
-use timberline_node::now_ms;
+use crate::{canary, certificate, grpc, host, http, kafka};
 
 /// How long a browser, or a scraper, may take nothing of what it is sent.
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Between two looks whether certificates have changed.
-const CERTIFICATES_EVERY: Duration = Duration::from_secs(2);
-
-/// From when on it is told that a certificate's time is almost over, and how often.
-const CERTIFICATE_ENDS_S: i64 = 14 * 86_400;
-const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// How long connections get to close by themselves after the last stream ended.
 const HANG_UP_AFTER: Duration = Duration::from_millis(250);
@@ -56,7 +48,7 @@ pub struct RunningBroker {
 struct Parts {
     grpc: JoinHandle<Result<(), tonic::transport::Error>>,
     running: RunningNode,
-    /// The listeners for Kafka's protocol, the canary, and what health checks are told.
+    /// The listeners for Kafka's protocol, the canary, what health checks are told, and what watches the host and the certificate.
     tasks: Vec<JoinHandle<()>>,
     http: JoinHandle<std::io::Result<()>>,
     http_slot: Slot,
@@ -85,8 +77,9 @@ impl Broker {
 
     async fn open(mut config: BrokerConfig, disk: Arc<dyn Disk>) -> Result<RunningBroker, Error> {
         let began = Instant::now();
-        fit_into_memory(&mut config);
         let lifecycle = Lifecycle::new();
+        host::fit_into_memory(&mut config, &lifecycle.warnings);
+        host::check_limits(&lifecycle.warnings);
         let metrics = Arc::new(Metrics::new().map_err(|error| Error::System {
             what: "metrics",
             why: error.to_string(),
@@ -96,7 +89,7 @@ impl Broker {
             tracing::info!(%host, "the address by which this host reaches the seeds is told to others");
         }
         let descriptors = Descriptors::of_process();
-        let tls = load_tls(&config, own_host)?;
+        let tls = certificate::load(&config, own_host)?;
         let listen = &config.listen;
         let handshake = listen.handshake_timeout.duration();
         let open = |address, max, name| {
@@ -145,6 +138,7 @@ impl Broker {
             started = Box::pin(RunningNode::start(start)) => started,
             never = Box::pin(grpc::refuse(waiting.clone(), &grpc_listener)) => match never {},
             never = Box::pin(kafka::refuse(waiting, &kafka, me)) => match never {},
+            never = host::watch_threads(Arc::clone(&lifecycle)) => match never {},
         };
         let running = match started {
             Ok(running) => running,
@@ -154,6 +148,7 @@ impl Broker {
             }
         };
         let node = Arc::clone(running.node());
+        host::check_data_dir(node.config(), &lifecycle.warnings);
         let (health, grpc) = grpc::serve(&node, grpc_listener)?;
         let mut kafka_open = kafka.open.iter();
         let kafka_addr = kafka_open.find(|(name, ..)| *name == ListenerName::Main);
@@ -165,9 +160,10 @@ impl Broker {
         let mut tasks = vec![
             tokio::spawn(health.clone().follow()),
             tokio::spawn(canary::run(Arc::clone(&node), tls.clone())),
+            tokio::spawn(host::watch_threads(Arc::clone(&lifecycle)).map(drop)),
         ];
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
-        tasks.extend(tls.map(|tls| tokio::spawn(keep_reading(tls))));
+        tasks.extend(tls.map(|tls| tokio::spawn(certificate::keep_reading(tls, lifecycle))));
         Ok(RunningBroker {
             node,
             own_host,
@@ -184,104 +180,6 @@ impl Broker {
             })),
             stopped: Arc::new(Notify::new()),
         })
-    }
-}
-
-/// Lowers bounds where a container has less memory than they allow for.
-fn fit_into_memory(config: &mut BrokerConfig) {
-    let Some(memory) = memory_limit() else { return };
-    for (key, value) in config.fit_into(memory) {
-        tracing::info!(key, %value, memory = %ByteSize(memory), "lowered, to fit into the memory of this container");
-    }
-    if memory < MEMORY_MIN {
-        let (memory, least) = (ByteSize(memory), ByteSize(MEMORY_MIN));
-        tracing::warn!(%memory, %least, "this container has less memory than a broker is made for: under load it may be killed");
-    }
-}
-
-/// The broker's certificate, if a listener needs it.
-fn load_tls(config: &BrokerConfig, own_host: OwnHost) -> Result<Option<Arc<BrokerTls>>, Error> {
-    let tls = &config.tls;
-    let uses = [tls.grpc, tls.kafka, tls.http, tls.peer];
-    let (Some(certificate), Some(key)) = (&tls.certificate_file.0, &tls.key_file.0) else {
-        return Ok(None);
-    };
-    if uses.iter().all(|one| *one == TlsUse::Off) {
-        return Ok(None);
-    }
-    let loaded = BrokerTls::load(BrokerFiles {
-        certificate: certificate.clone(),
-        key: key.clone(),
-        ca: tls.ca_file.0.clone(),
-        clients: match tls.client_certificates {
-            true => ClientsShow::Must,
-            false if config.access.mode != AccessMode::Off => ClientsShow::May,
-            false => ClientsShow::No,
-        },
-        hosts: hosts(config, own_host),
-    });
-    let loaded = loaded?;
-    if let Some(why) = loaded.objection() {
-        tracing::warn!(%why, "clients and other brokers may refuse this broker's certificate");
-    }
-    Ok(Some(Arc::new(loaded)))
-}
-
-/// By which names and addresses others reach this broker, as the configuration has them.
-fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
-    let listen = &config.listen;
-    let told = [
-        &listen.grpc_advertise,
-        &listen.http_advertise,
-        &listen.kafka_advertise,
-        &listen.kafka_external_advertise,
-        &listen.peer_advertise,
-    ];
-    let told = told.into_iter().filter_map(|told| {
-        let (host, _) = told.rsplit_once(':')?;
-        Some(host.trim_matches(['[', ']']).to_owned())
-    });
-    let mut hosts: Vec<String> = told.collect();
-    if listen.grpc_advertise.is_empty() && !listen.grpc.ip().is_unspecified() {
-        hosts.push(listen.grpc.ip().to_string());
-    }
-    hosts.extend(own_host.ip().map(|host| host.to_string()));
-    hosts.sort_unstable();
-    hosts.dedup();
-    hosts
-}
-
-/// Certificates are renewed while brokers run.
-async fn keep_reading(tls: Arc<BrokerTls>) {
-    // When the log told of the certificate's end, and whether that had come.
-    let mut warned: Option<(Instant, bool)> = None;
-    loop {
-        let left_s = tls.validity_s().map(|valid| valid.end - now_ms() / 1000);
-        if let Some(left_s) = left_s.filter(|left_s| *left_s < CERTIFICATE_ENDS_S)
-            && warned
-                .is_none_or(|(at, was_over)| at.elapsed() > WARN_EVERY || was_over != (left_s < 0))
-        {
-            warned = Some((Instant::now(), left_s < 0));
-            match left_s < 0 {
-                true => tracing::error!(
-                    "this broker's certificate has expired: new connections fail until it is renewed"
-                ),
-                false => tracing::warn!(
-                    days = left_s / 86_400,
-                    "this broker's certificate expires soon"
-                ),
-            }
-        }
-        tokio::time::sleep(CERTIFICATES_EVERY).await;
-        let reader = Arc::clone(&tls);
-        match tokio::task::spawn_blocking(move || reader.reload()).await {
-            Ok(Ok(true)) => tracing::info!("new certificates are used"),
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => {
-                tracing::error!(%error, "the new certificates can't be used; those before still are")
-            }
-            Err(_) => return,
-        }
     }
 }
 

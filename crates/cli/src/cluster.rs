@@ -1,5 +1,6 @@
 //! `timberline cluster`: who is in it, and whether all is well.
 
+pub(crate) mod health;
 mod level;
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
 use crate::last_resort;
 use crate::output::{Format, columns, facts, print};
-use crate::values::{count, show_size};
+use crate::values::show_size;
 
 /// Look at the cluster.
 #[derive(Debug, Args)]
@@ -24,21 +25,11 @@ pub(crate) struct ClusterArgs {
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     Info(InfoArgs),
-    Health(HealthArgs),
+    Health(health::HealthArgs),
     Brokers(BrokersArgs),
     Racks(RacksArgs),
     Level(level::LevelArgs),
     ForceRecover(last_resort::ClusterArgs),
-}
-
-/// Whether all is well: leaders, replicas, racks; exit code 3 if not.
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  timberline cluster health\n  timberline cluster health -o json"
-)]
-struct HealthArgs {
-    #[command(flatten)]
-    common: AdminArgs,
 }
 
 /// The brokers, what they are for, and what they hold.
@@ -71,7 +62,7 @@ struct InfoArgs {
 pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
     match args.command {
         ClusterCommand::Info(args) => info(args).await,
-        ClusterCommand::Health(args) => health(&args.common).await,
+        ClusterCommand::Health(args) => health::run(&args).await,
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
         ClusterCommand::Level(args) => level::run(args).await,
@@ -96,189 +87,6 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
         ))
         .next("Look into its log for the failed sync, check the disk, then restart it.")
         .reason(timberline_client::Reason::StoragePoisoned.as_str())),
-    }
-}
-
-/// Damaged groups that are named in a line.
-const GROUPS_SHOWN: usize = 5;
-/// With less than this free a broker's disk is full.
-const FULL_BELOW_BYTES: i64 = 1 << 20;
-
-fn is_full(state: &BrokerStatus) -> bool {
-    state.disk_total_bytes > 0 && state.disk_free_bytes < FULL_BELOW_BYTES
-}
-
-/// How many brokers are so, and their ids.
-fn which(status: &ClusterStatus, is_so: impl Fn(&BrokerStatus) -> bool) -> (i32, String) {
-    let brokers = status.brokers.iter().filter(|state| is_so(state));
-    let ids: Vec<String> = brokers
-        .map(|state| state.broker.broker_id.to_string())
-        .collect();
-    (ids.len() as i32, ids.join(", "))
-}
-
-/// How many groups wait for a repair, and the first of them.
-fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
-    let groups = status.brokers.iter().flat_map(|one| &one.damaged_groups);
-    let mut groups: Vec<&str> = groups.map(String::as_str).collect();
-    groups.sort_unstable();
-    let mut names = groups
-        .iter()
-        .take(GROUPS_SHOWN)
-        .copied()
-        .collect::<Vec<_>>()
-        .join(", ");
-    if groups.len() > GROUPS_SHOWN {
-        names.push_str(", …");
-    }
-    (groups.len() as i32, names)
-}
-
-/// Producers that were forgotten lately because a partition remembers no more.
-fn forgotten_producers(status: &ClusterStatus) -> i32 {
-    let brokers = status.brokers.iter();
-    let forgotten: i64 = brokers.map(|one| one.producers_forgotten).sum();
-    i32::try_from(forgotten).unwrap_or(i32::MAX)
-}
-
-/// What is wrong, in words, the worst first.
-fn troubles(status: &ClusterStatus) -> Vec<String> {
-    let mut troubles = Vec::new();
-    let mut add = |number: i32, one: &str, what: &str| {
-        if number > 0 {
-            troubles.push(format!("{} {what}", count(number, one)));
-        }
-    };
-    let brokers = || status.cluster.brokers.iter();
-    add(
-        i32::from(status.cluster.controller_id.is_none()),
-        "metadata group",
-        "without a leader",
-    );
-    add(status.leaderless, "partition", "without a leader");
-    let dead = brokers().filter(|broker| !broker.live).count();
-    add(dead as i32, "broker", "not connected");
-    let pairs = status.unconnected.iter();
-    let pairs: Vec<String> = pairs
-        .map(|(one, other)| format!("{one} and {other}"))
-        .collect();
-    let what = format!(
-        "of brokers that can't reach each other: {}",
-        pairs.join(", ")
-    );
-    add(pairs.len() as i32, "pair", &what);
-    let (readonly, ids) = which(status, |state| !state.writable);
-    let what = format!("without writes until a restart: {ids}");
-    add(readonly, "broker", &what);
-    let (full, ids) = which(status, is_full);
-    let what = format!("with a full disk, which refuse new records until there is space: {ids}");
-    add(full, "broker", &what);
-    add(
-        status
-            .brokers
-            .iter()
-            .map(|one| one.damaged_partitions)
-            .sum(),
-        "replica",
-        "with damaged or missing records",
-    );
-    let unreadable = status.brokers.iter();
-    let unreadable: Vec<i32> = unreadable
-        .flat_map(|one| one.unreadable_group_partitions.iter().copied())
-        .collect();
-    let what = "of the groups' topic that can't be read: their groups have no coordinator";
-    add(unreadable.len() as i32, "partition", what);
-    let (groups, names) = damaged_groups(status);
-    let what = format!("damaged and waiting for a repair: {names}");
-    add(groups, "consumer group", &what);
-    add(
-        forgotten_producers(status),
-        "producer",
-        "forgotten before `log.producer_expiry`: a batch that one of them repeats is written again",
-    );
-    add(
-        status.under_replicated,
-        "partition",
-        "with replicas that are not in sync",
-    );
-    add(
-        status.rack_violations,
-        "partition",
-        "whose spread over racks could be better",
-    );
-    add(
-        status.clocks_off.len() as i32,
-        "broker",
-        "whose clock is wrong",
-    );
-    troubles
-}
-
-/// `cluster health`.
-pub(crate) fn health_value(status: &ClusterStatus) -> Value {
-    let troubles = troubles(status);
-    let damaged = status.brokers.iter().flat_map(|one| &one.damaged_groups);
-    let damaged: Vec<&String> = damaged.collect();
-    json!({
-        "healthy": troubles.is_empty(),
-        "controller_id": status.cluster.controller_id,
-        "leaderless": status.leaderless,
-        "under_replicated": status.under_replicated,
-        "rack_violations": status.rack_violations,
-        "rack_loss_survivable": status.rack_loss_survivable,
-        "damaged_groups": damaged,
-        "producers_forgotten": forgotten_producers(status),
-        "unconnected": status.unconnected,
-        "troubles": troubles,
-    })
-}
-
-async fn health(common: &AdminArgs) -> Result<(), Failure> {
-    let status = common.admin().await?.cluster_info().await?;
-    let troubles = troubles(&status);
-    print(common.output, &health_value(&status), || {
-        let survives = match status.rack_loss_survivable {
-            true => "every partition keeps a majority",
-            false => "some partitions lose their majority",
-        };
-        let head = facts(&[
-            (
-                "healthy",
-                if troubles.is_empty() { "yes" } else { "NO" }.to_owned(),
-            ),
-            ("loss of a rack", survives.to_owned()),
-        ]);
-        troubles
-            .iter()
-            .fold(head, |text, trouble| format!("{text}  {trouble}\n"))
-    })?;
-    match troubles.first() {
-        None => Ok(()),
-        Some(worst) => {
-            // What is cut off falls behind.
-            let is_alone = troubles.len() == 1 || !status.unconnected.is_empty();
-            let is_damaged = status.brokers.iter().any(|one| one.damaged_partitions > 0);
-            Err(Failure::unhealthy(worst.clone()).next(match is_alone {
-                true if !status.clocks_off.is_empty() => "See `timberline explain ClockOff`.",
-                true if is_damaged => "See `timberline explain Damaged`.",
-                true if damaged_groups(&status).0 > 0 => {
-                    "See `timberline explain GroupsDamaged`."
-                }
-                true if forgotten_producers(&status) > 0 => {
-                    "Spread them over more partitions, let each live longer, or shorten `log.producer_expiry`."
-                }
-                true if !status.unconnected.is_empty() => {
-                    "Everything goes on through the others. Look at the network between the two."
-                }
-                true if status.brokers.iter().any(is_full) => {
-                    "See `timberline explain DiskFillsSoon`."
-                }
-                _ if status.cluster.controller_id.is_none() => {
-                    "See `timberline cluster brokers` for those that are missing, and `timberline explain NoController`."
-                }
-                _ => "See `timberline partition list --troubled` and `timberline cluster brokers`.",
-            }))
-        }
     }
 }
 

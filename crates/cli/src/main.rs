@@ -26,7 +26,6 @@ mod explain;
 mod failure;
 mod generate;
 mod group;
-mod host;
 mod json;
 mod last_resort;
 mod mirror;

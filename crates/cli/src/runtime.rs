@@ -1,5 +1,6 @@
 //! What commands run on: the allocator, and threads that give its free memory back to the system.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
@@ -15,9 +16,6 @@ static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 /// How long a thread of the blocking pool waits for more work. It returns its memory only by ending, and the threads take turns: with a
 /// longer time, an idle broker's jobs of each second keep a dozen of them alive.
 const BLOCKING_THREAD_KEPT: Duration = Duration::from_millis(500);
-
-/// How often a broker tries whether the blocking pool takes work.
-const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
 
 /// Does `work` on a runtime whose threads return free memory, also while the program is idle. What still runs at its end is not waited
 /// for: a load that was interrupted, and its brokers with it, would try on for minutes.
@@ -46,23 +44,10 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     outcome
 }
 
-/// Has the blocking pool outlast a shortage of threads (a limit of pids), for as long as the future lives. Tokio panics in the caller when it
-/// can start no thread and the pool has none, which would end a task such as retention for good. With one that is held, the work waits instead;
-/// a job from time to time then starts the thread that does it.
-pub(crate) async fn keep_blocking_pool() {
-    let (_holds, held) = std::sync::mpsc::channel::<()>();
+/// Has the blocking pool outlast a shortage of threads (a limit of pids), until the result is dropped. Tokio panics in the caller when it
+/// can start no thread and the pool has none, which would end a task such as retention for good. With one that is held, the work waits instead.
+pub(crate) fn hold_blocking_thread() -> mpsc::Sender<()> {
+    let (holds, held) = mpsc::channel();
     tokio::task::spawn_blocking(move || held.recv());
-    let mut is_short = false;
-    loop {
-        let job = tokio::task::spawn_blocking(|| ());
-        tokio::time::sleep(LOOK_FOR_THREADS_EVERY).await;
-        let was_short = std::mem::replace(&mut is_short, !job.is_finished());
-        match (was_short, is_short) {
-            (false, true) => tracing::warn!(
-                "retention and reads from the disk wait for a thread; look at the limit of pids (TasksMax=, ulimit -u)"
-            ),
-            (true, false) => tracing::info!("threads can be started again"),
-            _ => {}
-        }
-    }
+    holds
 }

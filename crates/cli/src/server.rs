@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use futures::FutureExt;
 use timberline_broker::config::{
     ConfigError, LogFormat, Overrides, TlsUse, load, misspelt_variables,
 };
@@ -15,7 +16,6 @@ use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
     DATA_DIR_UNUSABLE, Failure,
 };
-use crate::host;
 use crate::signals::{Signals, outlive_hangup};
 use crate::telemetry::{self, Spans};
 use crate::values::parse_pair;
@@ -170,11 +170,10 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
 }
 
 async fn serve(config: BrokerConfig) -> Result<(), Failure> {
-    tokio::spawn(crate::runtime::keep_blocking_pool());
+    let _held = crate::runtime::hold_blocking_thread();
     let mut signals = Signals::listen()?;
     outlive_hangup()?;
     let spans = Spans::start(&config)?;
-    host::warn_of_limits();
     while let Stopped::ForNewAddress = serve_once(&config, &mut signals).await? {}
     spans.stop().await;
     tracing::info!("stopped");
@@ -196,16 +195,17 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
             return Err(Failure::failed(format!("{name} before the broker served")));
         }
     };
-    host::warn_of_data_dir(config);
     announce(config, &broker);
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),
         () = broker.wait() => tracing::warn!("the broker stopped by itself"),
         address = broker.host_address_changed() => {
             tracing::warn!(%address, "this host has another address: the broker stops and starts again");
-            // A signal that comes meanwhile is met by the next start.
             shut_down(&broker).await?;
-            return Ok(Stopped::ForNewAddress);
+            return Ok(match signals.next().now_or_never() {
+                Some(_) => Stopped::ForGood,
+                None => Stopped::ForNewAddress,
+            });
         }
     }
     tokio::select! {

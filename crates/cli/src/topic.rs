@@ -1,6 +1,6 @@
 //! `timberline topic`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
@@ -376,6 +376,13 @@ fn description_table(
         "DAMAGED",
     ];
     let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
+    let untold = partitions.iter().filter(|(state, _)| state.is_none());
+    let leaders: BTreeSet<i32> = untold.filter_map(|(_, info)| info.leader_id).collect();
+    for id in leaders {
+        text.push_str(&format!(
+            "\nBroker {id} did not answer for its partitions; `timberline cluster health` says why.\n"
+        ));
+    }
     let set = topic
         .config
         .iter()

@@ -15,8 +15,8 @@ use crate::connection::Connection;
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_retriable};
 use crate::types::{
-    ClusterStatus, ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState,
-    TopicDescription, TopicId, TopicInfo, TrimOutcome,
+    ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState, TopicDescription, TopicId,
+    TopicInfo, TrimOutcome,
 };
 
 /// Topics, configuration, offsets. Clones share everything.
@@ -289,6 +289,7 @@ impl Admin {
             });
             let mut partitions = Vec::new();
             for (broker, described) in told.await? {
+                let Ok(described) = described else { continue };
                 let led = |state: &v1::PartitionState| {
                     let mut infos = info.partitions.iter();
                     let info = infos.find(|info| info.partition == state.partition);
@@ -363,53 +364,13 @@ impl Admin {
         })
     }
 
-    /// The cluster and the state of its brokers.
-    ///
-    /// # Errors
-    /// Those of every call.
-    ///
-    /// Every broker that is connected is asked for its own state; those that do not answer soon are not among them.
-    pub fn cluster_info(&self) -> BoxFuture<'_, Result<ClusterStatus>> {
-        Box::pin(async move {
-            let request = v1::ClusterInfoRequest {};
-            let answer = self
-                .client
-                .call("ClusterInfo", |connection| async move {
-                    connection.admin().cluster_info(request).await
-                })
-                .await?;
-            let mut status = ClusterStatus::from(answer);
-            let live = status.cluster.brokers.iter().filter(|one| one.live);
-            let others: BTreeSet<i32> = live
-                .map(|one| one.broker_id)
-                .filter(|id| {
-                    status
-                        .brokers
-                        .iter()
-                        .all(|known| known.broker.broker_id != *id)
-                })
-                .collect();
-            let told = self.ask_each(others, |connection| async move {
-                connection.admin().cluster_info(request).await
-            });
-            for (broker, answer) in told.await? {
-                let answer = ClusterStatus::from(answer);
-                let own = answer.brokers.into_iter();
-                let own = own.filter(|state| state.broker.broker_id == broker);
-                status.brokers.extend(own);
-            }
-            status.brokers.sort_by_key(|state| state.broker.broker_id);
-            Ok(status)
-        })
-    }
-
-    /// Asks each of these brokers, all at once. Those that do not answer are left out: soon when they are known to be dead, after
+    /// Asks each of these brokers, all at once. Those that do not answer have an error: soon when they are known to be dead, after
     /// some seconds when they live.
-    async fn ask_each<T, F>(
+    pub(crate) async fn ask_each<T, F>(
         &self,
         brokers: BTreeSet<i32>,
         make: impl Fn(Connection) -> F,
-    ) -> Result<Vec<(i32, T)>>
+    ) -> Result<Vec<(i32, Result<T>)>>
     where
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -429,11 +390,10 @@ impl Admin {
                 let answer = answer.inspect_err(|error| {
                     tracing::debug!(broker = one.broker_id, %error, "a broker told nothing");
                 });
-                Some((one.broker_id, answer.ok()?))
+                (one.broker_id, answer)
             }
         });
-        let answers = futures::future::join_all(asked).await;
-        Ok(answers.into_iter().flatten().collect())
+        Ok(futures::future::join_all(asked).await)
     }
 
     /// Finds one offset per item, in the order of the items. Leaders are asked; a leader that moves is followed. A partition without a

@@ -32,6 +32,7 @@ mod admin;
 mod admin_access;
 mod admin_cluster;
 mod admin_groups;
+mod admin_health;
 mod admin_logs;
 mod admin_transactions;
 mod backoff;
@@ -56,6 +57,7 @@ pub use admin_groups::{
     GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
     TopicSelection,
 };
+pub use admin_health::ClusterHealth;
 pub use admin_logs::{COMPACTION_LEVEL, CompactionStatus};
 pub use admin_transactions::{TransactionList, TransactionPhase, TransactionSummary};
 pub use client::Client;

@@ -219,6 +219,14 @@ impl Core {
         ))
     }
 
+    /// Why a broker that serves and may write is not ready, if it is not.
+    pub(crate) fn not_ready_while_serving(&self) -> Option<String> {
+        match self.is_unreached.load(Ordering::Relaxed) {
+            true => Some(UNREACHED.to_owned()),
+            false => self.lifecycle.stalled().or_else(|| self.lonely()),
+        }
+    }
+
     /// Why the broker is not ready, if it is not.
     pub(crate) fn not_ready(&self) -> Option<String> {
         use crate::lifecycle::Phase;
@@ -226,8 +234,7 @@ impl Core {
             Phase::Starting => Some("starting".to_owned()),
             Phase::Serving => match self.store.poisoned() {
                 Some(why) => Some(format!("read-only until a restart: {why}")),
-                None if self.is_unreached.load(Ordering::Relaxed) => Some(UNREACHED.to_owned()),
-                None => self.lifecycle.stalled().or_else(|| self.lonely()),
+                None => self.not_ready_while_serving(),
             },
             Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),
         }

@@ -18,7 +18,7 @@
 //! - `shard`: threads that own the write side of partitions. `ack`: the way back to who wrote.
 //! - `access`: who may do what, by the configuration and the metadata; the audit trail.
 //! - `leadership`: who leads and who lives. `peer`: connections between brokers. `partition`: what all threads share of one.
-//! - `addresses`, `metrics`, `events`, `trace`, `damage`, `clock`, `lifecycle`, `listen`, `refusals`, `quiet`, `config`: used by all of them.
+//! - `addresses`, `metrics`, `events`, `trace`, `damage`, `clock`, `lifecycle`, `warnings`, `listen`, `refusals`, `quiet`, `config`: used by all of them.
 //! - `last_resort`: a cluster whose metadata lost their majority for good, offline.
 //!
 //! **Invariants.** A record is acknowledged only after the stores of a majority say it is durable (INV-1, INV-5). Readers get
@@ -63,6 +63,7 @@ mod shard;
 mod start;
 mod trace;
 mod transactions;
+mod warnings;
 
 pub use ack::{AckSink, Answer};
 pub use addresses::OwnHost;
@@ -96,3 +97,4 @@ pub use timberline_state::transactions::api::{
 };
 pub use timberline_storage::{AbortedTransaction, ProducerView};
 pub use transactions::TIMED_OUT;
+pub use warnings::{WarningSubject, Warnings};

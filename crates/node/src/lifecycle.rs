@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, watch};
 
+use crate::warnings::Warnings;
+
 /// The phases, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -34,6 +36,8 @@ pub struct Lifecycle {
     given_up: watch::Sender<Option<String>>,
     /// Which of its loops do not turn.
     stalled: watch::Sender<Option<String>>,
+    /// What is amiss while it serves.
+    pub warnings: Warnings,
     /// Rung once, when connections that are still open must go.
     pub hang_up: Notify,
     /// Who writes down that a listener refused a connection, once there is somebody.
@@ -54,6 +58,7 @@ impl Lifecycle {
             waits_for: watch::Sender::new(None),
             given_up: watch::Sender::new(None),
             stalled: watch::Sender::new(None),
+            warnings: Warnings::default(),
             hang_up: Notify::new(),
             refused: OnceLock::new(),
         })

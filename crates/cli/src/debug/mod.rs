@@ -172,11 +172,12 @@ fn answer(broker: &BrokerInfo, complete: bool) -> Value {
 
 /// What one broker says of the whole.
 async fn whole(admin: &Admin, patience: Duration, archive: &mut Archive) -> Result<(), Failure> {
-    match admin.cluster_info().await {
-        Ok(status) => {
-            archive.add_json("cluster/info.json", &cluster::info_value(&status))?;
-            archive.add_json("cluster/health.json", &cluster::health_value(&status))?;
-            archive.add_json("cluster/racks.json", &cluster::racks_value(&status))?;
+    match admin.cluster_health().await {
+        Ok(health) => {
+            let status = &health.status;
+            archive.add_json("cluster/info.json", &cluster::info_value(status))?;
+            archive.add_json("cluster/health.json", &cluster::health::value(&health))?;
+            archive.add_json("cluster/racks.json", &cluster::racks_value(status))?;
         }
         Err(error) => archive.note("cluster/info.json", error),
     }

@@ -33,3 +33,4 @@ mod server;
 mod tls;
 mod tour;
 mod trio;
+mod warnings;

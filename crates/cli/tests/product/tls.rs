@@ -120,6 +120,13 @@ fn certificates_are_renewed_while_a_broker_runs() {
     let remaining = days("timberline_certificate_remaining_seconds");
     assert!((729.0..740.0).contains(&remaining), "{remaining}");
     assert!(days("timberline_certificate_lifetime_seconds") >= remaining);
+
+    fs::write(ours.file("broker.pem"), "half of a file").unwrap();
+    wait_for("the warning", || {
+        let health = ours.run(&broker, &["cluster", "health"]).ok().out;
+        let line = "warning: broker 1: the new certificates can't be used";
+        health.contains(line).then_some(())
+    });
 }
 
 fn days_in_metric(broker: &Broker, name: &str) -> f64 {

@@ -1,4 +1,4 @@
-//! Whether other brokers and clients reach this broker at the addresses that it tells them. What is wrong is logged, and a
+//! Whether other brokers and clients reach this broker at the addresses that it tells them. What is wrong is a warning, and a
 //! broker that no other one connects to is not ready.
 //!
 //! Not here: connections of its own. It judges by the metadata and by the streams that others have opened.
@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::core::{Core, UNREACHED};
+use crate::warnings::WarningSubject;
 
 /// Brokers that this one is connected to connect to it sooner.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
@@ -19,10 +20,6 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 pub(super) struct Reach {
     /// While no broker is connected to this one: when the log is to tell.
     unreached_at: Option<Instant>,
-    /// Another broker that tells clients this one's gRPC address.
-    shares_address: Option<i32>,
-    /// Another broker that Kafka's clients can use, while they can't use this one.
-    serves_kafka: Option<i32>,
 }
 
 impl Reach {
@@ -34,25 +31,21 @@ impl Reach {
             let all = brokers.iter();
             all.filter(|(id, _)| **id != me && live.contains(id))
         };
+        let warnings = &core.lifecycle.warnings;
 
-        let other = others().find(|(_, broker)| broker.grpc == core.grpc_address);
-        if let Some(other) = newly(&mut self.shares_address, other.map(|(id, _)| *id)) {
-            tracing::warn!(
-                other,
-                address = core.grpc_address,
-                "another broker tells clients the same address; set listen.grpc_advertise of each to one that leads to it alone"
-            );
-        }
+        let address = &core.grpc_address;
+        let other = others().find(|(_, broker)| broker.grpc == *address);
+        let text = other.map(|(other, _)| {
+            format!("broker {other} tells clients the same address, {address}; set listen.grpc_advertise of each to one that leads to it alone")
+        });
+        warnings.set(WarningSubject::GrpcAddress, text);
 
-        let address = &core.kafka_addresses.main;
-        let other = others().find(|(_, broker)| scope(&broker.kafka.main) > scope(address));
-        if let Some(other) = newly(&mut self.serves_kafka, other.map(|(id, _)| *id)) {
-            tracing::warn!(
-                other,
-                address,
-                "Kafka's clients of another broker can't reach this one, nor use the partitions that it leads; set listen.kafka to an address that they reach"
-            );
-        }
+        let own = scope(&core.kafka_addresses.main);
+        let other = others().find(|(_, broker)| scope(&broker.kafka.main) > own);
+        let text = other.map(|(other, _)| {
+            format!("Kafka's clients of broker {other} can't reach this one, nor use the partitions that it leads; set listen.kafka to an address that they reach")
+        });
+        warnings.set(WarningSubject::KafkaAddress, text);
     }
 
     fn look_for_inbound_streams(&mut self, core: &Core) {
@@ -73,12 +66,6 @@ impl Reach {
             tracing::warn!("{UNREACHED}");
         }
     }
-}
-
-/// Remembers a broker, and gives it if there was none before.
-fn newly(before: &mut Option<i32>, now: Option<i32>) -> Option<i32> {
-    let before = std::mem::replace(before, now);
-    now.filter(|_| before.is_none())
 }
 
 /// Who can connect to an address.

@@ -2286,6 +2286,12 @@ pub struct BrokerStatus {
     /// batch that one of them repeats is written again. 0 when that was more than ten minutes ago.
     #[prost(int64, tag = "10")]
     pub producers_forgotten: i64,
+    /// Why /readyz fails although it serves and is writable; empty if it does not.
+    #[prost(string, tag = "11")]
+    pub not_ready: ::prost::alloc::string::String,
+    /// What is amiss with its host, its addresses or its certificate, for people to read.
+    #[prost(string, repeated, tag = "12")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MovePartitionRequest {

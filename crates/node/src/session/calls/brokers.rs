@@ -85,6 +85,8 @@ pub(super) async fn cluster_info(
         damaged_groups: damaged.clone(),
         unreadable_group_partitions: groups.broken.clone(),
         producers_forgotten: forgotten as i64,
+        not_ready: core.not_ready_while_serving().unwrap_or_default(),
+        warnings: core.lifecycle.warnings.all(),
     });
     let health = health(core, &table);
     Ok(v1::ClusterInfoResponse {

@@ -1,0 +1,126 @@
+//! The broker's own certificate: loaded at the start, read again when its files change, and warned of before it expires.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
+use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
+use timberline_tls::{BrokerFiles, BrokerTls, ClientsShow};
+
+/// Between two looks whether the files have changed.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+const DAY_S: i64 = 86_400;
+
+/// The broker's certificate, if a listener needs it.
+pub(crate) fn load(
+    config: &BrokerConfig,
+    own_host: OwnHost,
+) -> Result<Option<Arc<BrokerTls>>, Error> {
+    let tls = &config.tls;
+    let uses = [tls.grpc, tls.kafka, tls.http, tls.peer];
+    let (Some(certificate), Some(key)) = (&tls.certificate_file.0, &tls.key_file.0) else {
+        return Ok(None);
+    };
+    if uses.iter().all(|one| *one == TlsUse::Off) {
+        return Ok(None);
+    }
+    let loaded = BrokerTls::load(BrokerFiles {
+        certificate: certificate.clone(),
+        key: key.clone(),
+        ca: tls.ca_file.0.clone(),
+        clients: match tls.client_certificates {
+            true => ClientsShow::Must,
+            false if config.access.mode != AccessMode::Off => ClientsShow::May,
+            false => ClientsShow::No,
+        },
+        hosts: hosts(config, own_host),
+    });
+    let loaded = loaded?;
+    if let Some(why) = loaded.objection() {
+        tracing::warn!(%why, "clients and other brokers may refuse this broker's certificate");
+    }
+    Ok(Some(Arc::new(loaded)))
+}
+
+/// By which names and addresses others reach this broker, as the configuration has them.
+fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
+    let listen = &config.listen;
+    let told = [
+        &listen.grpc_advertise,
+        &listen.http_advertise,
+        &listen.kafka_advertise,
+        &listen.kafka_external_advertise,
+        &listen.peer_advertise,
+    ];
+    let told = told.into_iter().filter_map(|told| {
+        let (host, _) = told.rsplit_once(':')?;
+        Some(host.trim_matches(['[', ']']).to_owned())
+    });
+    let mut hosts: Vec<String> = told.collect();
+    if listen.grpc_advertise.is_empty() && !listen.grpc.ip().is_unspecified() {
+        hosts.push(listen.grpc.ip().to_string());
+    }
+    hosts.extend(own_host.ip().map(|host| host.to_string()));
+    hosts.sort_unstable();
+    hosts.dedup();
+    hosts
+}
+
+/// Certificates are renewed while brokers run.
+pub(crate) async fn keep_reading(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>) {
+    let warnings = &lifecycle.warnings;
+    loop {
+        let valid = tls.validity_s();
+        let text = valid.and_then(|valid| expiry_warning(valid, now_ms() / 1000));
+        warnings.set(WarningSubject::CertificateExpiry, text);
+        tokio::time::sleep(LOOK_EVERY).await;
+        let reader = Arc::clone(&tls);
+        match tokio::task::spawn_blocking(move || reader.reload()).await {
+            Ok(Ok(true)) => {
+                tracing::info!("new certificates are used");
+                warnings.set(WarningSubject::CertificateFiles, None);
+            }
+            Ok(Ok(false)) => {}
+            Ok(Err(error)) => {
+                let text =
+                    format!("the new certificates can't be used; those before still are: {error}");
+                warnings.set(WarningSubject::CertificateFiles, Some(text));
+            }
+            Err(_) => return,
+        }
+    }
+}
+
+/// Begins when the alert does: with less than 14 days and less than a fifth of the lifetime left. The text changes once a day, and is logged
+/// as often.
+fn expiry_warning(valid_s: Range<i64>, now_s: i64) -> Option<String> {
+    let left_s = valid_s.end - now_s;
+    let within = match left_s.abs() / DAY_S {
+        0 => "a day".to_owned(),
+        days => format!("{} days", days + 1),
+    };
+    if left_s < 0 {
+        return Some(format!(
+            "this broker's certificate has expired, less than {within} ago: new connections fail until it is renewed"
+        ));
+    }
+    let is_soon = left_s < (14 * DAY_S).min((valid_s.end - valid_s.start) / 5);
+    is_soon.then(|| format!("this broker's certificate expires within {within}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expiry_is_told_when_a_renewal_is_overdue() {
+        let year = |day: i64| expiry_warning(0..365 * DAY_S, day * DAY_S + 1);
+        assert_eq!(year(350), None);
+        assert!(year(351).unwrap().ends_with("expires within 14 days"));
+        assert!(year(366).unwrap().contains("expired, less than 2 days ago"));
+        let day = |hour: i64| expiry_warning(0..DAY_S, hour * 3600);
+        assert_eq!(day(19), None);
+        assert!(day(20).unwrap().ends_with("expires within a day"));
+    }
+}

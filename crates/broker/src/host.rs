@@ -1,0 +1,62 @@
+//! The limits of the host that a broker runs on: bounds are fitted to them, and those that it will meet become warnings.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use timberline_node::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
+use timberline_node::{Lifecycle, WarningSubject, Warnings};
+use timberline_storage::disk::is_in_memory;
+
+/// How often it is tried whether the blocking pool takes work.
+const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
+
+/// Lowers bounds where a container has less memory than they allow for.
+pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
+    let Some(memory) = memory_limit() else { return };
+    for (key, value) in config.fit_into(memory) {
+        tracing::info!(key, %value, memory = %ByteSize(memory), "lowered, to fit into the memory of this container");
+    }
+    let text = (memory < MEMORY_MIN).then(|| {
+        let (memory, least) = (ByteSize(memory), ByteSize(MEMORY_MIN));
+        format!("this container has less memory than a broker is made for, {memory} instead of {least}: under load it may be killed")
+    });
+    warnings.set(WarningSubject::Memory, text);
+}
+
+/// Warns of the limits of this process.
+pub(crate) fn check_limits(warnings: &Warnings) {
+    let limit = |resource| getrlimit(resource).current.map(ByteSize);
+    let text = limit(Resource::As).map(|limit| {
+        format!("the address space is limited to {limit} (ulimit -v, LimitAS=): segments are copied instead of mapped. Limit memory by a control group instead")
+    });
+    warnings.set(WarningSubject::AddressSpace, text);
+    let text = limit(Resource::Fsize).map(|limit| {
+        format!("the size of files is limited to {limit} (ulimit -f, LimitFSIZE=): the system kills this broker when its journal or a segment grows beyond that")
+    });
+    warnings.set(WarningSubject::FileSize, text);
+}
+
+/// Warns if the data directory, which must exist, keeps nothing for good.
+pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
+    let dir = &config.storage.data_dir;
+    let text = is_in_memory(dir).then(|| {
+        let dir = dir.display();
+        format!(
+            "the data directory is in memory: all records in {dir} are lost when the machine stops"
+        )
+    });
+    warnings.set(WarningSubject::DataDir, text);
+}
+
+/// Warns while work for the blocking pool waits for a thread. Its jobs also make the pool start one when there is room again.
+pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
+    const SHORT: &str = "retention and reads from the disk wait for a thread; look at the limit of pids (TasksMax=, ulimit -u)";
+    loop {
+        let job = tokio::task::spawn_blocking(|| ());
+        tokio::time::sleep(LOOK_FOR_THREADS_EVERY).await;
+        let text = (!job.is_finished()).then(|| SHORT.to_owned());
+        lifecycle.warnings.set(WarningSubject::Threads, text);
+    }
+}

@@ -1,0 +1,240 @@
+//! `timberline cluster health`: troubles, which make a cluster unhealthy, and warnings, which do not.
+
+use clap::Args;
+use serde_json::{Value, json};
+use timberline_client::{BrokerStatus, ClusterHealth, ClusterStatus};
+
+use crate::connect::AdminArgs;
+use crate::failure::{Failure, cause_of};
+use crate::output::{facts, print};
+use crate::values::count;
+
+/// Whether all is well: leaders, replicas, racks; exit code 3 if not.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  timberline cluster health\n  timberline cluster health -o json"
+)]
+pub(super) struct HealthArgs {
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Damaged groups that are named in a line.
+const GROUPS_SHOWN: usize = 5;
+/// With less than this free a broker's disk is full.
+const FULL_BELOW_BYTES: i64 = 1 << 20;
+
+fn is_full(state: &BrokerStatus) -> bool {
+    state.disk_total_bytes > 0 && state.disk_free_bytes < FULL_BELOW_BYTES
+}
+
+/// How many brokers are so, and their ids.
+fn which(status: &ClusterStatus, is_so: impl Fn(&BrokerStatus) -> bool) -> (i32, String) {
+    let brokers = status.brokers.iter().filter(|state| is_so(state));
+    let ids: Vec<String> = brokers
+        .map(|state| state.broker.broker_id.to_string())
+        .collect();
+    (ids.len() as i32, ids.join(", "))
+}
+
+/// How many groups wait for a repair, and the first of them.
+fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
+    let groups = status.brokers.iter().flat_map(|one| &one.damaged_groups);
+    let mut groups: Vec<&str> = groups.map(String::as_str).collect();
+    groups.sort_unstable();
+    let mut names = groups
+        .iter()
+        .take(GROUPS_SHOWN)
+        .copied()
+        .collect::<Vec<_>>()
+        .join(", ");
+    if groups.len() > GROUPS_SHOWN {
+        names.push_str(", …");
+    }
+    (groups.len() as i32, names)
+}
+
+/// Producers that were forgotten lately because a partition remembers no more.
+fn forgotten_producers(status: &ClusterStatus) -> i32 {
+    let brokers = status.brokers.iter();
+    let forgotten: i64 = brokers.map(|one| one.producers_forgotten).sum();
+    i32::try_from(forgotten).unwrap_or(i32::MAX)
+}
+
+/// What is wrong, in words, the worst first.
+fn troubles(health: &ClusterHealth) -> Vec<String> {
+    let status = &health.status;
+    let mut troubles = Vec::new();
+    let mut add = |number: i32, one: &str, what: &str| {
+        if number > 0 {
+            troubles.push(format!("{} {what}", count(number, one)));
+        }
+    };
+    let brokers = || status.cluster.brokers.iter();
+    add(
+        i32::from(status.cluster.controller_id.is_none()),
+        "metadata group",
+        "without a leader",
+    );
+    add(status.leaderless, "partition", "without a leader");
+    let dead = brokers().filter(|broker| !broker.live).count();
+    add(dead as i32, "broker", "not connected");
+    let pairs = status.unconnected.iter();
+    let pairs: Vec<String> = pairs
+        .map(|(one, other)| format!("{one} and {other}"))
+        .collect();
+    let what = format!(
+        "of brokers that can't reach each other: {}",
+        pairs.join(", ")
+    );
+    add(pairs.len() as i32, "pair", &what);
+    let (readonly, ids) = which(status, |state| !state.writable);
+    let what = format!("without writes until a restart: {ids}");
+    add(readonly, "broker", &what);
+    // Without a controller none is ready.
+    if status.cluster.controller_id.is_some() {
+        for (id, why) in &health.not_ready {
+            add(1, "broker", &format!("not ready: {id}: {why}"));
+        }
+    }
+    let (full, ids) = which(status, is_full);
+    let what = format!("with a full disk, which refuse new records until there is space: {ids}");
+    add(full, "broker", &what);
+    add(
+        status
+            .brokers
+            .iter()
+            .map(|one| one.damaged_partitions)
+            .sum(),
+        "replica",
+        "with damaged or missing records",
+    );
+    let unreadable = status.brokers.iter();
+    let unreadable: Vec<i32> = unreadable
+        .flat_map(|one| one.unreadable_group_partitions.iter().copied())
+        .collect();
+    let what = "of the groups' topic that can't be read: their groups have no coordinator";
+    add(unreadable.len() as i32, "partition", what);
+    let (groups, names) = damaged_groups(status);
+    let what = format!("damaged and waiting for a repair: {names}");
+    add(groups, "consumer group", &what);
+    add(
+        forgotten_producers(status),
+        "producer",
+        "forgotten before `log.producer_expiry`: a batch that one of them repeats is written again",
+    );
+    add(
+        status.under_replicated,
+        "partition",
+        "with replicas that are not in sync",
+    );
+    add(
+        status.rack_violations,
+        "partition",
+        "whose spread over racks could be better",
+    );
+    add(
+        status.clocks_off.len() as i32,
+        "broker",
+        "whose clock is wrong",
+    );
+    troubles
+}
+
+/// What brokers warn of, and which of them this client does not reach, by the broker's id.
+fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
+    let silent = health.status.cluster.brokers.iter().filter_map(|broker| {
+        let (address, why) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
+        let text = format!("it runs, but is not reached from here at {address}, which it advertises: the partitions that it leads can't be used from here ({why})");
+        Some((broker.broker_id, text))
+    });
+    let mut warnings: Vec<_> = silent.collect();
+    for (id, texts) in &health.warnings {
+        warnings.extend(texts.iter().map(|text| (*id, text.clone())));
+    }
+    warnings
+}
+
+/// `cluster health -o json`.
+pub(crate) fn value(health: &ClusterHealth) -> Value {
+    let status = &health.status;
+    let troubles = troubles(health);
+    let warnings = warnings(health).into_iter();
+    let warnings = warnings.map(|(broker, text)| json!({"broker": broker, "text": text}));
+    let damaged = status.brokers.iter().flat_map(|one| &one.damaged_groups);
+    let damaged: Vec<&String> = damaged.collect();
+    json!({
+        "healthy": troubles.is_empty(),
+        "controller_id": status.cluster.controller_id,
+        "leaderless": status.leaderless,
+        "under_replicated": status.under_replicated,
+        "rack_violations": status.rack_violations,
+        "rack_loss_survivable": status.rack_loss_survivable,
+        "damaged_groups": damaged,
+        "producers_forgotten": forgotten_producers(status),
+        "unconnected": status.unconnected,
+        "troubles": troubles,
+        "warnings": warnings.collect::<Vec<_>>(),
+        "answered_by": health.answered_by,
+    })
+}
+
+pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
+    let health = args.common.admin().await?.cluster_health().await?;
+    let status = &health.status;
+    let troubles = troubles(&health);
+    print(args.common.output, &value(&health), || {
+        let survives = match status.rack_loss_survivable {
+            true => "every partition keeps a majority",
+            false => "some partitions lose their majority",
+        };
+        let answered_by = health.answered_by;
+        let mut text = facts(&[
+            (
+                "healthy",
+                if troubles.is_empty() { "yes" } else { "NO" }.to_owned(),
+            ),
+            ("loss of a rack", survives.to_owned()),
+            (
+                "as seen by",
+                answered_by.map_or("-".to_owned(), |id| format!("broker {id}")),
+            ),
+        ]);
+        for trouble in &troubles {
+            text.push_str(&format!("  {trouble}\n"));
+        }
+        for (id, warning) in warnings(&health) {
+            text.push_str(&format!("  warning: broker {id}: {warning}\n"));
+        }
+        text
+    })?;
+    match troubles.first() {
+        None => Ok(()),
+        Some(worst) => {
+            // What is cut off falls behind.
+            let is_alone = troubles.len() == 1 || !status.unconnected.is_empty();
+            let is_damaged = status.brokers.iter().any(|one| one.damaged_partitions > 0);
+            Err(Failure::unhealthy(worst.clone()).next(match is_alone {
+                true if !status.clocks_off.is_empty() => "See `timberline explain ClockOff`.",
+                true if is_damaged => "See `timberline explain Damaged`.",
+                true if damaged_groups(status).0 > 0 => {
+                    "See `timberline explain GroupsDamaged`."
+                }
+                true if forgotten_producers(status) > 0 => {
+                    "Spread them over more partitions, let each live longer, or shorten `log.producer_expiry`."
+                }
+                true if !status.unconnected.is_empty() => {
+                    "Everything goes on through the others. Look at the network between the two."
+                }
+                true if status.brokers.iter().any(is_full) => {
+                    "See `timberline explain DiskFillsSoon`."
+                }
+                _ if status.cluster.controller_id.is_none() => {
+                    "See `timberline cluster brokers` for those that are missing, and `timberline explain NoController`."
+                }
+                true if !health.not_ready.is_empty() => "Look into that broker's log.",
+                _ => "See `timberline partition list --troubled` and `timberline cluster brokers`.",
+            }))
+        }
+    }
+}

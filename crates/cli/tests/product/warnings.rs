@@ -1,0 +1,61 @@
+//! What leaves a cluster healthy and still needs an operator: commands name it, with the broker.
+
+use std::net::TcpListener;
+
+use crate::harness::{run, wait_for};
+use crate::trio::Trio;
+
+fn listen(key: &str, value: &str) -> [(String, String); 1] {
+    [(format!("TIMBERLINE_LISTEN__{key}"), value.to_owned())]
+}
+
+/// Waits until the cluster is healthy, and its warnings are about these brokers. Gives their texts.
+#[track_caller]
+fn warnings_of(trio: &Trio, brokers: &[i64]) -> String {
+    wait_for("the warnings", || {
+        let health = run(trio.command(&["cluster", "health", "-o", "json"]), b"");
+        let health = (health.code == 0).then(|| health.json())?;
+        // Those of the host, such as a temporary directory in memory, are on all brokers.
+        let mut warnings = health["warnings"].as_array().unwrap().clone();
+        warnings.retain(|one| one["text"].as_str().unwrap().contains("reach"));
+        let about = warnings.iter().map(|one| one["broker"].as_i64().unwrap());
+        let is_so = about.eq(brokers.iter().copied());
+        is_so.then(|| serde_json::to_string(&warnings).unwrap())
+    })
+}
+
+#[test]
+fn a_broker_without_a_kafka_listener_is_named_until_it_has_one() {
+    let mut trio = Trio::start(&[]);
+    warnings_of(&trio, &[]);
+    trio.kill(2);
+    trio.restart(2, &listen("KAFKA", "none"));
+    assert!(warnings_of(&trio, &[2]).contains("set listen.kafka"));
+    let health = run(trio.command(&["cluster", "health"]), b"");
+    let line = "warning: broker 2: Kafka's clients of broker";
+    assert!(health.out.contains(line), "{}", health.out);
+    trio.kill(2);
+    trio.restart(2, &[]);
+    warnings_of(&trio, &[]);
+}
+
+#[test]
+fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
+    let mut trio = Trio::start(&[]);
+    warnings_of(&trio, &[]);
+    let create = ["topic", "create", "t", "--partitions=3"];
+    let create = [create.as_slice(), &["--replication-factor=1"]].concat();
+    run(trio.command(&create), b"").ok();
+    // It takes connections and answers nothing.
+    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = mute.local_addr().unwrap().to_string();
+    trio.kill(3);
+    trio.restart(3, &listen("GRPC_ADVERTISE", &address));
+    assert!(warnings_of(&trio, &[3]).contains(&address));
+
+    let described = run(trio.command(&["topic", "describe", "t"]), b"").ok();
+    let line = "Broker 3 did not answer";
+    assert!(described.out.contains(line), "{}", described.out);
+    let read = run(trio.command(&["consume", "t", "--timeout=4s"]), b"");
+    read.fails(4, &["waiting: ", &address, "UNREACHABLE"]);
+}
