@@ -262,7 +262,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         }
         let key = self.next_key;
         self.next_key += 1;
-        if reader.follows() && self.look.is_none() {
+        if reader.needs_looks() && self.look.is_none() {
             self.look = Some(Box::pin(tokio::time::sleep(LOOK_EVERY)));
         }
         self.by_partition.insert(place, key);
@@ -351,6 +351,11 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                     return Some(assigned.data(batches));
                 }
                 Ok(Next::CaughtUp) => {
+                    if self.look.is_none() && assigned.reader.needs_looks() {
+                        self.look = Some(Box::pin(tokio::time::sleep(LOOK_EVERY)));
+                        // So that the timer is polled.
+                        context.waker().wake_by_ref();
+                    }
                     if let Some(response) = assigned.progress() {
                         return Some(response);
                     }
@@ -383,7 +388,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         let mut left = Vec::new();
         let mut any = false;
         for (&key, assigned) in &mut self.assigned {
-            if !assigned.reader.follows() {
+            if !assigned.reader.needs_looks() {
                 continue;
             }
             any = true;

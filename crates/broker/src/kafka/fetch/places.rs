@@ -389,7 +389,7 @@ impl FetchedPartition {
             // What was sent was not taken.
             reader.go_to(self.offset);
         }
-        if reader.follows() {
+        if reader.needs_looks() {
             reader.look(bell, key).map_err(|why| reader.refusal(why))?;
         }
         loop {

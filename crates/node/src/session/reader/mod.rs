@@ -255,9 +255,10 @@ impl Reader {
         std::mem::take(&mut self.aborted)
     }
 
-    /// Whether it may stay with a replica that does not lead, for as long as [`Reader::look`] says so.
-    pub fn follows(&self) -> bool {
-        self.following.is_some()
+    /// Whether it may stay only as long as [`Reader::look`] says so, and no bell tells when that ends: it follows any replica, or reads one
+    /// that takes no more writes while no other leader is known.
+    pub fn needs_looks(&self) -> bool {
+        self.following.is_some() || !self.leads()
     }
 
     /// One look at the partition: batches of about `max_bytes`, or a registration of `bell` for when there are some. The bell tells
@@ -409,14 +410,15 @@ impl Reader {
         self.end_confirmed = true;
     }
 
-    /// Looks whether a reader that follows may stay. True: there is more to read, and no bell rang for it.
+    /// Looks whether a reader that [needs looks](Reader::needs_looks) may stay. True: there is more to read, and no bell rang for it.
     ///
     /// # Errors
     /// As [`Reader::next`].
     pub fn look(&mut self, bell: &Arc<Signal>, key: u64) -> Result<bool, ApiError> {
         let offset = self.cursor.offset();
-        if let Some(following) = &mut self.following {
-            following.check(&self.core, &self.partition, offset)?;
+        match &mut self.following {
+            Some(following) => following.check(&self.core, &self.partition, offset)?,
+            None => self.core.check_readable(&self.partition)?,
         }
         // A snapshot that became the log rings nowhere.
         let missed = self.waiting && offset < self.end();
