@@ -39,11 +39,7 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
         _ if error.is_shortage() => {
             ApiError::new(Reason::Overloaded, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }
-        Error::Io { source, .. } if is_forbidden(source.kind()) => {
-            let message =
-                format!("{error}; the broker's user must own what is in its data directory");
-            ApiError::new(Reason::StoragePoisoned, message)
-        }
+        _ if is_forbidden(error) => disk_failed(error),
         Error::TooLarge { .. } => ApiError::new(Reason::RecordTooLarge, error.to_string()),
         _ => {
             tracing::error!(%error, "storage");
@@ -52,12 +48,19 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
     }
 }
 
+/// The answer where this broker's disk has failed, and another broker may succeed.
+pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
+    let message = match is_forbidden(error) {
+        true => format!("{error}; the broker's user must own what is in its data directory"),
+        false => error.to_string(),
+    };
+    ApiError::new(Reason::StoragePoisoned, message)
+}
+
 /// Files that belong to somebody else, or are on a file system that became read-only.
-fn is_forbidden(kind: ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
-    )
+fn is_forbidden(error: &timberline_storage::Error) -> bool {
+    let kinds = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
+    matches!(error, timberline_storage::Error::Io { source, .. } if kinds.contains(&source.kind()))
 }
 
 /// The answer while a leader hands over: the next one leads in a moment, and the client asks who that is.

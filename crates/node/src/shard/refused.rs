@@ -4,7 +4,7 @@ use timberline_consensus::Refused;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use timberline_replica::{Refusal, TransactionFault};
-use timberline_storage::SequenceCheck;
+use timberline_storage::{Error as StorageError, SequenceCheck};
 
 use crate::leadership::Cluster;
 use crate::partition::Partition;
@@ -20,6 +20,13 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
         Refusal::Record(error) => refusals::from_record(&error),
         Refusal::Group(Refused::NotLeader { .. }) => not_leader(Some(partition.lead())),
         Refusal::Group(Refused::HandingOver) => refusals::handing_over(),
+        // The disk's fault, not the batch's: the next leader takes it. A producer that is told to give up sends what is behind it under a
+        // new epoch, and so twice.
+        Refusal::Group(Refused::Storage(error @ StorageError::Io { .. }))
+            if !error.is_shortage() =>
+        {
+            refusals::disk_failed(&error)
+        }
         Refusal::Group(Refused::Storage(error)) => refusals::from_storage(&error),
         Refusal::Group(Refused::Membership(why)) => ApiError::new(Reason::Overloaded, why),
         Refusal::Group(Refused::Stopped(why)) | Refusal::Poisoned(why) => {

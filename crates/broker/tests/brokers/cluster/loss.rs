@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
+use timberline_storage::disk::fault::Fault;
+use uuid::Uuid;
 
 use crate::cluster::support::*;
 use crate::e2e::stall::Gate;
@@ -369,4 +371,34 @@ async fn a_controller_whose_syncs_hang_makes_the_changes_that_others_hand_on() {
     })
     .await;
     well.admin().create_topic(create("u", 1, 3)).await.unwrap();
+}
+
+/// As on a full copy-on-write file system, where a reservation promises nothing.
+#[tokio::test]
+async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
+    for fault in [Fault::WriteFull, Fault::WriteError] {
+        let cluster = Cluster::start(3).await;
+        let topic = cluster.topic("t", 1, 3).await;
+        let first = cluster.settled_leader("t", 0).await;
+        let mut producing = Producing::open(cluster.at(first).producer()).await;
+        producing.put(&topic, batch(&["a"], None)).await.ack();
+        let mut fetching = Fetching::open(cluster.at(first).consumer(), 0).await;
+        fetching.grant(1 << 20).await;
+        fetching.assign(&topic, 0, 0, 1).await;
+        assert_eq!(fetching.values(1).await, ["a"]);
+
+        let directory = Uuid::from_slice(&topic).unwrap().simple().to_string();
+        cluster.at(first).disk.inject(fault, &directory, 0);
+        let refused = producing.put(&topic, batch(&["b"], None)).await.error();
+        assert_eq!(refused.reason, Reason::StoragePoisoned.as_str());
+        // The reader was woken before the election, and might stay then.
+        let failure = loop {
+            match fetching.next().await {
+                fetch_response::Kind::Failure(failure) => break failure.error.unwrap(),
+                fetch_response::Kind::Progress(_) => {}
+                other => panic!("unexpected {other:?}"),
+            }
+        };
+        assert_eq!(failure.reason, Reason::NotLeader.as_str(), "{failure:?}");
+    }
 }
