@@ -186,7 +186,7 @@ impl Connection {
                 if is_silence(&error) && packets.change() && purpose == Use::Bulk {
                     tracing::warn!(
                         address = to,
-                        "entries did not come through to a broker; if large packets vanish on the way, small ones help, which are tried now"
+                        "entries did not come through to a broker, and a new connection is made: with smaller packets, in case that the network drops only large ones"
                     );
                 }
                 // Its streams hear of it.
