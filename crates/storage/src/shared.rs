@@ -165,6 +165,14 @@ impl Shared {
         }
     }
 
+    /// Free bytes of the data directory's file system, or of that of the segments if they are mounted from a fuller one; and which
+    /// directory that is.
+    pub(crate) fn least_free(&self) -> Option<(u64, PathBuf)> {
+        let free = |dir: PathBuf| Some((self.disk.free_bytes(&dir).ok()?, dir));
+        let dirs = [self.dir.clone(), self.logs_dir()];
+        dirs.into_iter().filter_map(free).min()
+    }
+
     /// Where segments lie: a directory for each topic.
     pub(crate) fn logs_dir(&self) -> PathBuf {
         self.dir.join("logs")

@@ -97,7 +97,7 @@ pub struct StoreStats {
     pub producers_dropped: u64,
     /// When the last of them was, ms since the epoch; `None`: there is none.
     pub producer_dropped_ms: Option<i64>,
-    /// Bytes free on the file system; `None` when it can't be asked.
+    /// Bytes free on the file system, or on that of the segments if it has fewer; `None` when it can't be asked.
     pub disk_free_bytes: Option<u64>,
     /// Size of the file system, bytes.
     pub disk_total_bytes: Option<u64>,
@@ -148,9 +148,8 @@ impl Store {
 
     /// Whether new records find no space, or hardly any: asks the file system.
     pub fn is_full(&self) -> bool {
-        let shared = self.shared();
-        let free = shared.disk.free_bytes(&shared.dir);
-        free.is_ok_and(|free| free < FULL_BELOW)
+        let free = self.shared().least_free();
+        free.is_some_and(|(free, _)| free < FULL_BELOW)
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
@@ -285,6 +284,7 @@ impl Store {
             pending_bytes += log.pending_bytes();
         }
         let journal = &self.inner.figures;
+        let (disk_free_bytes, fullest) = shared.least_free().unzip();
         StoreStats {
             log_bytes,
             segments,
@@ -302,8 +302,8 @@ impl Store {
             producers_dropped: shared.producers_dropped.load(Ordering::Relaxed),
             producer_dropped_ms: Some(shared.producer_dropped_ms.load(Ordering::Relaxed))
                 .filter(|at| *at > i64::MIN),
-            disk_free_bytes: shared.disk.free_bytes(&shared.dir).ok(),
-            disk_total_bytes: shared.disk.total_bytes(&shared.dir).ok(),
+            disk_free_bytes,
+            disk_total_bytes: fullest.and_then(|dir| shared.disk.total_bytes(&dir).ok()),
         }
     }
 }

@@ -146,7 +146,7 @@ metrics! {
         "Time of one sync: journal (every acknowledgement waits for one), direct, checkpoint, table.";
     WRITABLE: Gauge "timberline_writable" [] Broker ("1") "0 after a failed sync, until a restart; otherwise 1.";
     DISK_FREE: Gauge "timberline_disk_free_bytes" [] Broker ("1")
-        "Free space of the data directory's file system. Left out when the system does not say.";
+        "Free space of the data directory's file system, or of that of its segments if it has less. Left out when the system does not say.";
     DISK_SIZE: Gauge "timberline_disk_size_bytes" [] Broker ("1")
         "Size of the data directory's file system. Left out when the system does not say.";
     LOG_SIZE: Gauge "timberline_log_size_bytes" [] Broker ("1") "Bytes of all logs on disk.";

@@ -148,7 +148,7 @@ impl Output {
         let wanted = self.buffer.len() as u64 + self.log.config().segment_bytes.min(LEFT_FREE);
         if shared
             .disk
-            .free_bytes(&shared.dir)
+            .free_bytes(&shared.logs_dir())
             .is_ok_and(|free| free < wanted)
         {
             return Err(Error::StorageFull { wanted });

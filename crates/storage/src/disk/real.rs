@@ -227,7 +227,7 @@ impl RealFile {
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         if !self.direct_refused.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the file system has no direct reads (O_DIRECT): after a failed sync, recovery cannot tell what the device holds"
+                "the file system has no direct reads (O_DIRECT), or /proc is not mounted: after a failed sync, recovery cannot tell what the device holds"
             );
         }
         // Advice only: mapped and dirty pages stay.
@@ -280,7 +280,10 @@ impl DiskFile for RealFile {
 
     fn read_device_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         match self.read_direct(pos, buf) {
-            Err(e) if refuses_direct(&e) => self.read_dropping_cache(pos, buf),
+            // Not found: `/proc`, as in a chroot.
+            Err(e) if refuses_direct(&e) || e.kind() == ErrorKind::NotFound => {
+                self.read_dropping_cache(pos, buf)
+            }
             other => other,
         }
     }
