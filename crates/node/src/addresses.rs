@@ -15,6 +15,8 @@ const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Routes of an IPv4 host, as the kernel tells them: gateways are hexadecimal, in the order of the bytes.
 const ROUTES: &str = "/proc/net/route";
+/// Addresses of an IPv6 host, a line each: address, interface, length of the prefix, scope and flags, all hexadecimal.
+const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
 
 /// The host's address that others are told.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,7 +74,10 @@ impl OwnHost {
             }
         }
         match among(&seeds, listen.peer.port(), source_for) {
-            Some(host) => Ok(OwnHost(Some(host))),
+            Some(host) => {
+                let table = std::fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default();
+                Ok(OwnHost(Some(lasting(host, &table))))
+            }
             None => Err(ConfigError::Conflict {
                 key,
                 message: format!(
@@ -162,6 +167,30 @@ fn among(
     found
 }
 
+/// Instead of a temporary IPv6 address, which the host prefers for its calls and gives up within days, the one that stays in the same network.
+fn lasting(host: IpAddr, table: &str) -> IpAddr {
+    // From linux/if_addr.h.
+    const TEMPORARY: u128 = 0x01;
+    const DEPRECATED_OR_TENTATIVE: u128 = 0x20 | 0x40;
+    let IpAddr::V6(found) = host else { return host };
+    let found = found.to_bits();
+    let row = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let mut next = || u128::from_str_radix(fields.next()?, 16).ok();
+        let (address, _, _, _, flags) = (next()?, next()?, next()?, next()?, next()?);
+        Some((address, flags))
+    };
+    let rows = || table.lines().filter_map(row);
+    if !rows().any(|(address, flags)| address == found && flags & TEMPORARY != 0) {
+        return host;
+    }
+    // Temporary addresses are made in networks of 64 bits.
+    let mut same_network = rows().filter(|(address, _)| address >> 64 == found >> 64);
+    same_network
+        .find(|(_, flags)| flags & (TEMPORARY | DEPRECATED_OR_TENTATIVE) == 0)
+        .map_or(host, |(address, _)| Ipv6Addr::from_bits(address).into())
+}
+
 /// Whether an address is not this host's, for certain: a host that is short of descriptors can't tell.
 fn is_lost(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
@@ -238,6 +267,20 @@ mod tests {
         assert_eq!(as_reached("[::]:1", reached), "10.0.0.3:1");
         assert_eq!(as_reached("b1:1", reached), "b1:1");
         assert_eq!(as_reached("0.0.0.0:1", None), "0.0.0.0:1");
+    }
+
+    #[test]
+    fn a_temporary_address_gives_way_to_the_lasting_one_of_its_network() {
+        let table = "\
+            fd000000000000010000000000000005 02 40 00 80 eth0\n\
+            fd00000000000000aaaa000000000001 02 40 00 01 eth0\n\
+            fd000000000000000000000000000004 02 40 00 20 eth0\n\
+            fd000000000000000000000000000005 02 40 00 00 eth0\n\
+            fd000000000000000000000000000006 02 40 00 80 eth0\n";
+        let told = |host: &str| lasting(host.parse().unwrap(), table).to_string();
+        assert_eq!(told("fd00::aaaa:0:0:1"), "fd00::5");
+        assert_eq!(told("fd00::6"), "fd00::6");
+        assert_eq!(told("10.0.0.1"), "10.0.0.1");
     }
 
     #[test]
