@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState};
+use timberline_storage::Error;
 
 use super::{Group, Output};
 use crate::bugs::Bug;
@@ -30,6 +31,8 @@ const TOGETHER_BYTES: u64 = 64 << 10;
 const LITTLE_BYTES: u64 = 32 << 10;
 /// Payload that goes along with a probe: a new leader's first entry, or little more.
 const PROBE_BYTES: usize = 1 << 10;
+/// A leader stops when it could not read entries that wait for a majority so many times, once for each beat: a few seconds.
+const FAILED_READS_MAX: u32 = 100;
 /// Bytes of a frame beside its payload.
 const FRAME_BYTES: u64 = 64;
 
@@ -47,6 +50,8 @@ pub(super) struct Flow {
     asks: bool,
     /// A read of the disk is waited for, or the next beat after one that failed.
     held: bool,
+    /// Reads of its next entries that have failed in a row.
+    failed_reads: u32,
 }
 
 impl Flow {
@@ -55,6 +60,7 @@ impl Flow {
     }
 
     fn sent(&mut self, last: u64, bytes: u64) {
+        self.failed_reads = 0;
         self.bytes += bytes;
         match self.unanswered.back_mut() {
             Some((end, together)) if *together + bytes <= TOGETHER_BYTES => {
@@ -145,12 +151,27 @@ impl<S: LogStore> Group<S> {
         match self.log().frames(next, last, max_bytes) {
             Ok(Frames::Ready(frames)) => return self.entries(to, next, frames),
             Ok(Frames::Cold(cold)) => out.cold.push((to, cold)),
-            Err(error) => {
-                tracing::error!(node = self.options.node, to, %error, "entries can't be read");
-            }
+            Err(error) => self.read_failed(to, next, &error, out),
         }
         self.flows.entry(to).or_default().held = true;
         None
+    }
+
+    /// A leader that can't send what is not committed acknowledges nothing, while its beats keep the others from electing another one.
+    fn read_failed(&mut self, to: NodeId, next: u64, error: &Error, out: &mut Output) {
+        let flow = self.flows.entry(to).or_default();
+        flow.failed_reads = flow.failed_reads.saturating_add(1);
+        let times = flow.failed_reads;
+        if times.is_power_of_two() {
+            tracing::error!(node = self.options.node, to, times, %error, "entries can't be read");
+        }
+        let blocks_commits = next > self.raw.raft.raft_log.committed;
+        if times >= FAILED_READS_MAX && blocks_commits && !error.is_shortage() {
+            self.stop(format!(
+                "its entries can't be read for the followers: {error}"
+            ));
+            out.due = true;
+        }
     }
 
     /// All entries that a follower lacks, if they are so little that they may go beside what waits for a slow connection.
