@@ -177,7 +177,7 @@ pub trait DiskFile: Send + Sync + Debug {
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
 
     /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath. `OutOfMemory` where the
-    /// address space is limited.
+    /// address space is limited, `Unsupported` where the file system has no maps.
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>>;
 }
 

@@ -4,6 +4,7 @@
 //! wrote or verified; what is cut off is not overwritten (by a footer) while slices of it may live; the file's handle and map are opened when needed and given up under pressure, but never while
 //! bytes of it are unsynced (an error of the write-back would be lost with the handle).
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -437,7 +438,12 @@ impl Segment {
             }
             None => {
                 let map = match handle.file.map(self.map_len.load(Ordering::Acquire)) {
-                    Err(error) if error.kind() == std::io::ErrorKind::OutOfMemory => {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::OutOfMemory | ErrorKind::Unsupported
+                        ) =>
+                    {
                         return self.copy(&*handle.file, from, len);
                     }
                     mapped => mapped.map_err(Error::io(format!("mapping {}", self.name())))?,
@@ -452,7 +458,7 @@ impl Segment {
         Ok(map.bytes(from, len))
     }
 
-    /// [`Segment::slice`] where there is no room for a map. Short if a cut comes in between.
+    /// [`Segment::slice`] where no map can be made. Short if a cut comes in between.
     fn copy(&self, file: &dyn DiskFile, from: u64, len: usize) -> Result<Bytes> {
         let mut bytes = vec![0; len];
         let read = file.read_at(from, &mut bytes);

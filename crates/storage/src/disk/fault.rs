@@ -166,6 +166,11 @@ impl FaultDisk {
         Ok(())
     }
 
+    /// Every new map fails with this error; `None`: none does.
+    pub fn fail_maps(&self, kind: Option<io::ErrorKind>) {
+        self.world.lock().map_error = kind;
+    }
+
     /// Limits the disk's size; `None` takes the limit away. What is allocated beyond stays.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.world.lock().capacity = bytes;
@@ -424,6 +429,7 @@ impl DiskFile for FaultFile {
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>> {
         self.handle.with(|world, ino| {
             usize::try_from(len).map_err(|_| ErrorKind::InvalidInput)?;
+            world.map_error.map_or(Ok(()), Err)?;
             world.tree.opened(ino);
             Ok(())
         })?;

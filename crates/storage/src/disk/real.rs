@@ -348,7 +348,14 @@ impl DiskFile for RealFile {
         if getrlimit(Resource::As).current.is_some() {
             return Err(ErrorKind::OutOfMemory.into());
         }
-        Ok(Arc::new(Mapping::new(&self.file, len)?))
+        match Mapping::new(&self.file, len) {
+            Ok(mapping) => Ok(Arc::new(mapping)),
+            // As FUSE answers without its page cache.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {
+                Err(ErrorKind::Unsupported.into())
+            }
+            Err(error) => Err(error),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Disks, brokers and racks that are lost, and what goes on without them.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use timberline_proto::error::Reason;
@@ -400,5 +401,31 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
             }
         };
         assert_eq!(failure.reason, Reason::NotLeader.as_str(), "{failure:?}");
+    }
+}
+
+/// Without maps it copies. After any other error it can't send its entries, and must not keep the lead with its beats.
+#[tokio::test]
+async fn all_partitions_take_records_while_one_broker_can_map_no_segment() {
+    for (kind, leads_on) in [(ErrorKind::Unsupported, true), (ErrorKind::Other, false)] {
+        let cluster = Cluster::start(3).await;
+        cluster.at(2).disk.fail_maps(Some(kind));
+        let mut admin = cluster.at(1).admin();
+        admin.create_topic(create("t", 3, 3)).await.unwrap();
+        for number in 0..3 {
+            until("a record is taken", async || {
+                let request = once("t", number, "x", None);
+                put(cluster.at(1).channel(), request).await.ok()
+            })
+            .await;
+        }
+        until("it leads one partition, or none", async || {
+            let mut leads = false;
+            for number in 0..3 {
+                leads |= cluster.leader("t", number).await.leader_id == Some(2);
+            }
+            (leads == leads_on).then_some(())
+        })
+        .await;
     }
 }

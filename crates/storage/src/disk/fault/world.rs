@@ -116,6 +116,7 @@ pub(super) struct World {
     next_lock: u64,
     planned: Vec<Planned>,
     pub(super) capacity: Option<u64>,
+    pub(super) map_error: Option<ErrorKind>,
     pub(super) stats: DiskStats,
 }
 
@@ -132,6 +133,7 @@ impl World {
             next_lock: 0,
             planned: Vec::new(),
             capacity: None,
+            map_error: None,
             stats: DiskStats::default(),
         }
     }
