@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - `lane`: bounded queues that the streams pull from. `room`: how much of entries waits there. `link`: dials, and knows whether the other is there.
-//! - `hello`, `sessions`: who may speak. `server`: listens. `convert`: the wire's form of envelopes. `lengths`: damage that no checksum shows.
+//! - `hello`, `sessions`, `cluster_id`: who may speak. `server`: listens. `convert`: the wire's form of envelopes. `lengths`: damage that no checksum shows.
 //! - `connection`: one HTTP/2 connection. `turning`: which shards are alive. `limits`: every bound. `stats`: counts.
 //!
 //! **Invariants.** Nothing that is prompt waits for entries or a disk: it has a connection of its own. Within a lane and a
@@ -19,6 +19,7 @@
 //! What it is not: it knows no group and no metadata. Who may join, and what a message means, is the [`PeerHandler`]'s.
 
 mod ask;
+mod cluster_id;
 mod connection;
 mod convert;
 mod handler;
@@ -439,7 +440,7 @@ impl Peers {
             address,
             JOIN_TIMEOUT,
             (None, self.tls()),
-            async |mut client| client.join(request).await,
+            async |mut client| client.join(self.within_cluster(request)).await,
         )
         .await
     }
@@ -458,7 +459,7 @@ impl Peers {
         let ready = link.bulk.connection.lock().clone();
         let way = (ready, self.tls());
         call(&link.address, timeout, way, async |mut client| {
-            client.forward(request).await
+            client.forward(self.within_cluster(request)).await
         })
         .await
     }

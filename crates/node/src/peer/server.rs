@@ -303,14 +303,22 @@ impl PeerCallService for Service {
         &self,
         request: Request<pb::ForwardRequest>,
     ) -> Result<Response<pb::ForwardResponse>, Status> {
-        answer(self.handler.forward(request.into_inner()).await)
+        let request = self
+            .peers
+            .check_cluster(request)
+            .map_err(|error| error.to_status())?;
+        answer(self.handler.forward(request).await)
     }
 
     async fn join(
         &self,
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
-        answer(self.handler.join(request.into_inner()).await)
+        let request = self
+            .peers
+            .check_cluster(request)
+            .map_err(|error| error.to_status())?;
+        answer(self.handler.join(request).await)
     }
 
     async fn snapshot(

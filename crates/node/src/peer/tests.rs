@@ -328,3 +328,16 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
     assert_eq!(a.peers.versions(), versions(newest, newest));
     assert_eq!(b.peers.versions(), versions(newest, newest));
 }
+
+#[test]
+fn a_broker_of_another_cluster_at_a_known_address_takes_no_calls() {
+    let (a, b) = pair();
+    b.peers.set_cluster("another");
+    let request = super::ask::question("echo", bytes::Bytes::new());
+    let forwarded = a.block_on(a.peers.forward(2, request, Duration::from_secs(10)));
+    let joined = a.block_on(a.peers.join(&b.address, pb::JoinRequest::default()));
+    for refused in [forwarded.unwrap_err(), joined.unwrap_err()] {
+        assert_eq!(refused.reason, Some(Reason::PeerUnreachable));
+        assert!(refused.message.contains("another cluster"), "{refused}");
+    }
+}
