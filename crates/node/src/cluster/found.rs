@@ -97,6 +97,7 @@ pub(crate) async fn find(
             for answer in &known {
                 note(node, answer);
             }
+            warn_of_shared_names(seeds).await;
             node.set_found(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
                 founding: entry.encode(),
@@ -145,6 +146,22 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
             "damage hides of which cluster the data directories of these seeds are, and a new one is not founded beside them: {had_one}"
         )
     })
+}
+
+/// A name that stands for several brokers, as that of a headless service does, counts as one seed: the broker that answers first.
+async fn warn_of_shared_names(seeds: &[String]) {
+    let [seed] = seeds else { return };
+    let found = tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(seed.as_str())).await;
+    let Ok(Ok(found)) = found else { return };
+    let addresses: BTreeSet<_> = found.filter(|one| !one.ip().is_loopback()).collect();
+    let ipv4 = addresses.iter().filter(|one| one.is_ipv4()).count();
+    if ipv4.max(addresses.len() - ipv4) > 1 {
+        tracing::warn!(
+            seed,
+            ?addresses,
+            "this broker founds a cluster by itself, although its only seed has several addresses. If those are other brokers, name each as a seed, and start all with empty data directories"
+        );
+    }
 }
 
 /// Two seeds that tell the same address: neither would reach the other.
