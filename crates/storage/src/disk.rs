@@ -16,6 +16,7 @@
 //! adds it). All calls block; run them where blocking is allowed.
 
 pub mod fault;
+mod quota;
 mod real;
 #[cfg(test)]
 mod tests;

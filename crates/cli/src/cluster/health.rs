@@ -97,7 +97,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
             add(1, "broker", &format!("not ready: {id}: {why}"));
         }
     }
-    let (full, ids) = which(status, is_full);
+    let (full, ids) = which(status, |state| state.writable && is_full(state));
     let what = format!("with a full disk, which refuse new records until there is space: {ids}");
     add(full, "broker", &what);
     add(

@@ -16,6 +16,7 @@ use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxF
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
+use super::quota::Quota;
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
 use crate::system::mapping::{self, Mapping};
 
@@ -30,10 +31,11 @@ const FILE_MODE: u32 = 0o640;
 /// As [`FILE_MODE`], for directories.
 const DIR_MODE: u32 = 0o750;
 
-/// The operating system's disk. Clones share the note that direct reads were refused.
+/// The operating system's disk. Clones share the notes that direct reads were refused, and that a quota was met.
 #[derive(Clone, Debug, Default)]
 pub struct RealDisk {
     direct_refused: Arc<AtomicBool>,
+    quota: Arc<Quota>,
 }
 
 impl RealDisk {
@@ -61,13 +63,16 @@ impl Disk for RealDisk {
             OpenMode::CreateOrOpen => options.write(true).create(true),
             OpenMode::ReadOnly => &mut options,
         };
-        let file = options.open(path)?;
+        let file = options
+            .open(path)
+            .map_err(|error| self.quota.as_full(error))?;
         if mode == OpenMode::ReadOnly && file.metadata()?.is_dir() {
             return Err(Errno::ISDIR.into());
         }
         Ok(Arc::new(RealFile {
             file,
             direct_refused: Arc::clone(&self.direct_refused),
+            quota: Arc::clone(&self.quota),
         }))
     }
 
@@ -84,7 +89,7 @@ impl Disk for RealDisk {
             Err(e) if e.kind() == ErrorKind::AlreadyExists && fs::metadata(path)?.is_dir() => {
                 Ok(())
             }
-            other => other,
+            other => other.map_err(|error| self.quota.as_full(error)),
         }
     }
 
@@ -147,7 +152,7 @@ impl Disk for RealDisk {
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         // No segment can be made without an inode. File systems that have no number of them say 0 of 0.
-        match stat.f_files > 0 && stat.f_favail == 0 {
+        match stat.f_files > 0 && stat.f_favail == 0 || self.quota.was_met_lately() {
             true => Ok(0),
             false => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
         }
@@ -173,6 +178,7 @@ pub fn is_in_memory(path: &Path) -> bool {
 struct RealFile {
     file: File,
     direct_refused: Arc<AtomicBool>,
+    quota: Arc<Quota>,
 }
 
 impl RealFile {
@@ -329,7 +335,7 @@ impl DiskFile for RealFile {
             let flags = FallocateFlags::empty();
             Ok(rustix::fs::fallocate(&self.file, flags, from, to - from)?)
         });
-        if let Err(error) = reserved {
+        if let Err(error) = reserved.map_err(|error| self.quota.as_full(error)) {
             // ext4 keeps, and shows as length, what it found before space ran out: give it back.
             if error.kind() == ErrorKind::StorageFull && self.len()? > before {
                 self.set_len(before)?;
