@@ -97,7 +97,9 @@ pub(crate) async fn find(
             for answer in &known {
                 note(node, answer);
             }
-            warn_of_shared_names(seeds).await;
+            if entry.result.voters.len() == 1 {
+                warn_of_founding_alone(seeds).await;
+            }
             node.set_found(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
                 founding: entry.encode(),
@@ -148,9 +150,16 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     })
 }
 
-/// A name that stands for several brokers, as that of a headless service does, counts as one seed: the broker that answers first.
-async fn warn_of_shared_names(seeds: &[String]) {
-    let [seed] = seeds else { return };
+/// A name counts as the broker that answers first. That may be this one by mistake: where the name stands for several brokers, as that of
+/// a headless service does, or has an address that every host has, such as that of Docker's bridge.
+async fn warn_of_founding_alone(seeds: &[String]) {
+    let [seed] = seeds else {
+        tracing::warn!(
+            ?seeds,
+            "this broker founds a cluster by itself, because all seeds lead to it. If they are meant to be other brokers, take this host's addresses out of their names, and start all with empty data directories"
+        );
+        return;
+    };
     let found = tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(seed.as_str())).await;
     let Ok(Ok(found)) = found else { return };
     let addresses: BTreeSet<_> = found.filter(|one| !one.ip().is_loopback()).collect();
