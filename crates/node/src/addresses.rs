@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use timberline_tls::source_for;
+
 use crate::config::{BrokerConfig, ConfigError};
 
 /// How long the seeds' names may take to be looked up.
@@ -70,7 +72,11 @@ impl OwnHost {
         for seed in &config.cluster.seeds.0 {
             let found = tokio::net::lookup_host(seed.as_str());
             if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_WITHIN, found).await {
-                seeds.extend(found.filter(|one| one.is_ipv4() || address.is_ipv6()));
+                seeds.push(
+                    found
+                        .filter(|one| one.is_ipv4() || address.is_ipv6())
+                        .collect(),
+                );
             }
         }
         match among(&seeds, listen.peer.port(), source_for) {
@@ -147,24 +153,37 @@ pub(crate) fn as_reached(told: &str, reached: Option<IpAddr>) -> String {
 }
 
 /// The address of this host: a seed that is itself, at its port, or else that from which seeds are reached, in the best case others'.
+/// `seeds` has the addresses of each one's name.
 fn among(
-    seeds: &[SocketAddr],
+    seeds: &[Vec<SocketAddr>],
     port: u16,
     source_for: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Option<IpAddr> {
-    let mut found = None;
-    for seed in seeds {
-        let Some(source) = source_for(*seed) else {
-            continue;
-        };
-        if source == seed.ip() && seed.port() == port {
-            return Some(source);
+    let (mut own, mut sources) = (Vec::new(), Vec::new());
+    for addresses in seeds {
+        let routed = addresses
+            .iter()
+            .filter_map(|to| Some((*to, source_for(*to)?)));
+        let (here, elsewhere): (Vec<_>, Vec<_>) = routed.partition(|(to, from)| to.ip() == *from);
+        // A name with addresses of other hosts may have one that every host has, such as that of Docker's bridge.
+        if elsewhere.is_empty() {
+            own.extend(
+                here.iter()
+                    .filter(|(to, _)| to.port() == port)
+                    .map(|(_, from)| *from),
+            );
+            sources.extend(here.iter().map(|(_, from)| (false, *from)));
         }
-        if found.is_none_or(|found: IpAddr| found.is_loopback()) {
-            found = Some(source);
-        }
+        sources.extend(elsewhere.iter().map(|(_, from)| (true, *from)));
     }
-    found
+    let reaches_others = own.iter().find(|own| sources.contains(&(true, **own)));
+    let best_source = || {
+        let best = sources
+            .iter()
+            .min_by_key(|(to_other, from)| (from.is_loopback(), !to_other));
+        best.map(|(_, from)| from)
+    };
+    reaches_others.or(own.first()).or_else(best_source).copied()
 }
 
 /// Instead of a temporary IPv6 address, which the host prefers for its calls and gives up within days, the one that stays in the same network.
@@ -196,18 +215,6 @@ fn is_lost(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-/// From which address of this host another one is reached. Nothing is sent.
-fn source_for(to: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match to {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(to).ok()?;
-    let source = socket.local_addr().ok()?.ip();
-    (!source.is_unspecified()).then_some(source)
-}
-
 /// The address by which a client has come; `None` when it came through the gateway, as through a published port of a container: it does
 /// not know that address.
 pub(crate) fn reached_by(peer: SocketAddr, local: SocketAddr) -> Option<IpAddr> {
@@ -235,7 +242,7 @@ mod tests {
     #[test]
     fn the_seed_at_an_address_and_port_of_its_own_is_the_broker() {
         let seeds = ["10.0.0.1:7072", "10.0.0.2:7072", "10.0.0.2:7172"];
-        let seeds = seeds.map(|seed| seed.parse().unwrap());
+        let seeds = seeds.map(|seed| vec![seed.parse().unwrap()]);
         let own: IpAddr = "10.0.0.2".parse().unwrap();
         // It has another address, from which the first seed is reached.
         let source = |to: SocketAddr| match to.ip() == own {
@@ -245,8 +252,23 @@ mod tests {
         assert_eq!(among(&seeds, 7172, source), Some(own));
         // It is no seed.
         let source = |_| Some("10.0.0.9".parse().unwrap());
-        assert_eq!(among(&seeds, 7072, source), source(seeds[0]));
+        assert_eq!(among(&seeds, 7072, source), source(seeds[0][0]));
         assert_eq!(among(&seeds, 7072, |_| None), None);
+    }
+
+    #[test]
+    fn an_address_that_every_host_has_is_not_told() {
+        let name = |host: u8| {
+            let addresses = [[172, 17, 0, 1], [10, 0, 0, host]];
+            addresses.map(|ip| SocketAddr::from((ip, 7072))).to_vec()
+        };
+        let bridge = name(0)[0].ip();
+        // The second seed, and a broker that is none.
+        for host in [2, 4] {
+            let own = name(host)[1].ip();
+            let source = |to: SocketAddr| Some(if to.ip() == bridge { bridge } else { own });
+            assert_eq!(among(&[1, 2, 3].map(name), 7072, source), Some(own));
+        }
     }
 
     #[test]

@@ -388,8 +388,11 @@ impl PeerHandler for Reception {
             // It is about the time: the answer must not be late.
             None => None,
         };
-        self.identity.reached_as(request.seed);
         let asker = request.asker.as_ref();
+        // Its own question may have come here only because the seed is down.
+        if asker.is_none_or(|asker| asker.directory_id != self.identity.identity().directory_id) {
+            self.identity.reached_as(request.seed);
+        }
         let asker = asker.and_then(|asker| Uuid::from_slice(&asker.directory_id).ok());
         let found = self.identity.found();
         let peers = self.cluster.brokers();

@@ -2,10 +2,13 @@
 //!
 //! A name may have an address that nobody answers at, such as an IPv6 one on a network without a way for it. The next one is tried beside it
 //! soon (RFC 8305). While names can't be resolved, the addresses count that a name had last.
+//!
+//! This host's own addresses come last: a name that has others too may be another host's, with an address that every host has, such as that
+//! of Docker's bridge.
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -27,21 +30,45 @@ static KNOWN: LazyLock<Mutex<HashMap<String, Vec<SocketAddr>>>> = LazyLock::new(
 /// # Errors
 /// It can't be resolved, or the last of its addresses can't be reached.
 pub async fn dial(address: &str) -> io::Result<TcpStream> {
-    dial_prepared(address, |_| Ok(())).await
+    dial_prepared(address, None, |_| Ok(())).await
 }
 
-/// As [`dial`], with something done to each socket before it connects.
+/// As [`dial`], with something done to each socket before it connects. `own` is where the caller listens, if it wants to reach another:
+/// of several addresses, those that lead there are left out.
 ///
 /// # Errors
 /// As [`dial`], and those of `prepare`.
 pub async fn dial_prepared(
     address: &str,
+    own: Option<SocketAddr>,
     prepare: impl Fn(&TcpSocket) -> io::Result<()>,
 ) -> io::Result<TcpStream> {
-    first_of(resolve(address).await?, prepare).await
+    let addresses = ordered(resolve(address).await?, own, is_this_host);
+    first_of(addresses, prepare).await
 }
 
-async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+/// From which address of this host another one is reached. Nothing is sent.
+pub fn source_for(to: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match to {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(to).ok()?;
+    let source = socket.local_addr().ok()?.ip();
+    (!source.is_unspecified()).then_some(source)
+}
+
+/// Whether an address is one of this host's.
+pub fn is_this_host(address: SocketAddr) -> bool {
+    address.ip().is_loopback() || source_for(address) == Some(address.ip())
+}
+
+/// The addresses of HOST:PORT, or those that it had last.
+///
+/// # Errors
+/// It can't be resolved, and never was.
+pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
@@ -79,7 +106,7 @@ async fn first_of(
         prepare(&socket)?;
         socket.connect(address).await
     };
-    let mut untried = in_turn(addresses).into_iter();
+    let mut untried = addresses.into_iter();
     let mut under_way = FuturesUnordered::new();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
@@ -101,6 +128,23 @@ async fn first_of(
     }
 }
 
+/// The addresses that are tried, in their order.
+fn ordered(
+    addresses: Vec<SocketAddr>,
+    own: Option<SocketAddr>,
+    is_this_host: impl Fn(SocketAddr) -> bool,
+) -> Vec<SocketAddr> {
+    if addresses.len() < 2 {
+        return addresses;
+    }
+    let (mut here, elsewhere): (Vec<_>, Vec<_>) =
+        addresses.into_iter().partition(|one| is_this_host(*one));
+    if let Some(own) = own.filter(|_| !elsewhere.is_empty()) {
+        here.retain(|one| *one != own && !(own.ip().is_unspecified() && one.port() == own.port()));
+    }
+    [in_turn(elsewhere), in_turn(here)].concat()
+}
+
 /// The addresses of both versions of IP in turn, as far as there are some, in their order.
 fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let is_first = addresses.first().map(SocketAddr::is_ipv6);
@@ -118,8 +162,6 @@ fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use tokio::net::TcpListener;
 
     use super::*;
@@ -168,6 +210,20 @@ mod tests {
         let address = "127.0.0.1:7".parse().unwrap();
         KNOWN.lock().insert(name.clone(), vec![address]);
         assert_eq!(resolve(name).await.unwrap(), [address]);
+    }
+
+    #[test]
+    fn this_host_comes_last_and_the_caller_itself_not_at_all() {
+        let [bridge, other, any, beside] = ["172.17.0.1:1", "10.0.0.2:1", "0.0.0.0:1", "0.0.0.0:2"]
+            .map(|address| address.parse::<SocketAddr>().unwrap());
+        let tried = |own| ordered(vec![bridge, other], own, |one| one == bridge);
+        assert_eq!(tried(None), [other, bridge]);
+        assert_eq!(tried(Some(any)), [other]);
+        assert_eq!(tried(Some(bridge)), [other]);
+        assert_eq!(tried(Some(beside)), [other, bridge]);
+        // Whoever reaches only itself is told so by the answer.
+        let own = ordered(vec![bridge, other], Some(any), |_| true);
+        assert_eq!(own, [bridge, other]);
     }
 
     #[test]

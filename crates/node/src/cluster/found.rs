@@ -15,6 +15,7 @@ use timberline_proto::internal as pb;
 use uuid::Uuid;
 
 use super::identity::{Identity, OwnCluster, Past};
+use super::seeds::ambiguity;
 use crate::Error;
 use crate::partition::{cluster_id, metadata_node};
 use crate::peer::{PeerInfo, Peers};
@@ -68,6 +69,7 @@ pub(crate) async fn find(
     for round in 0usize.. {
         let answers = ask(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
+        let own = leading_here(&answers, seeds, &me);
         let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
             match enter(node, peers, &answers, seeds, founded, directory).await {
                 Ok(Some(begin)) => {
@@ -93,12 +95,17 @@ pub(crate) async fn find(
             why
         } else if let Some(why) = shared_address(&known) {
             why
+        } else if let Some(why) = ambiguity(seeds, &own, &me.peer_address).await {
+            why
         } else if let Some(entry) = agree(&known, &me)? {
             for answer in &known {
                 note(node, answer);
             }
-            if entry.result.voters.len() == 1 {
-                warn_of_founding_alone(seeds).await;
+            if entry.result.voters.len() == 1 && seeds.len() > 1 {
+                tracing::warn!(
+                    ?seeds,
+                    "this broker founds a cluster by itself, because all seeds lead to it. If they are meant to be other brokers, correct their names, and start all with empty data directories"
+                );
             }
             node.set_found(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
@@ -150,27 +157,21 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     })
 }
 
-/// A name counts as the broker that answers first. That may be this one by mistake: where the name stands for several brokers, as that of
-/// a headless service does, or has an address that every host has, such as that of Docker's bridge.
-async fn warn_of_founding_alone(seeds: &[String]) {
-    let [seed] = seeds else {
-        tracing::warn!(
-            ?seeds,
-            "this broker founds a cluster by itself, because all seeds lead to it. If they are meant to be other brokers, take this host's addresses out of their names, and start all with empty data directories"
-        );
-        return;
+/// The seeds under whose names this broker has answered.
+fn leading_here<'a>(
+    answers: &[Option<pb::StatusResponse>],
+    seeds: &'a [String],
+    me: &pb::PeerIdentity,
+) -> Vec<&'a str> {
+    let is_own = |answer: &Option<pb::StatusResponse>| {
+        let answerer = answer.as_ref().and_then(|answer| answer.answerer.as_ref());
+        answerer.is_some_and(|answerer| answerer.directory_id == me.directory_id)
     };
-    let found = tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(seed.as_str())).await;
-    let Ok(Ok(found)) = found else { return };
-    let addresses: BTreeSet<_> = found.filter(|one| !one.ip().is_loopback()).collect();
-    let ipv4 = addresses.iter().filter(|one| one.is_ipv4()).count();
-    if ipv4.max(addresses.len() - ipv4) > 1 {
-        tracing::warn!(
-            seed,
-            ?addresses,
-            "this broker founds a cluster by itself, although its only seed has several addresses. If those are other brokers, name each as a seed, and start all with empty data directories"
-        );
-    }
+    let own = answers
+        .iter()
+        .zip(seeds)
+        .filter(|(answer, _)| is_own(answer));
+    own.map(|(_, seed)| seed.as_str()).collect()
 }
 
 /// Two seeds that tell the same address: neither would reach the other.

@@ -230,7 +230,7 @@ impl Identity {
         self.cluster.changed();
     }
 
-    /// A broker has dialed a seed, and reached this one.
+    /// Another broker has dialed a seed, and reached this one.
     pub(crate) fn reached_as(&self, seed: String) {
         if self.identity.seeds.contains(&seed) {
             self.own_seeds.lock().insert(seed);

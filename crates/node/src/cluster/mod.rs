@@ -1,6 +1,7 @@
 //! What brokers do for each other, with the whole broker at hand. Each file has one concern:
 //!
-//! - `found`: how a cluster begins, and how a broker finds it. `identity`: what it says of itself. `clocks`: the time they agree on.
+//! - `found`: how a cluster begins, and how a broker finds it. `seeds`: which of them it must not take for itself.
+//!   `identity`: what it says of itself. `clocks`: the time they agree on.
 //! - `control`: rounds of looking after everything. `controller`: how any broker has the controller do something. `members`: who
 //!   votes on the metadata. `confirm`: whether what is known here is current. `terms`: whether
 //!   partitions are still led here. `level`: what older brokers can't read keeps them out. `reach`: whether others reach this broker.
@@ -22,6 +23,7 @@ pub(crate) mod mend;
 mod reach;
 pub(crate) mod reassign;
 pub(crate) mod rollback;
+mod seeds;
 pub(crate) mod survivor;
 pub(crate) mod terms;
 pub(crate) mod tidy;

@@ -4,6 +4,7 @@
 //! reconnects of its own, and here that end is news. It closes with its last holder.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,9 +105,10 @@ pub(super) fn unreachable(address: &str, why: impl std::fmt::Display) -> ApiErro
 }
 
 impl Connection {
-    /// Connects to HOST:PORT.
+    /// Connects to HOST:PORT. `own` is where this broker listens, if another one is meant.
     pub(super) async fn open(
         address: &str,
+        own: Option<SocketAddr>,
         purpose: Use,
         tls: Option<ClientTls>,
         packets: &Arc<PacketSize>,
@@ -125,7 +127,7 @@ impl Connection {
                     false => Ok(()),
                 }
             };
-            let dialed = dial_prepared(address, prepare).await;
+            let dialed = dial_prepared(address, own, prepare).await;
             let socket = dialed.map_err(|error| Failure {
                 refused: error.kind() == io::ErrorKind::ConnectionRefused,
                 ..failed(&error)

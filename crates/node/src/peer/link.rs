@@ -200,8 +200,8 @@ impl Line {
     }
 
     async fn dial(&self) -> Result<Established, Failure> {
-        let tls = self.peers.tls();
-        let opened = Connection::open(&self.address, self.purpose, tls, &self.packets);
+        let (own, tls) = (Some(self.peers.listener()), self.peers.tls());
+        let opened = Connection::open(&self.address, own, self.purpose, tls, &self.packets);
         let connection = opened.await?;
         let greetings = self
             .lanes

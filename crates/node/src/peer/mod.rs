@@ -38,6 +38,7 @@ mod tests;
 mod turning;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -100,6 +101,8 @@ pub(crate) struct PeerIdentity {
     pub(crate) recovered_cycle: u64,
     /// HOST:PORT where others reach it.
     pub(crate) address: String,
+    /// Where it listens for them.
+    pub(crate) listener: SocketAddr,
     /// The newest version of this protocol that it speaks.
     pub(crate) version: u32,
 }
@@ -471,7 +474,8 @@ impl Peers {
     pub(crate) async fn segments(&self, broker: i32) -> Result<Segments, ApiError> {
         let link = self.link(broker)?;
         let packets = &link.bulk.packets;
-        let connection = Connection::open(&link.address, Use::Bulk, self.tls(), packets)
+        let own = Some(self.listener());
+        let connection = Connection::open(&link.address, own, Use::Bulk, self.tls(), packets)
             .await
             .map_err(|failure| failure.error)?;
         Ok(Segments {
@@ -571,6 +575,10 @@ impl Peers {
         self.shared.tls.as_ref().map(|tls| tls.caller())
     }
 
+    fn listener(&self) -> SocketAddr {
+        self.shared.identity.listener
+    }
+
     fn newest_version(&self) -> u32 {
         self.shared.identity.version
     }
@@ -663,7 +671,7 @@ async fn call<R>(
     let work = async {
         let connection = match ready.filter(|connection| !connection.is_closed()) {
             Some(connection) => connection,
-            None => Connection::open(address, Use::Bulk, tls, &Arc::default())
+            None => Connection::open(address, None, Use::Bulk, tls, &Arc::default())
                 .await
                 .map_err(|failure| failure.error)?,
         };

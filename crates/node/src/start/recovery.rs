@@ -207,6 +207,7 @@ impl Basis {
                 boot_id: boot.id,
                 recovered_cycle: store.recovered_cycle(),
                 address: addresses.peer.clone(),
+                listener: config.listen.peer,
                 version: VERSION_MAX,
             };
             let tls = tls.clone().filter(|_| config.tls.peer.dials());

@@ -52,7 +52,7 @@ struct Raw {
 
 impl Raw {
     async fn open(address: &str, first: pb::PeerMessage) -> Result<Raw, Status> {
-        let connection = Connection::open(address, Use::Bulk, None, &Arc::default())
+        let connection = Connection::open(address, None, Use::Bulk, None, &Arc::default())
             .await
             .unwrap();
         let origin = connection.origin();

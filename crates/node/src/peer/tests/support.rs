@@ -308,6 +308,7 @@ impl Node {
             boot_id: 0,
             recovered_cycle: 0,
             address: String::new(),
+            listener: ([127, 0, 0, 1], 0).into(),
             version: VERSION_MAX,
         }
     }

@@ -1,0 +1,109 @@
+//! Which seeds this broker must not take for itself, although it answers under their names.
+//!
+//! A name may have an address that every host has, such as that of Docker's bridge, or stand for several brokers, as that of a headless
+//! service does. While the others are down it then leads here, and each broker would found a cluster of its own.
+
+use std::net::SocketAddr;
+
+use timberline_tls::{is_this_host, resolve};
+
+/// A seed, and the addresses of its name.
+struct Seed<'a> {
+    name: &'a str,
+    /// Those of this host.
+    here: Vec<SocketAddr>,
+    /// The others.
+    elsewhere: Vec<SocketAddr>,
+}
+
+/// Why no cluster is founded, if one of the seeds that lead to this broker may be meant to be another. The one that it advertises is its own.
+pub(super) async fn ambiguity(
+    seeds: &[String],
+    leading_here: &[&str],
+    advertised: &str,
+) -> Option<String> {
+    let mut resolved = Vec::new();
+    for name in leading_here {
+        let addresses = resolve(name).await.unwrap_or_default();
+        let (here, elsewhere) = addresses.into_iter().partition(|one| is_this_host(*one));
+        resolved.push(Seed {
+            name,
+            here,
+            elsewhere,
+        });
+    }
+    let Seed {
+        name,
+        here,
+        elsewhere,
+    } = ambiguous(&resolved, seeds.len(), advertised)?;
+    Some(format!(
+        "the seed {name} leads to this broker by {here:?}, but also has the addresses {elsewhere:?} of other hosts. Start the broker there; \
+         or name each broker as a seed of its own; or, if it is this broker alone, set listen.peer_advertise to {name}"
+    ))
+}
+
+fn ambiguous<'a>(
+    leading_here: &'a [Seed<'a>],
+    seeds: usize,
+    advertised: &str,
+) -> Option<&'a Seed<'a>> {
+    let mut others = leading_here.iter().filter(|seed| seed.name != advertised);
+    others.find(|seed| {
+        // One broker may have an address of each version of IP, of which its host knows only one.
+        let has_rival = seed.elsewhere.iter().any(|other| {
+            let mut here = seed.here.iter();
+            here.any(|own| own.is_ipv4() == other.is_ipv4())
+        });
+        // Beside seeds that are other brokers it is this one, whose other address is a public one.
+        has_rival && (seeds == 1 || leading_here.len() > 1)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seed<'a>(name: &'a str, here: &[&str], elsewhere: &[&str]) -> Seed<'a> {
+        let parsed = |all: &[&str]| all.iter().map(|one| one.parse().unwrap()).collect();
+        Seed {
+            name,
+            here: parsed(here),
+            elsewhere: parsed(elsewhere),
+        }
+    }
+
+    fn named(leading_here: &[Seed<'_>], seeds: usize, advertised: &str) -> Option<String> {
+        ambiguous(leading_here, seeds, advertised).map(|seed| seed.name.to_owned())
+    }
+
+    #[test]
+    fn a_seed_that_leads_here_by_an_address_of_every_host_is_waited_for() {
+        let both = [
+            seed("a:1", &["172.17.0.1:1", "10.0.0.1:1"], &[]),
+            seed("b:1", &["172.17.0.1:1"], &["10.0.0.2:1"]),
+        ];
+        assert_eq!(named(&both, 3, "a:1").as_deref(), Some("b:1"));
+        assert_eq!(named(&both[..1], 3, "10.0.0.1:1"), None);
+    }
+
+    #[test]
+    fn an_only_seed_with_addresses_of_other_hosts_must_be_the_advertised_one() {
+        let all = [seed("all:1", &["10.0.0.1:1"], &["10.0.0.2:1"])];
+        assert_eq!(named(&all, 1, "10.0.0.1:1").as_deref(), Some("all:1"));
+        assert_eq!(named(&all, 1, "all:1"), None);
+    }
+
+    #[test]
+    fn one_broker_may_have_several_names_and_addresses() {
+        let aliases = [
+            seed("a:1", &["10.0.0.1:1"], &[]),
+            seed("localhost:1", &["127.0.0.1:1"], &[]),
+        ];
+        assert_eq!(named(&aliases, 2, "10.0.0.1:1"), None);
+        let public = [seed("a:1", &["10.0.0.1:1"], &["192.0.2.1:1"])];
+        assert_eq!(named(&public, 3, "10.0.0.1:1"), None);
+        let stale = [seed("a:1", &["10.0.0.1:1"], &["[fd00::1]:1"])];
+        assert_eq!(named(&stale, 1, "10.0.0.1:1"), None);
+    }
+}
