@@ -6,6 +6,7 @@
 //! cluster already, stops it. Whoever comes later asks a seed to be registered and follows the metadata as a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 const ROUNDS_UNTIL_SAID: usize = 30;
 /// Who starts brokers one after another need not hear of it.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
+/// A wait for the metadata is told after so long, which an election does not take, and again each time.
+const METADATA_TOLD_AFTER: Duration = Duration::from_secs(5);
 /// A seed that refuses for good is believed after so long: whoever returns with another disk may be there before the
 /// others have noticed that it went (`PROMPT_KEEPALIVE` and its timeout).
 pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
@@ -133,6 +136,30 @@ pub(crate) async fn find(
         tokio::time::sleep(ASK_EVERY).await;
     }
     Err(Error::Start("no cluster was found".to_owned()))
+}
+
+/// Says for as long as it runs that a broker which knows its cluster waits for the metadata, and who is missing.
+pub(crate) async fn tell_of_waiting(
+    node: &Identity,
+    peers: &Peers,
+    seeds: &[String],
+    tell: impl Fn(Option<String>),
+) -> Infallible {
+    tokio::time::sleep(METADATA_TOLD_AFTER).await;
+    loop {
+        let me = node.identity();
+        let mut waits_for = format!(
+            "its data directory is of cluster {}, whose metadata it gets when a majority of the brokers runs and reaches it at {}",
+            me.cluster_id, me.peer_address
+        );
+        let silent = why_silent(node, peers, seeds, &me).await;
+        if !silent.is_empty() {
+            waits_for += &format!("; of cluster.seeds: {}", silent.join("; "));
+        }
+        tracing::warn!("waiting for a cluster: {waits_for}");
+        tell(Some(waits_for));
+        tokio::time::sleep(METADATA_TOLD_AFTER).await;
+    }
 }
 
 /// Why the seeds can't found a cluster, none of which says that it has one.

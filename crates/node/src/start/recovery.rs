@@ -473,33 +473,19 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
     if core.store.poisoned().is_some() {
         return Ok(());
     }
-    let me = core.config.broker.id;
-    let directory = core.store.directory_id();
-    loop {
-        let known = {
-            let table = core.metadata.table();
-            let known = table.brokers().get(&me);
-            if known.is_none() && identity.was_registered() {
-                return Err(Error::Removed { broker: me });
-            }
-            // What a broker says of itself beyond that may follow later.
-            known.is_some_and(|broker| broker.directory == directory) && table.cluster().is_some()
+    let telling = async {
+        let Some(peers) = core.cluster.peers() else {
+            return std::future::pending().await;
         };
-        // One that is known and tells of its start is compared with what is known first.
-        if known && identity.tells_boot() {
-            break;
-        }
-        let result = core.register_anywhere(&identity.without_start()).await;
-        if known {
-            break;
-        }
-        if let Err(error) = result
-            && found::is_hopeless(&error)
-        {
-            return Err(Error::NotLetIn(Box::new(error)));
-        }
-        tokio::time::sleep(REGISTER_EVERY).await;
-    }
+        let tell = |waits_for| core.lifecycle.wait_for(waits_for);
+        found::tell_of_waiting(identity, peers, &core.config.cluster.seeds.0, tell).await
+    };
+    let known = tokio::select! {
+        known = in_metadata(core, identity) => known,
+        never = Box::pin(telling) => match never {},
+    };
+    core.lifecycle.wait_for(None);
+    known?;
     if let Err(error) = core.confirm(CONFIRM_WAIT).await {
         tracing::warn!(%error, "serving with metadata that may be out of date; what they don't have is not denied");
     }
@@ -518,6 +504,37 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
         let _ = tokio::time::timeout(ALONE_WAIT, all_lead).await;
     }
     Ok(())
+}
+
+/// Waits until the metadata here have this broker with its data directory.
+async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
+    let me = core.config.broker.id;
+    let directory = core.store.directory_id();
+    loop {
+        let known = {
+            let table = core.metadata.table();
+            let known = table.brokers().get(&me);
+            if known.is_none() && identity.was_registered() {
+                return Err(Error::Removed { broker: me });
+            }
+            // What a broker says of itself beyond that may follow later.
+            known.is_some_and(|broker| broker.directory == directory) && table.cluster().is_some()
+        };
+        // One that is known and tells of its start is compared with what is known first.
+        if known && identity.tells_boot() {
+            return Ok(());
+        }
+        let result = core.register_anywhere(&identity.without_start()).await;
+        if known {
+            return Ok(());
+        }
+        if let Err(error) = result
+            && found::is_hopeless(&error)
+        {
+            return Err(Error::NotLetIn(Box::new(error)));
+        }
+        tokio::time::sleep(REGISTER_EVERY).await;
+    }
 }
 
 async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened, Error> {

@@ -116,6 +116,29 @@ async fn who_calls_a_broker_that_waits_for_another_is_told_at_once() {
 }
 
 #[tokio::test]
+async fn a_broker_that_does_not_get_the_metadata_says_so_and_who_is_missing() {
+    let cluster = Cluster::start(3).await;
+    let (missing, unreachable, grpc) = (free_peer(), free_peer(), free_peer());
+    let seeds = [cluster.seeds[0].clone(), missing.clone()];
+    let mut waits = Member::new(4, &rack(4), &free_peer(), &seeds);
+    waits.config.listen.peer_advertise = unreachable.clone();
+    waits.config.listen.grpc = grpc.parse().unwrap();
+    let told = until("it says what it waits for", async || {
+        let mut admin = AdminServiceClient::new(channel(&grpc));
+        let refused = admin.create_topic(create("t", 1, 1)).await.unwrap_err();
+        let message = refused.message().to_owned();
+        (reason(&refused) == "NO_CLUSTER" && message.contains("metadata")).then_some(message)
+    });
+    let told = tokio::select! {
+        told = told => told,
+        started = waits.start() => panic!("it started without metadata: {started:?}"),
+    };
+    for named in [cluster.at(1).cluster_id(), unreachable, missing] {
+        assert!(told.contains(&named), "{named}: {told}");
+    }
+}
+
+#[tokio::test]
 async fn a_fourth_broker_joins_through_one_seed_and_does_not_vote() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("before", 1, 3).await;
