@@ -41,7 +41,8 @@ pub(super) fn trust(log: &Arc<Log>) {
 /// Opens a replica's group.
 ///
 /// # Errors
-/// [`Error::Metadata`] when the log is not one of a group, or can't prove what it has: then it takes no part (INV-6).
+/// When the log is not one of a group, or can't prove what it has: then it takes no part (INV-6). [`Error::Metadata`] for that log,
+/// [`Error::Refused`] for a topic's.
 pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<LogGroup, Error> {
     let spec = log.spec();
     let tag = chain_seed(spec.topic, spec.partition);
@@ -52,12 +53,16 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
         seed: tag,
         timing,
     };
+    let refused = match spec.replica == METADATA_REPLICA {
+        true => Error::Metadata,
+        false => Error::Refused,
+    };
     if let Some(why) = log.unproven() {
         let why = format!("replica {} can't prove what it has: {why}", spec.replica);
-        return Err(Error::Metadata(why));
+        return Err(refused(why));
     }
     Group::open(options, Arc::clone(log))
-        .map_err(|error| Error::Metadata(format!("replica {}: {error}", spec.replica)))
+        .map_err(|error| refused(format!("replica {}: {error}", spec.replica)))
 }
 
 /// The metadata log's place on every broker.
