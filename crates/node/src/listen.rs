@@ -98,6 +98,12 @@ impl Listener {
         };
         let socket = TcpListener::bind(address).await.map_err(failed)?;
         let bound = socket.local_addr().map_err(failed)?;
+        let is_every_address = bound.is_ipv6() && bound.ip().is_unspecified();
+        if is_every_address && SockRef::from(&socket).only_v6().unwrap_or(false) {
+            tracing::warn!(
+                "{key} = {bound} takes no connections by IPv4, because this host has net.ipv6.bindv6only = 1; for those, listen on 0.0.0.0"
+            );
+        }
         let listener = Listener {
             socket,
             key,
