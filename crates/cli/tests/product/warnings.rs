@@ -51,7 +51,10 @@ fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
     let address = mute.local_addr().unwrap().to_string();
     trio.kill(3);
     trio.restart(3, &listen("GRPC_ADVERTISE", &address));
-    assert!(warnings_of(&trio, &[3]).contains(&address));
+    // The first warnings may be of the address that it had.
+    wait_for("the new address", || {
+        warnings_of(&trio, &[3]).contains(&address).then_some(())
+    });
 
     let described = run(trio.command(&["topic", "describe", "t"]), b"").ok();
     let line = "Broker 3 did not answer";
