@@ -85,6 +85,7 @@ pub use node::{DISK_IS_FULL, Node};
 pub use pages::Which;
 pub use partition::{Acked, Ends, Outcome, Signal};
 pub use positions::{Position, Question};
+pub use quiet::Quiet;
 pub use refusals::MALFORMED;
 pub use session::{
     AnswerTo, Asked, Call, Caller, Cold, Doubt, EpochEnd, Epochs, Flow, Isolation, Member, Next,

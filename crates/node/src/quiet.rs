@@ -12,7 +12,7 @@ const EVERY: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 256;
 
 /// Says of each thing whether it should be said now.
-pub(crate) struct Quiet<K> {
+pub struct Quiet<K> {
     said: Mutex<HashMap<K, Said>>,
 }
 
@@ -32,7 +32,7 @@ impl<K> Default for Quiet<K> {
 
 impl<K: Eq + Hash> Quiet<K> {
     /// How often it was left out since it was said last, if it is time to say it again.
-    pub(crate) fn due(&self, key: K) -> Option<u64> {
+    pub fn due(&self, key: K) -> Option<u64> {
         self.due_at(key, Instant::now())
     }
 

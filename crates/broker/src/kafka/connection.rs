@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use timberline_kafka::Head;
-use timberline_node::{Caller, Connection, Flow, Session};
+use timberline_node::{Caller, Connection, Flow, Quiet, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
@@ -102,7 +102,11 @@ async fn read(
         let (frame, permit) = match frames.next(&client.says_bare).await {
             Ok(frame) => frame,
             Err(End::OtherProtocol(why, last)) => {
-                tracing::warn!(peer = client.host, why, "no client of Kafka");
+                // Monitoring may probe the port all the time.
+                static LOGGED: LazyLock<Quiet<(String, String)>> = LazyLock::new(Quiet::default);
+                if let Some(left_out) = LOGGED.due((client.host.clone(), why.to_owned())) {
+                    tracing::warn!(peer = client.host, why, left_out, "no client of Kafka");
+                }
                 let answer: Answer = Box::pin(async move { Outcome::Last(vec![last.into()]) });
                 let _ = answers.send((Pending::Answer(answer), None)).await;
                 return Ok(());
