@@ -280,7 +280,10 @@ fn start_failure(error: Error) -> Failure {
             failure.next(NO_THREADS)
         }
         Error::Storage(StorageError::Io { source, .. }) => match source.kind() {
-            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => failure.next(
+            io::ErrorKind::ReadOnlyFilesystem => failure.next(
+                "If the file system turned read-only after an error (see dmesg), repair it and mount it again; keep the directory. At a first start, name one that can be written: `--data-dir`.",
+            ),
+            io::ErrorKind::PermissionDenied => failure.next(
                 "Give the broker's user the data directory and all that is in it (chown -R), or name one that it may write to: `--data-dir`.",
             ),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failure.next(NO_SPACE),

@@ -89,7 +89,9 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
     );
     add(pairs.len() as i32, "pair", &what);
     let (readonly, ids) = which(status, |state| !state.writable);
-    let what = format!("without writes until a restart: {ids}");
+    let what = format!(
+        "without writes until a restart: {ids}; a partition that is still led there takes no records"
+    );
     add(readonly, "broker", &what);
     // Without a controller none is ready.
     if status.cluster.controller_id.is_some() {
