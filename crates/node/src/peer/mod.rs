@@ -499,7 +499,7 @@ impl Peers {
 
     /// Whether any broker is connected to this one's listener.
     pub(crate) fn has_inbound_streams(&self) -> bool {
-        !self.shared.sessions.is_empty()
+        self.shared.sessions.has_live_stream()
     }
 
     /// The data directory that a broker runs on, or ran on when it was connected last. `None`: it did not say.

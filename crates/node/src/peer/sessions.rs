@@ -17,6 +17,8 @@ use super::hello::{Hello, LaneId};
 
 /// A broker that was heard so recently runs. Those that share partitions say something several times a second.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
+/// The streams of a broker that says nothing for so long may have died unnoticed: their connections end only after a minute.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// All live streams. Bounded by the brokers that the handler lets in, times lanes.
 #[derive(Default)]
@@ -69,8 +71,11 @@ impl Session {
 }
 
 impl Sessions {
-    pub(super) fn is_empty(&self) -> bool {
-        self.brokers.lock().is_empty()
+    /// Whether a broker has a stream that has not fallen silent. One that is still starting has said nothing yet.
+    pub(super) fn has_live_stream(&self) -> bool {
+        let brokers = self.brokers.lock();
+        let mut heard = brokers.values().map(|one| *one.heard.lock());
+        heard.any(|heard| heard.is_none_or(|heard| heard.elapsed() < SILENT_AFTER))
     }
 
     /// Whether another broker speaks here, from this one's data directory or a copy of it.
