@@ -263,8 +263,8 @@ impl RunningBroker {
         }
     }
 
-    /// Ends when others can't reach the address that this broker has found for itself and tells them, and a start would find this one
-    /// instead. Never ends where addresses are configured.
+    /// Ends when the address that this broker has found for itself and tells others is not reached, or is no seed's, and a start would find
+    /// this better one. Never ends where addresses are configured.
     pub fn host_address_changed(&self) -> BoxFuture<'_, IpAddr> {
         let is_unreached = || self.node.is_unreached();
         Box::pin(self.own_host.changed(self.node.config(), is_unreached))

@@ -5,9 +5,10 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use timberline_tls::source_for;
+use futures::future::join_all;
+use timberline_tls::{dial_prepared, resolve, source_for};
 
 use crate::config::{BrokerConfig, ConfigError};
 
@@ -15,6 +16,8 @@ use crate::config::{BrokerConfig, ConfigError};
 const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
 /// Between two looks whether the host still has its address.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Between two looks for a better one, while that works.
+const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
 /// Routes of an IPv4 host, as the kernel tells them: gateways are hexadecimal, in the order of the bytes.
 const ROUTES: &str = "/proc/net/route";
 /// Addresses of an IPv6 host, a line each: address, interface, length of the prefix, scope and flags, all hexadecimal.
@@ -93,24 +96,37 @@ impl OwnHost {
         }
     }
 
-    /// Ends when the host reaches the seeds from another address, and has lost this one or is not reached by it: after a new lease, or when
-    /// an interface has come up late.
+    /// Ends when a seed answers this host at another address, and that is the better one: the host has lost this one or is not reached by it,
+    /// as after a new lease or when an interface has come up late; or only the other one is a seed's.
     pub async fn changed(self, config: &BrokerConfig, is_unreached: impl Fn() -> bool) -> IpAddr {
         let Some(own) = self.0 else {
             return std::future::pending().await;
         };
+        let found = async || OwnHost::find(config).await.ok().and_then(OwnHost::ip);
         let mut had_it = true;
+        let mut looked_up = Instant::now();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let has_it = !is_lost(own);
             if std::mem::replace(&mut had_it, has_it) && !has_it {
                 tracing::warn!(address = %own, "this host has lost the address that others are told");
             }
-            if (!has_it || is_unreached())
-                && let Ok(OwnHost(Some(new))) = OwnHost::find(config).await
-                && new != own
-                && !new.is_loopback()
-            {
+            let works = has_it && !is_unreached();
+            if works && looked_up.elapsed() < LOOK_UP_EVERY {
+                continue;
+            }
+            looked_up = Instant::now();
+            let Some(new) = found()
+                .await
+                .filter(|new| *new != own && !new.is_loopback())
+            else {
+                continue;
+            };
+            if works && (is_seed(config, own).await || !is_seed(config, new).await) {
+                continue;
+            }
+            // A route alone proves nothing: while a switch restarts, the default route of another network is left. It may be back by now.
+            if a_seed_answers(config).await && found().await == Some(new) {
                 return new;
             }
         }
@@ -131,6 +147,28 @@ impl OwnHost {
     pub fn ip(self) -> Option<IpAddr> {
         self.0
     }
+}
+
+/// Whether this broker is a seed by an address of its host.
+async fn is_seed(config: &BrokerConfig, host: IpAddr) -> bool {
+    let own = SocketAddr::new(host, config.listen.peer.port());
+    let seeds = config.cluster.seeds.0.iter().map(|seed| resolve(seed));
+    join_all(seeds)
+        .await
+        .into_iter()
+        .flatten()
+        .any(|addresses| addresses.contains(&own))
+}
+
+/// Whether any seed takes a connection.
+async fn a_seed_answers(config: &BrokerConfig) -> bool {
+    let seeds = config.cluster.seeds.0.iter();
+    let dial = |seed| dial_prepared(seed, Some(config.listen.peer), |_| Ok(()));
+    let dialed = seeds.map(|seed| tokio::time::timeout(LOOK_EVERY, dial(seed.as_str())));
+    join_all(dialed)
+        .await
+        .iter()
+        .any(|dialed| matches!(dialed, Ok(Ok(_))))
 }
 
 /// Whether a configured address names no host.
