@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use timberline_tls::{dial_prepared, resolve, source_for};
+use timberline_tls::{dial_prepared, resolve};
 
 use crate::config::{BrokerConfig, ConfigError};
 
@@ -251,6 +251,18 @@ fn lasting(host: IpAddr, table: &str) -> IpAddr {
 /// Whether an address is not this host's, for certain: a host that is short of descriptors can't tell.
 fn is_lost(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+/// From which address of this host another one is reached. Nothing is sent.
+fn source_for(to: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match to {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(to).ok()?;
+    let source = socket.local_addr().ok()?.ip();
+    (!source.is_unspecified()).then_some(source)
 }
 
 /// The address by which a client has come; `None` when it came through the gateway, as through a published port of a container: it does

@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -47,21 +47,13 @@ pub async fn dial_prepared(
     first_of(addresses, prepare).await
 }
 
-/// From which address of this host another one is reached. Nothing is sent.
-pub fn source_for(to: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match to {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(to).ok()?;
-    let source = socket.local_addr().ok()?.ip();
-    (!source.is_unspecified()).then_some(source)
-}
-
-/// Whether an address is one of this host's.
+/// Whether an address is one of this host's, also a second one of an interface. Nothing is sent.
 pub fn is_this_host(address: SocketAddr) -> bool {
-    address.ip().is_loopback() || source_for(address) == Some(address.ip())
+    let mut any_port = address;
+    any_port.set_port(0);
+    // With `ip_nonlocal_bind` every address can be bound, but no route leads from one of another host.
+    address.ip().is_loopback()
+        || UdpSocket::bind(any_port).is_ok_and(|socket| socket.connect(address).is_ok())
 }
 
 /// The addresses of HOST:PORT, or those that it had last.
@@ -162,6 +154,8 @@ fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use tokio::net::TcpListener;
 
     use super::*;

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 pub use broker::{BrokerFiles, BrokerTls, ClientsShow, Purpose};
 pub use client::{ClientTls, TLS_FAILED, TLS_ONLY};
-pub use dial::{dial, dial_prepared, is_this_host, resolve, source_for};
+pub use dial::{dial, dial_prepared, is_this_host, resolve};
 pub use incoming::{Incoming, Shown, Takes, asks_for_tls};
 pub use outgoing::Outgoing;
 
