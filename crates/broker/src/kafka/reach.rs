@@ -24,27 +24,21 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     let session = Session::new(&node, Caller::client(None));
     let told = listener.address(session.here().1).to_owned();
     let listen = &node.config().listen;
-    let (key, address, advertise_key, advertised) = match listener {
-        ListenerName::Main => (
-            "listen.kafka",
-            listen.kafka.0,
-            "listen.kafka_advertise",
-            &listen.kafka_advertise,
-        ),
+    let (key, address, advertise_key) = match listener {
+        ListenerName::Main => ("listen.kafka", listen.kafka.0, "listen.kafka_advertise"),
         ListenerName::External => (
             "listen.kafka_external",
             listen.kafka_external.0,
             "listen.kafka_external_advertise",
-            &listen.kafka_external_advertise,
         ),
     };
     let Some(why) = problem(&session, listener, &told, tls.as_deref()).await else {
         return;
     };
     let address = address.map_or_else(String::new, |address| address.to_string());
-    match why.starts_with(NOBODY) && !advertised.is_empty() {
+    match why.starts_with(NOBODY) {
         true => {
-            tracing::warn!(address = told, %why, "this broker does not reach itself at the address that Kafka's clients are told, as may be behind NAT. If they do not either, correct {advertise_key}, or {key}, which is {address}")
+            tracing::warn!(address = told, %why, "this broker does not reach itself at the address that Kafka's clients are told, as may be behind NAT or a firewall. If they do not either, correct {advertise_key}, or {key}, which is {address}")
         }
         false => {
             tracing::warn!(address = told, %why, "Kafka's clients are told a wrong address; set {advertise_key} to one that reaches this broker from where they are")
