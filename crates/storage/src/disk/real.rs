@@ -233,7 +233,7 @@ impl RealFile {
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         if !self.direct_refused.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the file system has no direct reads (O_DIRECT), /proc is not mounted, or statx is not allowed: after a failed sync, recovery cannot tell what the device holds"
+                "the file system has no direct reads (O_DIRECT; ext4 with data=journal has none), /proc is not mounted, or statx is not allowed: after a failed sync, recovery cannot tell what the device holds"
             );
         }
         // Advice only: mapped and dirty pages stay.
