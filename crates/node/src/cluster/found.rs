@@ -72,7 +72,6 @@ pub(crate) async fn find(
     for round in 0usize.. {
         let answers = ask(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
-        let own = leading_here(&answers, seeds, &me);
         let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
             match enter(node, peers, &answers, seeds, founded, directory).await {
                 Ok(Some(begin)) => {
@@ -98,7 +97,7 @@ pub(crate) async fn find(
             why
         } else if let Some(why) = shared_address(&known) {
             why
-        } else if let Some(why) = ambiguity(seeds, &own, &me.peer_address).await {
+        } else if let Some(why) = ambiguity(&answers, seeds, &me).await {
             why
         } else if let Some(entry) = agree(&known, &me)? {
             for answer in &known {
@@ -182,23 +181,6 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
             "damage hides of which cluster the data directories of these seeds are, and a new one is not founded beside them: {had_one}"
         )
     })
-}
-
-/// The seeds under whose names this broker has answered.
-fn leading_here<'a>(
-    answers: &[Option<pb::StatusResponse>],
-    seeds: &'a [String],
-    me: &pb::PeerIdentity,
-) -> Vec<&'a str> {
-    let is_own = |answer: &Option<pb::StatusResponse>| {
-        let answerer = answer.as_ref().and_then(|answer| answer.answerer.as_ref());
-        answerer.is_some_and(|answerer| answerer.directory_id == me.directory_id)
-    };
-    let own = answers
-        .iter()
-        .zip(seeds)
-        .filter(|(answer, _)| is_own(answer));
-    own.map(|(_, seed)| seed.as_str()).collect()
 }
 
 /// Two seeds that tell the same address: neither would reach the other.

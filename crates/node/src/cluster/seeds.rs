@@ -2,9 +2,12 @@
 //!
 //! A name may have an address that every host has, such as that of Docker's bridge, or stand for several brokers, as that of a headless
 //! service does. While the others are down it then leads here, and each broker would found a cluster of its own.
+//!
+//! **Invariant.** The seed that a broker advertises is never in doubt. Not here: asking the seeds, and founding (`found`).
 
 use std::net::SocketAddr;
 
+use timberline_proto::internal as pb;
 use timberline_tls::{is_this_host, resolve};
 
 /// A seed, and the addresses of its name.
@@ -18,12 +21,12 @@ struct Seed<'a> {
 
 /// Why no cluster is founded, if one of the seeds that lead to this broker may be meant to be another. The one that it advertises is its own.
 pub(super) async fn ambiguity(
+    answers: &[Option<pb::StatusResponse>],
     seeds: &[String],
-    leading_here: &[&str],
-    advertised: &str,
+    me: &pb::PeerIdentity,
 ) -> Option<String> {
     let mut resolved = Vec::new();
-    for name in leading_here {
+    for name in leading_here(answers, seeds, me) {
         let addresses = resolve(name).await.unwrap_or_default();
         let (here, elsewhere) = addresses.into_iter().partition(|one| is_this_host(*one));
         resolved.push(Seed {
@@ -36,11 +39,28 @@ pub(super) async fn ambiguity(
         name,
         here,
         elsewhere,
-    } = ambiguous(&resolved, seeds.len(), advertised)?;
+    } = ambiguous(&resolved, seeds.len(), &me.peer_address)?;
     Some(format!(
         "the seed {name} leads to this broker by {here:?}, but also has the addresses {elsewhere:?} of other hosts. Start the broker there; \
          or name each broker as a seed of its own; or, if it is this broker alone, set listen.peer_advertise to {name}"
     ))
+}
+
+/// The seeds under whose names this broker has answered.
+fn leading_here<'a>(
+    answers: &[Option<pb::StatusResponse>],
+    seeds: &'a [String],
+    me: &pb::PeerIdentity,
+) -> Vec<&'a str> {
+    let is_own = |answer: &Option<pb::StatusResponse>| {
+        let answerer = answer.as_ref().and_then(|answer| answer.answerer.as_ref());
+        answerer.is_some_and(|answerer| answerer.directory_id == me.directory_id)
+    };
+    let own = answers
+        .iter()
+        .zip(seeds)
+        .filter(|(answer, _)| is_own(answer));
+    own.map(|(_, seed)| seed.as_str()).collect()
 }
 
 fn ambiguous<'a>(
