@@ -69,7 +69,7 @@ struct Plan {
     batch_bytes: usize,
     /// The last broker's link carries a tenth.
     has_slow_follower: bool,
-    /// Little entries may go beside others; otherwise the connection seems to be fast.
+    /// Little entries may go beside others; otherwise that way is full.
     has_way_beside: bool,
 }
 

@@ -33,6 +33,7 @@ impl Way {
         let left = (QUEUE_MS * 1_000).saturating_sub(waits);
         Room {
             bytes: (left * bytes_per_ms / 1_000) as usize,
+            // That way comes and goes, as when it is full at times.
             beside: if waits > 1_000 { BESIDE_BYTES } else { 0 },
         }
     }

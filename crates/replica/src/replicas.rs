@@ -33,7 +33,7 @@ const ENVELOPE_BYTES: usize = 64;
 pub struct Room {
     /// Bytes; one message may overrun.
     pub bytes: usize,
-    /// What waits there takes long: so many bytes of those who have little may go with the messages.
+    /// Bytes of those who have little that may go with the messages instead.
     pub beside: usize,
 }
 
@@ -524,11 +524,11 @@ impl<O: Outside> Replicas<O> {
         self.turns.has(broker)
     }
 
-    /// Entries for a broker, in fair turns: as many bytes as the way there takes now, and at most one message more. Where that way is
-    /// slow, those of replicas that have little are among the messages to be taken next.
+    /// Entries for a broker, in fair turns: as many bytes as the way there takes now, and at most one message more. Those of replicas
+    /// that have little are among the messages to be taken next.
     pub fn take_entries(&mut self, broker: i32, room: Room, outside: &mut O) -> Vec<Envelope> {
         self.send_beside(broker, room.beside);
-        let is_slow = room.beside > 0;
+        let has_way_beside = room.beside > 0;
         let room = match self.settings.has(Bug::IgnoreRoom) {
             true => usize::MAX,
             false => room.bytes,
@@ -540,7 +540,7 @@ impl<O: Outside> Replicas<O> {
         {
             let output = &mut self.sends.output;
             let replica = self.all.get_mut(&id);
-            let next = replica.and_then(|one| match is_slow && one.is_to_go_beside(node) {
+            let next = replica.and_then(|one| match has_way_beside && one.is_to_go_beside(node) {
                 true => one.question(node),
                 false => one.next_entries(node, message_bytes, output),
             });

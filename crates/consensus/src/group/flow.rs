@@ -174,7 +174,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// All entries that a follower lacks, if they are so little that they may go beside what waits for a slow connection.
+    /// All entries that a follower lacks, if they are so little that they may go beside the entries of others.
     pub fn little_entries(&mut self, to: NodeId) -> Option<Envelope> {
         let (next, unanswered) = self.next_of(to, true)?;
         let frames = self.little_frames(next, unanswered)?;

@@ -143,11 +143,6 @@ impl Lane {
         }
     }
 
-    /// Whether what comes waits long when the connection has much to carry; `None`: it never had.
-    pub(super) fn is_slow(&self) -> Option<bool> {
-        self.queue.lock().room.is_slow()
-    }
-
     /// There are more entries than the lane has room for: it tells when it has some, maybe at once.
     pub(super) fn want_room(&self) {
         let mut queue = self.queue.lock();

@@ -39,9 +39,7 @@ pub(super) const ROOM_BYTES_MAX: usize = 4 << 20;
 /// Long enough for a shard to bring more.
 pub(super) const ROOM_TIME: Duration = Duration::from_millis(20);
 
-/// A connection that has more to carry than it takes, and takes less than this a second, is slow: what comes later waits for tens of ms.
-pub(super) const SLOW_BYTES_PER_SECOND: f64 = 100e6;
-/// Entries in the prompt queue of a slow connection's broker: little enough for beats behind them.
+/// Entries in the prompt queue to a broker: little enough for beats behind them.
 pub(super) const BESIDE_BYTES: usize = 64 << 10;
 
 /// HTTP/2 frames as large as batches.

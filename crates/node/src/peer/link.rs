@@ -97,13 +97,6 @@ impl Link {
         self.prompt.dead.notified().await;
     }
 
-    /// Whether entries may wait long for the connection: all shards' go by the same. It is fast when that was seen.
-    pub(super) fn is_slow(&self) -> bool {
-        let lanes = self.bulk.lanes.iter();
-        let mut judged = lanes.filter_map(|(_, lane)| lane.is_slow()).peekable();
-        judged.peek().is_none() || judged.any(|is_slow| is_slow)
-    }
-
     /// Bytes that wait in all lanes.
     pub(super) fn queued_bytes(&self) -> usize {
         let lanes = self.prompt.lanes.iter().chain(&self.bulk.lanes);

@@ -327,10 +327,7 @@ impl Peers {
         let lane = link.and_then(|link| Some((link, link.bulk_lane(shard)?)));
         lane.map_or(NO_ROOM, |(link, lane)| Room {
             bytes: lane.room(),
-            beside: match link.is_slow() {
-                true => BESIDE_BYTES.saturating_sub(link.prompt_lane().queued_bytes()),
-                false => 0,
-            },
+            beside: BESIDE_BYTES.saturating_sub(link.prompt_lane().queued_bytes()),
         })
     }
 

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::limits::{ROOM_BYTES_MAX, ROOM_BYTES_MIN, ROOM_TIME, SLOW_BYTES_PER_SECOND};
+use super::limits::{ROOM_BYTES_MAX, ROOM_BYTES_MIN, ROOM_TIME};
 
-/// What a connection takes is counted for so long before it is judged by that, and the room is set…
+/// What a connection takes is counted for so long before the room is set…
 const COUNTED_FOR: Duration = Duration::from_millis(20);
 /// …which is larger sooner when it took so many times the room.
 const COUNTED_ROOMS: usize = 16;
@@ -23,8 +23,6 @@ pub(super) struct Room {
     /// What the connection took then, and how long that was.
     taken: usize,
     busy: Duration,
-    /// Whether that was little when more came than it took.
-    is_slow: Option<bool>,
 }
 
 impl Room {
@@ -35,18 +33,12 @@ impl Room {
             since: None,
             taken: 0,
             busy: Duration::ZERO,
-            is_slow: None,
         }
     }
 
     /// Bytes that fit beside those that wait.
     pub(super) fn left(&self, queued: usize) -> usize {
         self.bytes.saturating_sub(queued)
-    }
-
-    /// Whether the connection takes little when more comes; `None`: there never was so much.
-    pub(super) fn is_slow(&self) -> Option<bool> {
-        self.is_slow
     }
 
     /// So much waits now that something came.
@@ -75,9 +67,6 @@ impl Room {
             // What the system holds is taken at once, and says little of the connection.
             let bytes = ((rate * ROOM_TIME.as_secs_f64()) as usize).min(GROWTH * self.bytes);
             self.bytes = bytes.clamp(ROOM_BYTES_MIN, ROOM_BYTES_MAX);
-            if self.busy >= COUNTED_FOR {
-                self.is_slow = Some(rate < SLOW_BYTES_PER_SECOND);
-            }
             (self.taken, self.busy) = (0, Duration::ZERO);
         }
         let is_due = queued <= self.bytes / 2;
@@ -118,9 +107,7 @@ mod tests {
         let expected = (100 << 20) * ROOM_TIME.as_millis() as usize / 1000;
         assert!(fast.abs_diff(expected) < expected / 10, "{fast}");
         assert_eq!(drain(&mut room, &mut now, 4 << 30), ROOM_BYTES_MAX);
-        assert_eq!(room.is_slow(), Some(false));
         assert_eq!(drain(&mut room, &mut now, 1 << 20), ROOM_BYTES_MIN);
-        assert_eq!(room.is_slow(), Some(true));
         // A connection that has nothing to carry says nothing of what it could.
         drain(&mut room, &mut now, 100 << 20);
         for _ in 0..1000 {
@@ -131,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_slow_before_the_room_is_full() {
+    fn the_room_shrinks_before_it_is_full() {
         let mut now = Instant::now();
         let mut room = Room::new();
         let large = drain(&mut room, &mut now, 4 << 30);
@@ -140,13 +127,12 @@ mod tests {
             now += Duration::from_millis(10);
             assert!(!room.took(large / 2, 0, now), "nobody asked");
         }
-        assert_eq!(room.is_slow(), Some(false));
         for _ in 0..10 {
             room.came(ROOM_BYTES_MIN, now);
             now += Duration::from_millis(10);
             room.took(ROOM_BYTES_MIN, 0, now);
         }
-        assert!(room.is_slow() == Some(true) && room.left(0) < large / 2);
+        assert!(room.left(0) < large / 2);
         // What is little waits for the next turn, not for the connection.
         let before = room.left(0);
         for _ in 0..100 {

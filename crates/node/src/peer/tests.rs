@@ -111,7 +111,8 @@ fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
             break;
         }
     }
-    // No entries get through; prompt messages pass all the same.
+    // No entries get through; prompt messages pass all the same, and who has little may go with them.
+    assert_eq!(a.peers.room(2, 0).beside, BESIDE_BYTES);
     for number in 1..=100 {
         a.peers.send(2, vec![beat(number)]);
     }
