@@ -1,4 +1,6 @@
 //! A shard's inbox: bounded, filled from any thread, emptied in bursts by one.
+//!
+//! Work is taken in the order in which it came, but [large writes](super::large) are passed by small writes to other replicas, and by beats.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -9,6 +11,7 @@ use timberline_storage::ReplicaId;
 use tokio::sync::Notify;
 
 use super::Work;
+use super::large::{LargeWrites, PORTION_BYTES};
 use crate::peer::ShardBeats;
 use crate::refusals;
 
@@ -33,10 +36,63 @@ pub(super) struct Inbox {
 #[derive(Default)]
 struct Queue {
     burst: Burst,
+    large: LargeWrites,
+    /// The last burst had a portion of them.
+    had_portion: bool,
+    /// Payload of other brokers' messages, in `burst` and `large`.
+    peer_bytes: usize,
     /// Payload of other brokers' messages that the shard took last, and may still be at.
     taken_bytes: usize,
     sleeping: bool,
     stopped: bool,
+}
+
+impl Queue {
+    fn add(&mut self, work: Work) {
+        let write = match &work {
+            Work::Batch { batch, ticket, .. } => {
+                Some((ticket.partition().replica, batch.bytes().len()))
+            }
+            Work::Messages { replica, bytes, .. } => Some((*replica, *bytes)),
+            // These rest on nothing that came before. Beats also pass entries on their way here.
+            Work::Beats { .. } | Work::Ask(_) | Work::ColdDone { .. } | Work::SendGoesOn { .. } => {
+                None
+            }
+            _ => {
+                self.release_large(usize::MAX);
+                None
+            }
+        };
+        match write.filter(|&(replica, bytes)| self.large.is_for(replica, bytes)) {
+            Some((replica, bytes)) => self.large.push(replica, bytes, work),
+            None => {
+                self.burst.began.get_or_insert_with(Instant::now);
+                self.burst.work.push(work);
+            }
+        }
+    }
+
+    /// Adds so many bytes of large writes to the next burst.
+    fn release_large(&mut self, bytes: usize) {
+        for write in self.large.take(bytes) {
+            let began = self.burst.began.get_or_insert(write.came);
+            *began = write.came.min(*began);
+            self.burst.work.push(write.work);
+        }
+    }
+
+    /// Portions and bursts without one take turns, so that what has waited for one portion does not wait for the next.
+    fn release_portion(&mut self) {
+        let is_due = self.burst.is_empty() || !self.had_portion;
+        self.had_portion = is_due && !self.large.is_empty();
+        if self.had_portion {
+            self.release_large(PORTION_BYTES);
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.burst.work.len() + self.large.len()
+    }
 }
 
 /// Work that was not taken, and why.
@@ -45,12 +101,10 @@ pub(super) struct Undone {
     pub(super) error: ApiError,
 }
 
-/// All that came since the shard looked last.
+/// What came since the shard looked last; of large writes a portion at most.
 #[derive(Default)]
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,
-    /// Payload of other brokers' messages in it.
-    pub(super) peer_bytes: usize,
     /// Other brokers' beats in it.
     pub(super) beats: usize,
     /// The highest durable index of each replica: as many as there are replicas, however slow the shard.
@@ -66,8 +120,13 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    fn begin(&mut self) {
-        self.began.get_or_insert_with(Instant::now);
+    /// Payload of other brokers' messages in it.
+    fn peer_bytes(&self) -> usize {
+        let bytes = |work: &Work| match work {
+            Work::Messages { bytes, .. } => *bytes,
+            _ => 0,
+        };
+        self.work.iter().map(bytes).sum()
     }
 
     fn is_empty(&self) -> bool {
@@ -91,11 +150,11 @@ impl Inbox {
         }
         if let Work::Messages { bytes, .. } = &work {
             let bytes = *bytes;
-            if state.burst.peer_bytes > 0 && state.burst.peer_bytes + bytes > PEER_BYTES_MAX {
+            if state.peer_bytes > 0 && state.peer_bytes + bytes > PEER_BYTES_MAX {
                 let error = ApiError::new(Reason::Overloaded, "other brokers' entries wait");
                 return Err(Box::new(Undone { work, error }));
             }
-            state.burst.peer_bytes += bytes;
+            state.peer_bytes += bytes;
         }
         if let Work::Beats { beats, .. } = &work {
             if state.burst.beats + beats.len() > BEATS_MAX {
@@ -104,7 +163,7 @@ impl Inbox {
             }
             state.burst.beats += beats.len();
         }
-        if !work.is_internal() && state.burst.work.len() >= INBOX_ITEMS_MAX {
+        if !work.is_internal() && state.len() >= INBOX_ITEMS_MAX {
             let error = ApiError::new(
                 Reason::Overloaded,
                 "the partition's shard has too much to do",
@@ -112,8 +171,7 @@ impl Inbox {
             .with_retry_after(std::time::Duration::from_millis(50));
             return Err(Box::new(Undone { work, error }));
         }
-        state.burst.begin();
-        state.burst.work.push(work);
+        state.add(work);
         self.wake(state);
         Ok(())
     }
@@ -167,7 +225,7 @@ impl Inbox {
         let mut state = self.state.lock();
         if !state.stopped {
             state.stopped = true;
-            state.burst.work.push(last);
+            state.add(last);
             self.wake(state);
         }
     }
@@ -175,6 +233,7 @@ impl Inbox {
     pub(super) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
+        state.release_large(usize::MAX);
         state.burst.stop = true;
         self.wake(state);
     }
@@ -182,11 +241,11 @@ impl Inbox {
     /// Bytes of other brokers' entries that wait, or that the shard is at.
     pub(super) fn peer_bytes(&self) -> usize {
         let state = self.state.lock();
-        state.burst.peer_bytes + state.taken_bytes
+        state.peer_bytes + state.taken_bytes
     }
 
     pub(super) fn len(&self) -> usize {
-        self.state.lock().burst.work.len()
+        self.state.lock().len()
     }
 
     fn wake(&self, mut state: parking_lot::MutexGuard<'_, Queue>) {
@@ -203,14 +262,20 @@ impl Inbox {
         if std::mem::take(&mut state.taken_bytes) > 0 {
             self.emptied.notify_waiters();
         }
-        while state.burst.is_empty() {
+        while state.burst.is_empty() && state.large.is_empty() {
             state.sleeping = true;
             if self.filled.wait_until(&mut state, deadline).timed_out() {
                 break;
             }
         }
         state.sleeping = false;
+        state.release_portion();
         std::mem::swap(&mut state.burst, empty);
-        state.taken_bytes = empty.peer_bytes;
+        state.taken_bytes = empty.peer_bytes();
+        state.peer_bytes -= state.taken_bytes;
     }
 }
+
+#[cfg(test)]
+#[path = "inbox_tests.rs"]
+mod tests;

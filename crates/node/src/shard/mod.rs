@@ -2,9 +2,10 @@
 //!
 //! Front → inbox → check the producer's sequence → propose → (the store and the peers sync) → commit → answer. A shard
 //! never waits for a disk or a peer, only for its inbox and, while it has groups of several replicas, for the next tick.
-//! Wakes are for bursts: everything in the inbox is done before a clock ticks, a message leaves or anybody is woken.
+//! Wakes are for bursts: all that the inbox gives at once is done before a clock ticks, a message leaves or anybody is woken.
 
 mod inbox;
+mod large;
 mod outside;
 mod refused;
 mod run;

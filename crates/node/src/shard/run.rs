@@ -62,7 +62,6 @@ impl Shard {
             for work in burst.work.drain(..) {
                 self.perform(work);
             }
-            burst.peer_bytes = 0;
             burst.beats = 0;
             burst.has_room = false;
             // Only now: what waited in the inbox may be a beat.
