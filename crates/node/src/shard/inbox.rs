@@ -1,6 +1,6 @@
 //! A shard's inbox: bounded, filled from any thread, emptied in bursts by one.
 //!
-//! Work is taken in the order in which it came, but [large writes](super::large) are passed by small writes to other replicas, and by beats.
+//! Work is taken in the order in which it came, but [large writes](super::large) are passed by what does not have to follow them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -11,7 +11,7 @@ use timberline_storage::ReplicaId;
 use tokio::sync::Notify;
 
 use super::Work;
-use super::large::{LargeWrites, PORTION_BYTES};
+use super::large::LargeWrites;
 use crate::peer::ShardBeats;
 use crate::refusals;
 
@@ -49,26 +49,12 @@ struct Queue {
 
 impl Queue {
     fn add(&mut self, work: Work) {
-        let write = match &work {
-            Work::Batch { batch, ticket, .. } => {
-                Some((ticket.partition().replica, batch.bytes().len()))
-            }
-            Work::Messages { replica, bytes, .. } => Some((*replica, *bytes)),
-            // These rest on nothing that came before. Beats also pass entries on their way here.
-            Work::Beats { .. } | Work::Ask(_) | Work::ColdDone { .. } | Work::SendGoesOn { .. } => {
-                None
-            }
-            _ => {
-                self.release_large(usize::MAX);
-                None
-            }
-        };
-        match write.filter(|&(replica, bytes)| self.large.is_for(replica, bytes)) {
-            Some((replica, bytes)) => self.large.push(replica, bytes, work),
-            None => {
-                self.burst.began.get_or_insert_with(Instant::now);
-                self.burst.work.push(work);
-            }
+        if self.large.must_end_before(&work) {
+            self.release_large(usize::MAX);
+        }
+        if let Some(work) = self.large.offer(work) {
+            self.burst.began.get_or_insert_with(Instant::now);
+            self.burst.work.push(work);
         }
     }
 
@@ -86,7 +72,8 @@ impl Queue {
         let is_due = self.burst.is_empty() || !self.had_portion;
         self.had_portion = is_due && !self.large.is_empty();
         if self.had_portion {
-            self.release_large(PORTION_BYTES);
+            let bytes = self.large.next_portion();
+            self.release_large(bytes);
         }
     }
 
@@ -101,7 +88,7 @@ pub(super) struct Undone {
     pub(super) error: ApiError,
 }
 
-/// What came since the shard looked last; of large writes a portion at most.
+/// What came since the shard looked last; of large writes a portion, or all that other work in it must follow.
 #[derive(Default)]
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,
@@ -148,20 +135,20 @@ impl Inbox {
                 error: refusals::draining(),
             }));
         }
-        if let Work::Messages { bytes, .. } = &work {
-            let bytes = *bytes;
-            if state.peer_bytes > 0 && state.peer_bytes + bytes > PEER_BYTES_MAX {
-                let error = ApiError::new(Reason::Overloaded, "other brokers' entries wait");
-                return Err(Box::new(Undone { work, error }));
-            }
-            state.peer_bytes += bytes;
+        let (bytes, beats) = match &work {
+            Work::Messages { bytes, .. } => (Some(*bytes), 0),
+            Work::Beats { beats, .. } => (None, beats.len()),
+            _ => (None, 0),
+        };
+        if state.peer_bytes > 0
+            && bytes.is_some_and(|bytes| state.peer_bytes + bytes > PEER_BYTES_MAX)
+        {
+            let error = ApiError::new(Reason::Overloaded, "other brokers' entries wait");
+            return Err(Box::new(Undone { work, error }));
         }
-        if let Work::Beats { beats, .. } = &work {
-            if state.burst.beats + beats.len() > BEATS_MAX {
-                let error = ApiError::new(Reason::Overloaded, "other brokers' beats wait");
-                return Err(Box::new(Undone { work, error }));
-            }
-            state.burst.beats += beats.len();
+        if state.burst.beats + beats > BEATS_MAX {
+            let error = ApiError::new(Reason::Overloaded, "other brokers' beats wait");
+            return Err(Box::new(Undone { work, error }));
         }
         if !work.is_internal() && state.len() >= INBOX_ITEMS_MAX {
             let error = ApiError::new(
@@ -171,6 +158,8 @@ impl Inbox {
             .with_retry_after(std::time::Duration::from_millis(50));
             return Err(Box::new(Undone { work, error }));
         }
+        state.peer_bytes += bytes.unwrap_or(0);
+        state.burst.beats += beats;
         state.add(work);
         self.wake(state);
         Ok(())

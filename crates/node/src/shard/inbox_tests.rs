@@ -2,20 +2,84 @@
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use timberline_consensus::{Append, Body, Envelope};
+use timberline_storage::Marker;
+use tokio::sync::oneshot;
 
 use super::*;
-use crate::shard::large::LARGE_BYTES;
+use crate::shard::large::{LARGE_BYTES, PORTION_BYTES};
 
-/// What a test puts in. Each is known by its number, which stands where a broker's does.
+/// What a test puts in. Each is known by its number, which stands where that of a broker, node or producer does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Item {
-    Write { replica: u64, bytes: usize },
+    Write {
+        replica: u64,
+        bytes: usize,
+    },
+    /// A message without entries.
+    Answer {
+        replica: u64,
+    },
     Beats,
-    Other,
+    ForOne {
+        replica: u64,
+    },
+    EndTransaction {
+        replicas: [u64; 2],
+    },
+    ForAll,
 }
 
 const fn write(replica: u64, bytes: usize) -> Item {
     Item::Write { replica, bytes }
+}
+
+fn work(item: Item, number: usize) -> Work {
+    let from = number as i32;
+    let messages = |replica, body, bytes| Work::Messages {
+        replica: ReplicaId(replica),
+        from,
+        envelopes: vec![Envelope {
+            group: 1,
+            from: 1,
+            to: 2,
+            term: 1,
+            body,
+        }],
+        bytes,
+    };
+    match item {
+        Item::Write { replica, bytes } => {
+            let append = Append {
+                prev_index: 0,
+                prev_term: 0,
+                commit: 0,
+                frames: Vec::new(),
+            };
+            messages(replica, Body::Append(append), bytes)
+        }
+        Item::Answer { replica } => messages(replica, Body::TimeoutNow, 0),
+        Item::Beats => Work::Beats {
+            from,
+            beats: Vec::new(),
+        },
+        Item::ForOne { replica } => Work::ColdDone {
+            replica: ReplicaId(replica),
+            node: number as u64,
+        },
+        Item::EndTransaction { replicas } => Work::EndTransaction {
+            marker: Marker {
+                producer_id: number as i64,
+                epoch: 0,
+                number: 1,
+                commits: true,
+            },
+            partitions: replicas
+                .map(|one| (ReplicaId(one), oneshot::channel().0))
+                .into(),
+        },
+        Item::ForAll => Work::PeerLost(from),
+    }
 }
 
 #[derive(Default)]
@@ -26,21 +90,7 @@ struct Filled {
 
 impl Filled {
     fn push(&mut self, item: Item) {
-        let from = self.items.len() as i32;
-        let work = match item {
-            Item::Write { replica, bytes } => Work::Messages {
-                replica: ReplicaId(replica),
-                from,
-                envelopes: Vec::new(),
-                bytes,
-            },
-            Item::Beats => Work::Beats {
-                from,
-                beats: Vec::new(),
-            },
-            Item::Other => Work::PeerLost(from),
-        };
-        assert!(self.inbox.push(work).is_ok());
+        assert!(self.inbox.push(work(item, self.items.len())).is_ok());
         self.items.push(item);
     }
 
@@ -52,6 +102,8 @@ impl Filled {
             Work::Messages { from, .. } | Work::Beats { from, .. } | Work::PeerLost(from) => {
                 *from as usize
             }
+            Work::ColdDone { node, .. } => *node as usize,
+            Work::EndTransaction { marker, .. } => marker.producer_id as usize,
             _ => unreachable!("no test puts that in"),
         };
         burst.work.iter().map(number).collect()
@@ -75,17 +127,41 @@ fn with_large_writes(count: usize) -> Filled {
 }
 
 #[test]
-fn small_writes_and_beats_wait_for_one_portion_at_most() {
+fn small_writes_beats_and_answers_wait_for_one_portion_at_most() {
     let mut filled = with_large_writes(4);
     filled.push(write(2, 100));
     assert_eq!(filled.take(), [4, 0]);
     filled.push(write(2, 100));
     filled.push(Item::Beats);
-    assert_eq!(filled.take(), [5, 6]);
+    filled.push(Item::Answer { replica: 1 });
+    filled.push(Item::ForOne { replica: 2 });
+    filled.push(Item::EndTransaction { replicas: [2, 3] });
+    assert_eq!(filled.take(), [5, 6, 7, 8, 9]);
     // Nor do they keep large ones waiting.
     filled.push(write(2, 100));
-    assert_eq!(filled.take(), [7, 1]);
+    assert_eq!(filled.take(), [10, 1]);
     assert_eq!(filled.take(), [2]);
+}
+
+#[test]
+fn large_writes_get_as_much_as_has_passed_them() {
+    let mut filled = with_large_writes(100);
+    for _ in 0..10 * PORTION_BYTES / (LARGE_BYTES - 1) {
+        filled.push(write(2, LARGE_BYTES - 1));
+    }
+    let large = filled.take().into_iter().filter(|&number| number < 100);
+    assert_eq!(large.count(), 11);
+    assert_eq!(filled.take(), [11]);
+}
+
+#[test]
+fn what_is_refused_does_not_count() {
+    let filled = Filled::default();
+    for _ in 0..INBOX_ITEMS_MAX {
+        assert!(filled.inbox.push(work(Item::Beats, 0)).is_ok());
+    }
+    assert!(filled.inbox.push(work(write(1, 100), 0)).is_err());
+    assert_eq!(filled.inbox.peer_bytes(), 0);
 }
 
 #[test]
@@ -102,12 +178,7 @@ fn a_stop_follows_all_large_writes() {
 #[test]
 fn large_writes_count_against_the_bound() {
     let filled = with_large_writes(PEER_BYTES_MAX / PORTION_BYTES);
-    let more = || Work::Messages {
-        replica: ReplicaId(2),
-        from: 0,
-        envelopes: Vec::new(),
-        bytes: 1,
-    };
+    let more = || work(write(2, 1), 0);
     assert!(filled.inbox.push(more()).is_err());
     filled.take();
     assert!(filled.inbox.push(more()).is_ok());
@@ -125,7 +196,10 @@ fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
     let step = prop_oneof![
         12 => (0..4u64, bytes).prop_map(|(replica, bytes)| Some(write(replica, bytes))),
         2 => Just(Some(Item::Beats)),
-        1 => Just(Some(Item::Other)),
+        2 => (0..4u64).prop_map(|replica| Some(Item::Answer { replica })),
+        2 => (0..4u64).prop_map(|replica| Some(Item::ForOne { replica })),
+        1 => [0..4u64, 0..4u64].prop_map(|replicas| Some(Item::EndTransaction { replicas })),
+        1 => Just(Some(Item::ForAll)),
         4 => Just(None),
     ];
     prop::collection::vec(step, 0..100)
@@ -133,10 +207,14 @@ fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
 
 /// Whether the later item must follow the earlier one.
 fn follows(earlier: Item, later: Item) -> bool {
-    match (earlier, later) {
-        (Item::Write { replica: one, .. }, Item::Write { replica: other, .. }) => one == other,
-        (Item::Write { .. }, Item::Beats) => false,
-        _ => true,
+    let (Item::Write { replica: one, .. } | Item::ForOne { replica: one }) = earlier else {
+        return true;
+    };
+    match later {
+        Item::Write { replica, .. } | Item::ForOne { replica } => replica == one,
+        Item::EndTransaction { replicas } => replicas.contains(&one),
+        Item::Answer { .. } | Item::Beats => false,
+        Item::ForAll => true,
     }
 }
 
