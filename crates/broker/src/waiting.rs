@@ -27,8 +27,10 @@ impl WaitingStart {
     pub(crate) fn why(&self) -> Option<String> {
         let why = self.lifecycle.waits_for()?;
         Some(match self.is_open {
-            true => format!("this broker has no cluster yet: {why}"),
-            false => "this broker has no cluster yet; its log says what it waits for".to_owned(),
+            true => format!("this broker waits for other brokers: {why}"),
+            false => {
+                "this broker waits for other brokers; its log says what it waits for".to_owned()
+            }
         })
     }
 

@@ -55,8 +55,8 @@ reasons! {
     NotLeader = "NOT_LEADER", Unavailable, true, "Clients follow the new leader by themselves; see `timberline topic describe`.";
     /// No broker leads the partition now.
     NoLeader = "NO_LEADER", Unavailable, true, "Wait for an election; if it lasts, see `timberline cluster info`.";
-    /// The broker has no cluster yet: it waits for other brokers, which the message names.
-    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing: a cluster is founded when all of cluster.seeds reach each other. If they run, their logs say why they do not.";
+    /// The broker can't start without other brokers, which the message names.
+    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing: a cluster is founded when all of cluster.seeds reach each other, and one that exists needs a majority of its brokers. If they run, their logs say why they do not.";
     /// The broker is starting, draining or stopping.
     Draining = "DRAINING", Unavailable, true, "Retry on another broker, or once this one is back.";
     /// A queue or byte bound is full.
