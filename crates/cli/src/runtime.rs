@@ -23,6 +23,15 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     // Not forced: that would also return what a busy program is about to use again.
     free_memory::return_by(|| mimalloc::collect(false));
     let mut trimmer = Trimmer::before_threads();
+    let no_thread = |error| {
+        Failure::failed(format!("no thread can be started: {error}"))
+            .next("Raise the limits of processes (`ulimit -u`, a container's pids) or of memory.")
+    };
+    // Tokio panics when it gets none.
+    let _ = std::thread::Builder::new()
+        .spawn(|| ())
+        .map_err(no_thread)?
+        .join();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_keep_alive(BLOCKING_THREAD_KEPT)

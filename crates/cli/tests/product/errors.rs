@@ -36,6 +36,15 @@ fn what_is_not_built_yet_is_refused_with_exit_code_2() {
 }
 
 #[test]
+fn a_host_that_gives_no_thread() {
+    let mut command = binary();
+    // More than the address space has.
+    command.env("RUST_MIN_STACK", (1u64 << 60).to_string());
+    command.args(["topic", "list", "--bootstrap", "127.0.0.1:1"]);
+    run(command, b"").fails(1, &["no thread can be started", "limits"]);
+}
+
+#[test]
 fn usage() {
     alone([""; 0]).fails(2, &["Usage: timberline"]);
     alone(["prodcue"]).fails(2, &["produce"]);
