@@ -24,8 +24,8 @@ use timberline_state::metadata::plan::given_up;
 
 /// Between two rounds of asking the seeds.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// So many rounds without progress are said in the log, once.
-const ROUNDS_UNTIL_SAID: usize = 30;
+/// What is waited for is logged so often. Not counted in rounds: behind a firewall that drops packets each takes a second.
+const LOGGED_EVERY: Duration = Duration::from_secs(3);
 /// Who starts brokers one after another need not hear of it.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
 /// A wait for the metadata is told after so long, which an election does not take, and again each time.
@@ -69,7 +69,8 @@ pub(crate) async fn find(
     let me = node.identity();
     let began = Instant::now();
     let mut refused_since = None;
-    for round in 0usize.. {
+    let mut logged = began;
+    loop {
         let answers = ask(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
         let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
@@ -119,7 +120,7 @@ pub(crate) async fn find(
         } else {
             "the seeds have no cluster yet, and this broker is not one of them".to_owned()
         };
-        if round % ROUNDS_UNTIL_SAID == ROUNDS_UNTIL_SAID - 1 {
+        if logged.elapsed() >= LOGGED_EVERY {
             let answering = known.len();
             let silent = why_silent(node, peers, seeds, &me).await;
             tracing::warn!(
@@ -128,13 +129,13 @@ pub(crate) async fn find(
                 ?silent,
                 "waiting for a cluster: {waits_for}"
             );
+            logged = Instant::now();
         }
         if began.elapsed() >= TOLD_AFTER {
             tell(Some(waits_for));
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    Err(Error::Start("no cluster was found".to_owned()))
 }
 
 /// Says for as long as it runs that a broker which knows its cluster waits for the metadata, and who is missing.
