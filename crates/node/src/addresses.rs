@@ -197,7 +197,7 @@ fn among(
     port: u16,
     source_for: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> Option<IpAddr> {
-    let (mut own, mut sources) = (Vec::new(), Vec::new());
+    let (mut own, mut sources, mut of_every_host) = (Vec::new(), Vec::new(), Vec::new());
     for addresses in seeds {
         let routed = addresses
             .iter()
@@ -211,9 +211,12 @@ fn among(
                     .map(|(_, from)| *from),
             );
             sources.extend(here.iter().map(|(_, from)| (false, *from)));
+        } else {
+            of_every_host.extend(here.iter().map(|(_, from)| *from));
         }
         sources.extend(elsewhere.iter().map(|(_, from)| (true, *from)));
     }
+    own.sort_by_key(|own| of_every_host.contains(own));
     let reaches_others = own.iter().find(|own| sources.contains(&(true, **own)));
     let best_source = || {
         let best = sources
@@ -319,6 +322,16 @@ mod tests {
             let source = |to: SocketAddr| Some(if to.ip() == bridge { bridge } else { own });
             assert_eq!(among(&[1, 2, 3].map(name), 7072, source), Some(own));
         }
+        // The second seed reaches the others from a third address.
+        let (own, third) = (name(2)[1].ip(), name(9)[1].ip());
+        let source = |to: SocketAddr| {
+            Some(if [bridge, own].contains(&to.ip()) {
+                to.ip()
+            } else {
+                third
+            })
+        };
+        assert_eq!(among(&[1, 2, 3].map(name), 7072, source), Some(own));
     }
 
     #[test]
