@@ -48,10 +48,13 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
     }
 }
 
+/// Why a system forbids a write.
+pub(crate) const WHY_FORBIDDEN: &str = "whether the broker's user owns what is in its data directory, and whether that is immutable (lsattr) or read-only";
+
 /// The answer where this broker's disk has failed, and another broker may succeed.
 pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
     let message = match is_forbidden(error) {
-        true => format!("{error}; the broker's user must own what is in its data directory"),
+        true => format!("{error}; see {WHY_FORBIDDEN}"),
         false => error.to_string(),
     };
     ApiError::new(Reason::StoragePoisoned, message)

@@ -18,6 +18,8 @@ pub enum WarningSubject {
     KafkaAddress,
     /// The file system of the data directory.
     DataDir,
+    /// Segments that can't be made or extended.
+    FailedWrites,
     /// The limit of memory.
     Memory,
     /// The limit of the address space.

@@ -63,8 +63,8 @@ reasons! {
     Overloaded = "OVERLOADED", ResourceExhausted, true, "Wait as long as the error says, then retry.";
     /// No space is left to reserve: writes are refused, reads are served.
     StorageFull = "STORAGE_FULL", ResourceExhausted, true, "Free space on the data directory or shorten retention; writes go on by themselves then.";
-    /// A sync failed: the directory is read-only until a restart.
-    StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, then restart the broker; reads are served meanwhile.";
+    /// The disk has refused a write. After a failed sync the directory is read-only until a restart.
+    StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` says so; reads are served meanwhile.";
     /// The range asked for is damaged on this replica and has no other copy.
     DataDamaged = "DATA_DAMAGED", DataLoss, false, "Read on behind the damaged range, which the metadata names; `timberline verify log` lists all damage.";
     /// No topic of this name or id.

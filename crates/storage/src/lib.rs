@@ -28,6 +28,7 @@ mod descriptors;
 mod dirs;
 pub mod disk;
 mod error;
+mod failed_writes;
 mod file_header;
 mod footer;
 mod frame;

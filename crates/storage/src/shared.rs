@@ -14,6 +14,7 @@ use crate::compaction::threads::Compactors;
 use crate::dirs::Dirs;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
+use crate::failed_writes::FailedWrites;
 use crate::handles::Handles;
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::log::Log;
@@ -106,6 +107,7 @@ pub(crate) struct Shared {
     pub(crate) handles: Handles,
     pub(crate) spare: Spare,
     pub(crate) pool: Pool,
+    pub(crate) failed_writes: FailedWrites,
     pub(crate) compactors: Compactors,
     /// Held while a checkpoint captures the logs.
     pub(crate) capturing: Mutex<()>,
@@ -147,6 +149,7 @@ impl Shared {
             handles: Handles::new(options.open_files_max),
             spare: Spare::new(options.spare_bytes),
             pool: Pool::default(),
+            failed_writes: FailedWrites::default(),
             compactors: Compactors::default(),
             missed_a_file: AtomicBool::new(false),
             capturing: Mutex::default(),

@@ -33,6 +33,8 @@ use crate::metadata::committed::Committed;
 use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
 use crate::peer::PEER_CONNECTIONS_MAX;
+use crate::refusals::WHY_FORBIDDEN;
+use crate::warnings::WarningSubject;
 
 /// How long retention waits for confirmed metadata, each time.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
@@ -150,7 +152,7 @@ pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Opt
     })
 }
 
-/// Somebody may delete the data directory under the broker, and nothing else would tell.
+/// Somebody may delete or lock the data directory under the broker, and nothing else would tell.
 async fn look_for_directory(core: Arc<Core>) {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
@@ -161,6 +163,14 @@ async fn look_for_directory(core: Arc<Core>) {
         }
         let store = core.store.clone();
         let _ = tokio::task::spawn_blocking(move || store.look_for_directory()).await;
+        let failed = core.store.failed_writes();
+        let text = failed.first().map(|error| {
+            let count = failed.len();
+            format!("the last write to {count} of its replicas has failed: {error}. Each write tries again; see dmesg, and {WHY_FORBIDDEN}")
+        });
+        core.lifecycle
+            .warnings
+            .set(WarningSubject::FailedWrites, text);
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use timberline_consensus::{Proposal, Refused};
 use timberline_record::{Batch, BatchHeader};
-use timberline_storage::{Appended, Decision, SequenceCheck};
+use timberline_storage::{Appended, Decision, Error, SequenceCheck};
 
 use super::{Around, Replica};
 use crate::bugs::Bug;
@@ -168,9 +168,9 @@ impl<O: Outside> Replica<O> {
     ) -> Result<Appended, Refusal> {
         let proposed = self.group.propose(proposal, now_ms);
         if let Err(Refused::Storage(error)) = &proposed
-            && error.is_shortage()
+            && matches!(error, Error::StorageFull { .. } | Error::Io { .. })
         {
-            self.leave_for_space(around.now.at);
+            self.leave_for_disk(error, around.now.at);
         }
         proposed.map_err(|why| self.refusal(why))
     }

@@ -11,7 +11,7 @@ use crate::lead::{Follower, Progress};
 use crate::outside::Outside;
 use crate::refusal::Refusal;
 
-/// A lead is left for want of space so often at most, within [`LEAVES_WITHIN`]. More than once: a replica that has just left it is in
+/// A lead is left because of the disk so often at most, within [`LEAVES_WITHIN`]. More than once: a replica that has just left it is in
 /// sync, and the controller may hand it back.
 const LEAVES_MAX: u8 = 3;
 const LEAVES_WITHIN: Duration = Duration::from_secs(30);
@@ -90,17 +90,16 @@ impl<O: Outside> Replica<O> {
         best.map(|peer| peer.node)
     }
 
-    /// There is no space here for what is to be written: a replica elsewhere may have some. Now and then only, since all disks may
-    /// be full.
-    pub(super) fn leave_for_space(&mut self, now: Instant) {
+    /// The disk here does not take what is to be written: one elsewhere may. Now and then only, since all disks may be full.
+    pub(super) fn leave_for_disk(&mut self, error: &timberline_storage::Error, now: Instant) {
         let lately = |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < LEAVES_WITHIN;
-        let (since, times) = self.left_for_space.filter(lately).unwrap_or((now, 0));
+        let (since, times) = self.left_for_disk.filter(lately).unwrap_or((now, 0));
         if times == LEAVES_MAX {
             return;
         }
         if let Some(successor) = self.successor(None) {
-            tracing::warn!(replica = %self.id(), "no space is left here: the lead goes to another replica");
-            self.left_for_space = Some((since, times + 1));
+            tracing::warn!(replica = %self.id(), %error, "entries can't be written here: the lead goes to another replica");
+            self.left_for_disk = Some((since, times + 1));
             self.group.transfer(successor);
         }
     }

@@ -85,8 +85,8 @@ pub struct Replica<O: Outside> {
     looked: (u64, u64),
     /// The last entry when this replica began to lead. What others had by then is not known before they answer.
     led_from: u64,
-    /// Since when, and how often, the lead was left to another replica because there was no space here.
-    left_for_space: Option<(Instant, u8)>,
+    /// Since when, and how often, the lead was left to another replica because the disk here took no entry.
+    left_for_disk: Option<(Instant, u8)>,
     /// Followers that were offered a snapshot, and when: one that does not come for it is offered it again.
     offered: Vec<(NodeId, Instant)>,
 }
@@ -109,7 +109,7 @@ impl<O: Outside> Replica<O> {
             end_is_lost: false,
             looked: (0, 0),
             led_from: 0,
-            left_for_space: None,
+            left_for_disk: None,
             offered: Vec::new(),
         }
     }

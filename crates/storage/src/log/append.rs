@@ -345,7 +345,11 @@ impl Log {
         };
         let small = kind == EntryKind::LogStart;
         let shared = self.shared.clone();
-        shared.with_spare(need, || self.find_file(state, len, small))
+        let found = shared.with_spare(need, || self.find_file(state, len, small));
+        shared
+            .failed_writes
+            .note(self.spec.replica, found.as_ref().err());
+        found
     }
 
     fn find_file(
