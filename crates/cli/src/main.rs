@@ -57,8 +57,8 @@ fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)
         .var(complete::VARIABLE)
         .complete();
-    let outcome = cli::refuse_what_is_not_built(std::env::args())
-        .and_then(|()| run(cli::Cli::read().command));
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let outcome = cli::refuse_what_is_not_built(words).and_then(|()| run(cli::Cli::read().command));
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

@@ -130,6 +130,23 @@ fn parse_address(text: &str) -> Result<SocketAddr, String> {
         .map_err(|_| "expected IP:PORT such as 127.0.0.1:7071".to_owned())
 }
 
+/// The variables that are text. Others are left out, unless they are a key's.
+fn environment() -> Result<Vec<(String, String)>, Failure> {
+    let mut variables = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy().into_owned();
+        match value.into_string() {
+            Ok(value) => variables.push((name, value)),
+            Err(value) if name.starts_with("TIMBERLINE_") && name.contains("__") => {
+                let cause = format!("environment variable {name}: {value:?} is not UTF-8");
+                return Err(Failure::usage(cause).reason(CONFIG_INVALID));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(variables)
+}
+
 pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
     let overrides = Overrides {
         data_dir: args.data_dir.clone(),
@@ -146,8 +163,9 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         kafka_advertise: args.kafka_advertise.clone(),
         set: args.set.clone(),
     };
+    let environment = environment()?;
     let mut config =
-        load(args.config.as_deref(), std::env::vars(), &overrides).map_err(config_failure)?;
+        load(args.config.as_deref(), environment.clone(), &overrides).map_err(config_failure)?;
     if let Some(filter) = args
         .log_filter
         .clone()
@@ -161,7 +179,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         None => {}
     }
     telemetry::start_logging(&config)?;
-    for (name, meant) in misspelt_variables(std::env::vars().map(|(name, _)| name)) {
+    for (name, meant) in misspelt_variables(environment.into_iter().map(|(name, _)| name)) {
         tracing::warn!("the environment variable {name} has no effect; {meant} is a key's");
     }
     let outcome = crate::runtime::run(Box::pin(serve(config)));

@@ -1,6 +1,8 @@
 //! Exit codes and texts that need no broker.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 
 use tempfile::TempDir;
 
@@ -42,6 +44,27 @@ fn a_host_that_gives_no_thread() {
     command.env("RUST_MIN_STACK", (1u64 << 60).to_string());
     command.args(["topic", "list", "--bootstrap", "127.0.0.1:1"]);
     run(command, b"").fails(1, &["no thread can be started", "limits"]);
+}
+
+#[test]
+fn bytes_that_are_not_utf8() {
+    let latin = OsStr::from_bytes(b"gr\xf6\xdfe");
+    let dir = TempDir::new().unwrap();
+    let server = |variable: &str, data_dir: &OsStr| {
+        let mut command = binary();
+        // The start gets as far as this flag, if nothing else is wrong.
+        command.args(["server", "--log-filter", "=x=", "--data-dir"]);
+        command.arg(dir.path().join(data_dir)).env(variable, latin);
+        run(command, b"")
+    };
+    server("GECOS", "d".as_ref()).fails(2, &["log filter"]);
+    server("TIMBERLINE_BROKER__RACK", "d".as_ref())
+        .fails(2, &["TIMBERLINE_BROKER__RACK", "not UTF-8"]);
+    server("GECOS", latin).fails(2, &["--data-dir", "not UTF-8"]);
+    // Where earlier releases have kept the data.
+    fs::create_dir(dir.path().join(&*latin.to_string_lossy())).unwrap();
+    server("GECOS", latin).fails(2, &["log filter"]);
+    alone(["produce".as_ref(), latin]).fails(2, &["UTF-8"]);
 }
 
 #[test]

@@ -94,7 +94,7 @@ const ENVIRONMENT_PREFIX: &str = "TIMBERLINE_";
 
 /// Reads file, environment and flags over the defaults, in this order, and checks the result.
 ///
-/// `environment` is usually `std::env::vars()`; only `TIMBERLINE_SECTION__KEY` counts, a variable without the double
+/// Of `environment` only `TIMBERLINE_SECTION__KEY` counts, a variable without the double
 /// underscore belongs to the client commands. An empty one counts as not set.
 ///
 /// # Errors
@@ -218,6 +218,19 @@ fn apply_environment(
     Ok(())
 }
 
+/// A path that is not UTF-8 is refused, unless a release that replaced its other bytes has made a directory under that name.
+fn data_dir_text(path: &Path) -> Result<String, ConfigError> {
+    let text = path.to_string_lossy();
+    if path.to_str().is_none() && !Path::new(&*text).is_dir() {
+        return Err(ConfigError::Value {
+            key: "storage.data_dir".to_owned(),
+            place: "--data-dir".to_owned(),
+            message: format!("{path:?} is not UTF-8; rename it, or name a symbolic link to it"),
+        });
+    }
+    Ok(text.into_owned())
+}
+
 fn apply_overrides(config: &mut BrokerConfig, overrides: &Overrides) -> Result<(), ConfigError> {
     let mut set = |path: &str, flag: &str, text: Option<String>| match text {
         Some(text) => {
@@ -234,8 +247,9 @@ fn apply_overrides(config: &mut BrokerConfig, overrides: &Overrides) -> Result<(
     };
     let data_dir = overrides
         .data_dir
-        .as_ref()
-        .map(|p| p.to_string_lossy().into_owned());
+        .as_deref()
+        .map(data_dir_text)
+        .transpose()?;
     set("storage.data_dir", "--data-dir", data_dir)?;
     set(
         "broker.id",
