@@ -20,6 +20,8 @@ pub enum WarningSubject {
     DataDir,
     /// Segments that can't be made or extended.
     FailedWrites,
+    /// A topic that allows larger batches than this broker takes.
+    BatchSize,
     /// The limit of memory.
     Memory,
     /// The limit of the address space.

@@ -40,6 +40,24 @@ fn a_broker_without_a_kafka_listener_is_named_until_it_has_one() {
 }
 
 #[test]
+fn a_broker_that_takes_less_than_a_topic_allows_is_named() {
+    let mut trio = Trio::start(&[]);
+    warnings_of(&trio, &[]);
+    let create = ["topic", "create", "t", "--config=max.message.bytes=8000000"];
+    run(trio.command(&create), b"").ok();
+    trio.kill(3);
+    let limit = "TIMBERLINE_LIMITS__MESSAGE_BYTES_MAX";
+    trio.restart(3, &[(limit.to_owned(), "2MiB".to_owned())]);
+    let line = "warning: broker 3: topic t has max.message.bytes=8000000";
+    let health = wait_for("the warning", || {
+        let health = run(trio.command(&["cluster", "health"]), b"").out;
+        health.contains(line).then_some(health)
+    });
+    let named = health.matches("limits.message_bytes_max of 2MiB");
+    assert_eq!(named.count(), 1, "{health}");
+}
+
+#[test]
 fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
     let mut trio = Trio::start(&[]);
     warnings_of(&trio, &[]);

@@ -1,12 +1,13 @@
 //! From a configuration to a broker that could serve, and back.
 //!
 //! - here: what runs, and what looks after it. `recovery`: the store, the cluster, the metadata, the replicas. `identity`: whose the
-//!   data directory is. `descriptors`: how many files may be open. `stop`: the way down.
+//!   data directory is. `descriptors`: how many files may be open. `stop`: the way down. `warn`: what it can't do meanwhile.
 
 mod descriptors;
 mod identity;
 mod recovery;
 mod stop;
+mod warn;
 
 use std::sync::Arc;
 use std::thread::JoinHandle as Thread;
@@ -33,8 +34,6 @@ use crate::metadata::committed::Committed;
 use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
 use crate::peer::PEER_CONNECTIONS_MAX;
-use crate::refusals::WHY_FORBIDDEN;
-use crate::warnings::WarningSubject;
 
 /// How long retention waits for confirmed metadata, each time.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
@@ -152,7 +151,7 @@ pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Opt
     })
 }
 
-/// Somebody may delete or lock the data directory under the broker, and nothing else would tell.
+/// Somebody may delete the data directory under the broker, and nothing else would tell. Warnings are updated as often.
 async fn look_for_directory(core: Arc<Core>) {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
@@ -163,14 +162,7 @@ async fn look_for_directory(core: Arc<Core>) {
         }
         let store = core.store.clone();
         let _ = tokio::task::spawn_blocking(move || store.look_for_directory()).await;
-        let failed = core.store.failed_writes();
-        let text = failed.first().map(|error| {
-            let count = failed.len();
-            format!("the last write to {count} of its replicas has failed: {error}. Each write tries again; see dmesg, and {WHY_FORBIDDEN}")
-        });
-        core.lifecycle
-            .warnings
-            .set(WarningSubject::FailedWrites, text);
+        warn::update(&core);
     }
 }
 

@@ -1,0 +1,40 @@
+//! Warnings of what a running broker can't do, although it counts as ready.
+
+use timberline_state::topic::config;
+
+use crate::core::Core;
+use crate::refusals::WHY_FORBIDDEN;
+use crate::warnings::WarningSubject;
+
+/// Sets those that hold, and ends the others.
+pub(super) fn update(core: &Core) {
+    let warnings = &core.lifecycle.warnings;
+    warnings.set(WarningSubject::FailedWrites, failed_writes(core));
+    warnings.set(WarningSubject::BatchSize, batch_size(core));
+}
+
+fn failed_writes(core: &Core) -> Option<String> {
+    let failed = core.store.failed_writes();
+    let (count, error) = (failed.len(), failed.first()?);
+    Some(format!(
+        "the last write to {count} of its replicas has failed: {error}. Each write tries again; see dmesg, and {WHY_FORBIDDEN}"
+    ))
+}
+
+/// A topic was configured at a broker that takes larger batches than this one.
+fn batch_size(core: &Core) -> Option<String> {
+    const KEY: &str = "max.message.bytes";
+    let table = core.metadata.table();
+    let (topic, value) = table.topics().find_map(|topic| {
+        let value = topic.config.get(KEY)?;
+        let is_too_large = config::check(KEY, value, &core.defaults).is_err();
+        is_too_large.then_some((&topic.name, value))
+    })?;
+    let (most, default) = (
+        core.config.limits.message_bytes_max,
+        core.defaults.max_message_bytes,
+    );
+    Some(format!(
+        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {most}: where it leads, it refuses batches above {default} bytes. Give all brokers the same limit"
+    ))
+}
