@@ -25,6 +25,8 @@ use timberline_tls::{BrokerTls, Outgoing, dial};
 
 /// Between two tries while it fails.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
+/// An outage is logged once, when it has lasted longer than any election.
+const LOGGED_AFTER: Duration = Duration::from_secs(10);
 /// How long a record that was acknowledged may take to be readable before the read comes back without it.
 const READ_WAIT_MS: i64 = 500;
 
@@ -85,7 +87,7 @@ impl Probe {
     /// Tries until a record was there and back. It should have been sent at `due`.
     async fn attempt(&mut self, due: Instant) {
         let mut counted_to = due;
-        let mut failed = false;
+        let (mut failed, mut is_logged) = (false, false);
         loop {
             let tried = tokio::time::timeout(self.timeout, self.there_and_back()).await;
             let done = matches!(tried, Ok(Ok(())));
@@ -99,7 +101,18 @@ impl Probe {
                 self.latency.observe((now - due).as_secs_f64());
                 return;
             }
-            tracing::debug!(broker = self.broker, ?tried, "canary");
+            let why = match tried {
+                Ok(Err(error)) => error.to_string(),
+                _ => format!("no answer within {:?}", self.timeout),
+            };
+            if now - due >= LOGGED_AFTER && !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!(
+                    broker = self.broker,
+                    why,
+                    "the canary can't write and read by way of a broker"
+                );
+            }
+            tracing::debug!(broker = self.broker, why, "canary");
             failed = true;
             (self.channel, self.kafka) = (None, None);
             tokio::time::sleep(RETRY_EVERY).await;
