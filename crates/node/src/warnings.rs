@@ -1,4 +1,5 @@
-//! What is amiss with a broker's host, addresses or certificate while it serves. A warning is logged when it begins or changes, and is
+//! What is amiss with a broker's host, disk, limits, addresses or certificate while it serves.
+//! A warning is logged when it begins or changes, and is
 //! part of `ClusterInfo` for as long as it holds.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,7 @@
 //! Logs whose last write found no file to go to, for another reason than a shortage. Nothing was written, so the directory is not poisoned, and
 //! each write tries again: without this list only its producers would know.
+//!
+//! A log is listed until its next write finds a file, or it is removed. Not here: writes that fail halfway, which poison the directory.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

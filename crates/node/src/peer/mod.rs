@@ -13,7 +13,7 @@
 //! **Invariants.** Nothing that is prompt waits for entries or a disk: it has a connection of its own. Within a lane and a
 //! connection order is kept; nothing else is promised, and Raft needs no more. A sender never waits: entries stay in the log
 //! until there is room for them, and of what is prompt whatever does not fit is dropped, counted, and told once. A receiver whose
-//! shards have enough to do reads no more entries. A message is handed over only when its sender was accepted and the message is whole
+//! shards have enough to do reads no more from the bulk connection. A message is handed over only when its sender was accepted and the message is whole
 //! (INV-11). Every queue has a bound (INV-12).
 //!
 //! What it is not: it knows no group and no metadata. Who may join, and what a message means, is the [`PeerHandler`]'s.

@@ -1,6 +1,7 @@
 //! Large writes wait in a queue of their own and are taken in portions, so that small partitions and answers pass them.
 //!
-//! Work for one replica keeps its order. Between replicas there is none to keep: they may as well be on different shards.
+//! **Invariant.** Work for one replica keeps its order, except for messages without entries. Between replicas there is none to keep: they may
+//! as well be on different shards. Not here: bounds, and when a portion is due (`inbox`).
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};

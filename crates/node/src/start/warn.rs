@@ -1,4 +1,6 @@
 //! Warnings of what a running broker can't do, although it counts as ready.
+//!
+//! They are derived anew each time, and change nothing. Not here: the limits of the host (`broker/host`).
 
 use timberline_state::topic::config;
 
