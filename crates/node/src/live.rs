@@ -3,7 +3,8 @@
 //! A shard, the metadata thread and the flusher answer a question that is put where their work is put, once a second. A question
 //! that is not answered stays open, and a loop whose question is open for longer than its limit does not turn. The workers of the
 //! runtime, which put the questions, are judged by their counters when somebody probes. So a probe waits for nothing, and what is
-//! only busy is not taken for dead.
+//! only busy is not taken for dead. A stuck worker can leave probes unanswered instead: tokio lets no other worker take the task that it
+//! woke last, which may be the listener's, and wakes none to poll the sockets in its place.
 //!
 //! Not asked: other brokers, whether there is a leader, whether a sync has failed. `/readyz` and the metrics have those
 //! from elsewhere, and they do not fail `/livez`.

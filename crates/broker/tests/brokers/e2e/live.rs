@@ -20,9 +20,8 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 async fn probe_until(broker: &TestBroker, status: u16) -> String {
     let begun = Instant::now();
     loop {
-        let asked = Instant::now();
-        let (found, body) = broker.http("/livez").await;
-        assert!(asked.elapsed() < Duration::from_secs(3), "a slow probe");
+        let probe = tokio::time::timeout(Duration::from_secs(3), broker.http("/livez"));
+        let (found, body) = probe.await.expect("a probe is answered at once");
         if found == status {
             return body;
         }
@@ -96,7 +95,15 @@ async fn a_worker_that_is_held_up_is_told() {
     let broker = TestBroker::start().await;
     assert_eq!(broker.http("/livez").await.0, 200);
     let (free, held) = std::sync::mpsc::channel::<()>();
-    let held_up = tokio::spawn(async move { held.recv() });
+    let (begins, begun) = tokio::sync::oneshot::channel();
+    let held_up = tokio::spawn(async move {
+        begins.send(()).unwrap();
+        held.recv()
+    });
+    // No other worker can take the task that a worker woke last. A probe before this point could make that the listener's.
+    begun.await.unwrap();
+    // The held worker may be the one that polled sockets and timers: this wakes another, which takes that over.
+    tokio::spawn(async {});
     let said = probe_until(&broker, 503).await;
     assert!(said.starts_with("worker "), "{said}");
     free.send(()).unwrap();
