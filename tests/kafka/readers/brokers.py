@@ -1,0 +1,141 @@
+"""Starts the brokers. Each one advertises a proxy that counts the fetch requests of every consumer."""
+
+import asyncio
+import os
+import signal
+import struct
+import subprocess
+import time
+from collections import defaultdict
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from wire import FETCH, Endpoint, attempts, read_frame
+
+LAUNCHER = Path(__file__).parent.parent / "reference" / "kafka"
+JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+# A fetch that takes this long counts as a long poll; consumers allow at least 1 s. A slow machine can hide a busy loop but cannot fake one.
+LONG_POLL_S = 0.8
+
+
+@dataclass
+class Fetches:
+    immediate: int = 0
+    idle: bool = False  # the latest fetch was a long poll
+
+
+class Processes(AsyncExitStack):
+    """Starts child processes, and kills those that still run when the context exits."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+
+    async def start(self, name: str, *command: object, piped: bool = False) -> asyncio.subprocess.Process:
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("TIMBERLINE_")}
+        with self.log(name).open("ab") as log:
+            stdin, stdout = (subprocess.PIPE, subprocess.PIPE) if piped else (subprocess.DEVNULL, log)
+            process = await asyncio.create_subprocess_exec(
+                *map(str, command), stdin=stdin, stdout=stdout, stderr=log, env=environment, start_new_session=True
+            )
+        self.push_async_callback(process.wait)
+        self.callback(self.kill, process)
+        return process
+
+    def log(self, name: str) -> Path:
+        return self.directory / f"{name}.log"
+
+    @staticmethod
+    def kill(process: asyncio.subprocess.Process) -> None:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+class Broker(Endpoint):
+    """Uses up to eight ports, starting at `port`."""
+
+    def __init__(self, name: str, port: int, processes: Processes) -> None:
+        super().__init__(name, port)
+        self.processes = processes
+        self.proxy_port = port + 7
+        self.address = f"127.0.0.1:{self.proxy_port}"
+        self.fetches: dict[str, Fetches] = defaultdict(Fetches)  # by client ID
+        self.connections: set[asyncio.Task[None]] = set()
+
+    async def start_proxy(self) -> None:
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            task = asyncio.create_task(self.forward(reader, writer))
+            self.connections.add(task)
+            task.add_done_callback(self.connections.discard)
+
+        server = await asyncio.start_server(accept, "127.0.0.1", self.proxy_port, backlog=2048)
+        self.processes.callback(server.close)
+
+    async def forward(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
+        with suppress(OSError, EOFError), closing(to_client):
+            from_broker, to_broker = await asyncio.open_connection("127.0.0.1", self.port)
+            with closing(to_broker):
+                while True:
+                    request = await read_frame(from_client)
+                    sent = time.monotonic()
+                    to_broker.write(request)
+                    to_client.write(await read_frame(from_broker))
+                    api, id_length = struct.unpack_from(">4xh6xh", request)
+                    if api == FETCH:
+                        fetches = self.fetches[request[14 : 14 + id_length].decode()]
+                        fetches.idle = time.monotonic() - sent >= LONG_POLL_S
+                        fetches.immediate += not fetches.idle
+
+
+class Kafka(Broker):
+    async def start(self) -> None:
+        properties = [
+            f"advertised.listeners=PLAINTEXT://{self.address}",
+            "auto.create.topics.enable=false",
+            "offsets.topic.num.partitions=1",
+            "transaction.state.log.num.partitions=1",
+            "log.cleaner.backoff.ms=300",
+            "log.cleaner.dedupe.buffer.size=4194304",
+            "max.incremental.fetch.session.cache.slots=10000",
+            "socket.listen.backlog.size=2048",
+        ]
+        launcher = ["env", f"KAFKA_HOME={self.processes.directory / self.name}", f"KAFKA_PORT={self.port}"]
+        launcher += [f"KAFKA_JVM={' '.join(JVM_OPTIONS)}", f"KAFKA_PROPS={';'.join(properties)}", "bash", str(LAUNCHER)]
+        self.processes.callback(subprocess.run, [*launcher, "down"])
+        process = await self.processes.start(self.name, *launcher, "up")
+        if await process.wait():
+            raise RuntimeError(f"Kafka did not start: {self.processes.log(self.name).read_text()}")
+        await self.await_coordinators()
+
+
+class Timberline(Broker):
+    @property
+    def grpc_address(self) -> str:
+        return f"127.0.0.1:{self.port + 1}"
+
+    async def start(self, binary: str) -> None:
+        self.binary = binary
+        options = ["--data-dir", self.processes.directory / self.name, "--grpc-listen", self.grpc_address]
+        options += ["--peer-listen", f"127.0.0.1:{self.port + 2}", "--http-listen", "127.0.0.1:0"]
+        options += ["--kafka-listen", f"127.0.0.1:{self.port}", "--set", f"listen.kafka_advertise={self.address}"]
+        options += ["--set", "kafka.first_rebalance_delay=0ms", "--set", "log.housekeeping_interval=300ms"]
+        self.process = await self.processes.start(self.name, binary, "server", *options)
+        async for _ in attempts("Timberline to start"):
+            if self.process.returncode is not None:
+                raise RuntimeError(f"Timberline exited: {self.processes.log(self.name).read_text()[-2000:]}")
+            with suppress(ConnectionError, EOFError):
+                await self.await_coordinators()
+                return
+
+    async def restart(self, binary: str) -> None:
+        self.process.terminate()
+        async for _ in attempts("Timberline to stop"):
+            if self.process.returncode is not None:
+                break
+        await self.start(binary)
+
+    async def mirror(self, source: Kafka, topic: str) -> asyncio.subprocess.Process:
+        options = ["--from", source.address, "--bootstrap", self.grpc_address, "--topic", topic]
+        return await self.processes.start(f"mirror-{self.name}-{topic}", self.binary, "mirror", *options)
