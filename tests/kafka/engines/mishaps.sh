@@ -1,14 +1,21 @@
 #!/usr/bin/env bash
-# What Java (new and old), librdkafka and franz-go make of things that go wrong in a transaction: the stories of mishaps/stories.py end as in mishaps/expected.
+# Failures during a transaction must have the same outcome as on Apache Kafka for Java (current and old), librdkafka and franz-go.
+# See mishaps/main.py.
 
-mishaps() {
-    mishaps_of java java -Xmx256m -cp "$HOMES/mishaps/lib/*:$HOMES/mishaps/classes" Steps
-    # It speaks version 1 of the protocol.
-    mishaps_of java-old java -Xmx256m -cp "$HOMES/java-old/lib/*:$HOMES/mishaps/classes" Steps
-    mishaps_of librdkafka "$HOMES/librdkafka/bin/python" "$HERE/mishaps/steps.py"
-    mishaps_of franz "$HOMES/franz" steps
+mishaps() { check_mishaps ""; }
+mishaps_short() { check_mishaps --short; }
+check_mishaps() { # OPTION
+    if run_mishaps check "$WORK" ${1:+"$1"}; then
+        echo "ok: mishaps: each scenario ends as on Kafka, apart from known differences"
+    else
+        failed "mishaps: see above"
+    fi
 }
-mishaps_of() { # CLIENT COMMAND…
-    python3 "$HERE/mishaps/stories.py" "$@" "$KAFKA" >"$WORK/mishaps.$1" 2>"$WORK/mishaps.$1.log" || true
-    same "mishaps: $1 ends each story as expected" <(grep "^$1 " "$HERE/mishaps/expected") <"$WORK/mishaps.$1"
+record_mishaps() {
+    trap 'finish $?' EXIT
+    bash "$HERE/reference/kafka" install
+    run_mishaps record "$WORK"
+}
+run_mishaps() { # MODE DIRECTORY [OPTION]
+    "$HOMES/librdkafka/bin/python" -B "$HERE/mishaps/main.py" "$1" "$HOMES" "${@:2}"
 }

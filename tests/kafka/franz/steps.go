@@ -13,7 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// steps takes the steps that mishaps/stories.py describes, but for those of groups.
+// steps runs the steps that mishaps/client.py describes, except those for consumer groups.
 func steps(bootstrap string) {
 	ctx := context.Background()
 	var producer *kgo.Client
@@ -29,6 +29,11 @@ func steps(bootstrap string) {
 				kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(time.Second),
 				kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelDebug, nil)))
 			_, _, err = producer.ProducerID(ctx)
+			// Unlike the other clients, franz-go leaves this retry to the application.
+			for errors.Is(err, kerr.ConcurrentTransactions) {
+				time.Sleep(100 * time.Millisecond)
+				_, _, err = producer.ProducerID(ctx)
+			}
 		case "begin":
 			err = producer.BeginTransaction()
 		case "send":
@@ -44,12 +49,12 @@ func steps(bootstrap string) {
 		default:
 			err = errors.New("no such step")
 		}
-		var refusal *kerr.Error
+		var brokerError *kerr.Error
 		switch {
 		case err == nil:
 			fmt.Println("ok")
-		case errors.As(err, &refusal):
-			fmt.Println(refusal)
+		case errors.As(err, &brokerError):
+			fmt.Println(brokerError)
 		default:
 			fmt.Println("error:", err)
 		}

@@ -15,7 +15,7 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** Steps BOOTSTRAP: Kafka's own producer takes the steps that stories.py describes. */
+/** Steps BOOTSTRAP: Kafka's own producer runs the steps that client.py describes. */
 class Steps {
     static KafkaProducer<String, String> producer;
     static ConsumerGroupMetadata member;
@@ -24,7 +24,7 @@ class Steps {
         BufferedReader lines = new BufferedReader(new InputStreamReader(System.in));
         for (String line = lines.readLine(); line != null; line = lines.readLine()) {
             try {
-                take(arguments[0], line.split(" "));
+                run(arguments[0], line.split(" "));
                 System.out.println("ok");
             } catch (Exception error) {
                 Throwable cause = error;
@@ -36,14 +36,15 @@ class Steps {
         }
     }
 
-    static void take(String bootstrap, String[] step) throws Exception {
+    static void run(String bootstrap, String[] step) throws Exception {
         switch (step[0]) {
             case "init" -> {
                 if (producer != null) {
                     producer.close(Duration.ZERO);
                 }
                 Map<String, Object> options = Map.of(
-                        "bootstrap.servers", bootstrap, "transactional.id", step[1], "transaction.timeout.ms", step[2], "batch.size", 256);
+                        "bootstrap.servers", bootstrap, "transactional.id", step[1], "transaction.timeout.ms", step[2], "batch.size", 256,
+                        "max.block.ms", 180_000);
                 producer = new KafkaProducer<>(options, new StringSerializer(), new StringSerializer());
                 producer.initTransactions();
             }

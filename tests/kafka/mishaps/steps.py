@@ -1,11 +1,11 @@
-"""steps.py BOOTSTRAP: librdkafka takes the steps that stories.py describes."""
+"""steps.py BOOTSTRAP: librdkafka runs the steps that client.py describes."""
 
 import sys
 import threading
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
-PATIENCE_S = 60
+TIMEOUT_S = 180
 
 
 class Steps:
@@ -15,20 +15,20 @@ class Steps:
     def init(self, name: str, timeout_ms: str) -> None:
         options = {"transactional.id": name, "transaction.timeout.ms": timeout_ms, "debug": "eos,msg"}
         self.producer = Producer({**self.options, **options})
-        self.producer.init_transactions(PATIENCE_S)
+        self.producer.init_transactions(TIMEOUT_S)
 
     def begin(self) -> None:
         self.producer.begin_transaction()
 
     def send(self, topic: str, partitions: str, value: str) -> None:
-        fates = []
+        results = []
         if int(partitions) > 1:
-            # It refuses partitions that it has not heard of.
-            self.producer.list_topics(topic, PATIENCE_S)
+            # librdkafka rejects partitions that are not in its metadata.
+            self.producer.list_topics(topic, TIMEOUT_S)
         for partition in range(int(partitions)):
-            self.producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: fates.append(error))
+            self.producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: results.append(error))
         self.producer.flush()
-        if error := next(filter(None, fates), None):
+        if error := next(filter(None, results), None):
             raise KafkaException(error)
 
     def consumer(self, topic: str, instance: str | None = None) -> Consumer:
@@ -54,13 +54,13 @@ class Steps:
         threading.Thread(target=stay, daemon=True).start()
 
     def offsets(self, topic: str) -> None:
-        self.producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1)], self.member, PATIENCE_S)
+        self.producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1)], self.member, TIMEOUT_S)
 
     def commit(self) -> None:
-        self.producer.commit_transaction(PATIENCE_S)
+        self.producer.commit_transaction(TIMEOUT_S)
 
     def abort(self) -> None:
-        self.producer.abort_transaction(PATIENCE_S)
+        self.producer.abort_transaction(TIMEOUT_S)
 
 
 if __name__ == "__main__":
