@@ -1,3 +1,4 @@
+import java.io.File;
 import java.time.Duration;
 import java.util.BitSet;
 import java.util.Map;
@@ -20,10 +21,12 @@ import org.apache.kafka.streams.processor.StateRestoreListener;
  * after ORIGIN. All stores are RocksDB, and without a cache each number yields a record in each output.
  *
  * Prints "tasks ACTIVE STANDBY" when they change, and "restored STORE RECORDS" for each partition of a store that it takes over.
+ * When the file STATE.stall appears, prints "stalled" and blocks the stream thread once in the middle of a transaction.
  */
 class Streams {
     static final Duration WINDOW = Duration.ofMillis(500);
     static final Duration GRACE = Duration.ofDays(1);
+    static final Duration STALL = Duration.ofSeconds(25);
 
     public static void main(String[] arguments) throws Exception {
         String name = arguments[1];
@@ -46,11 +49,25 @@ class Streams {
         if (arguments[3].equals("at_least_once")) {
             different(numbers).to(name + "-different");
         } else {
-            totals(numbers).to(name + "-totals");
+            // The changelog record has been sent at this point, and the output record has not.
+            File trigger = new File(arguments[2] + ".stall");
+            totals(numbers).peek((key, total) -> stallIfRequested(trigger)).to(name + "-totals");
             windows(numbers, origin).to(name + "-windows");
             pairs(numbers).to(name + "-pairs");
         }
         run(new KafkaStreams(builder.build(), options));
+    }
+
+    static void stallIfRequested(File trigger) {
+        if (!trigger.delete()) {
+            return;
+        }
+        System.out.println("stalled");
+        try {
+            Thread.sleep(STALL.toMillis());
+        } catch (InterruptedException interrupted) {
+            Thread.currentThread().interrupt();
+        }
     }
 
     /** By key: the number, and the sum up to it. */
@@ -69,7 +86,7 @@ class Streams {
                 .toStream((window, sum) -> window.key() + "@" + (window.window().start() - origin));
     }
 
-    /** Each odd number, joined with the even one behind it. */
+    /** Each odd number, joined with the even one after it. */
     static KStream<String, String> pairs(KStream<String, String> numbers) {
         KStream<String, String> odd = numbers.filter((key, number) -> field(number, 0) % 2 == 1).selectKey((key, number) -> number);
         KStream<String, String> even =

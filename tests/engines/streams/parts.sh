@@ -7,13 +7,39 @@ part_at_least_once() {
     through_failures 3
 }
 part_short() {
+    begin_with_one_instance
+    without_broker "$(coordinator "$NAME")" "was its coordinator" true
+    check
+}
+# Each stall lasts 25 s, and the default transaction timeout of Kafka Streams is 10 s. The instance is never restarted.
+part_stall() {
+    local id
+    begin_with_one_instance
+    stall 1
+    goes_on "it recovers from a transaction timeout"
+    stall 2
+    id=$("$TIMBERLINE" transaction list | grep -o "$NAME-[0-9a-f-]*" | sed -n 1p)
+    without_broker "$(transaction_coordinator "$id")" "was the coordinator of the stalled transaction" true
+    holds "both transactions timed out" was_fenced 2
+    check
+    all_run
+}
+stall() { # NUMBER
+    touch "$WORK/tmp/instance-1.stall"
+    await "stall $1" has_stalled "$1"
+    holds "it stalls with an open transaction" has_open_transaction
+}
+has_stalled() { [ "$(grep -cx stalled "$WORK/instance-1.log")" -eq "$1" ]; }
+has_open_transaction() { [[ $("$TIMBERLINE" transaction list --older-than 2s) == *"$NAME-"* ]]; }
+# Kafka Streams logs this when its producer was fenced and it has to rebuild its tasks.
+was_fenced() { [ "$(grep -c 'Detected that the thread is being fenced' "$WORK/instance-1.log")" -ge "$1" ]; }
+
+begin_with_one_instance() {
     topics numbers totals windows pairs
     start instance-1
     await "tasks" grep -q '^restored' "$WORK/instance-1.log"
     start_writing
     goes_on "it runs"
-    without_broker "$(coordinator "$NAME")" "was its coordinator" true
-    check
 }
 
 through_failures() { # TASKS_WITH_STATE
