@@ -93,11 +93,12 @@ impl World {
             .map(other)
             .collect();
         let term = group.term();
-        if let Some(decision) =
-            group
-                .log()
-                .plan_compaction(&POLICY, &Ages::at(self.clock(broker)), &others)
-        {
+        if let Some(decision) = group.log().plan_compaction(
+            &POLICY,
+            self.clock(broker),
+            &Ages::at(self.clock(broker)),
+            &others,
+        ) {
             self.compaction.count("decisions", 1);
             self.trace.note(self.now, ("decides", node), || {
                 format!("  n{node} decides {decision:?}")

@@ -364,10 +364,16 @@ impl History {
             })
             .collect();
         let log = &self.replicas[at].log;
-        let Some(decision) = log.plan_compaction(&self.policy, &Ages::at(self.now as i64), &others)
-        else {
+        let now_ms = self.now as i64;
+        // Replicas measure ages by clocks that lag differently, as after outages.
+        let ages = Ages::at(now_ms - at as i64);
+        let Some(decision) = log.plan_compaction(&self.policy, now_ms, &ages, &others) else {
             return Ok(());
         };
+        let has_advanced = decision.cleaned.offset > log.compaction().decision.cleaned.offset;
+        if has_advanced && decision.cleaned.since_ms != now_ms {
+            return Err(format!("tombstones are backdated at {now_ms}: {decision:?}").into());
+        }
         let (cleaned, least) = (
             decision.cleaned.offset,
             reports.map(|one| one.state.reached.goal.seen).min(),

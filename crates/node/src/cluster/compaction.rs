@@ -179,9 +179,10 @@ impl CompactedReplica {
             }
         };
         let others: Vec<_> = self.others.iter().map(other).collect();
-        if let Some(decision) = partition
-            .log
-            .plan_compaction(&policy, &core.clock.ages(), &others)
+        if let Some(decision) =
+            partition
+                .log
+                .plan_compaction(&policy, core.clock.now_ms(), &core.clock.ages(), &others)
         {
             let (replica, term) = (partition.replica, lead.term);
             core.shards.submit(

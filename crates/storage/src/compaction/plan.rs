@@ -39,9 +39,13 @@ pub struct OtherReplica {
 impl Log {
     /// The decision that is due, if any. `others`: all other members. Blocking: for `max.compaction.lag.ms` it closes the active file, and looks a
     /// record's age up.
+    ///
+    /// Times in a decision are `now_ms`, the cluster's time. `ages` lags after an outage of this
+    /// broker, so the next leader would consider a time taken from it older than it is.
     pub fn plan_compaction(
         self: &Arc<Self>,
         policy: &CompactionPolicy,
+        now_ms: i64,
         ages: &Ages,
         others: &[OtherReplica],
     ) -> Option<Decision> {
@@ -65,8 +69,13 @@ impl Log {
         if offset > last.cleaned.offset {
             next.cleaned = Cleaned {
                 offset,
-                since_ms: ages.now_ms,
+                since_ms: now_ms,
             };
+        }
+        for cleaned in [&mut next.cleaned, &mut next.aging] {
+            if cleaned.since_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
+                cleaned.since_ms = now_ms;
+            }
         }
         self.age_tombstones(&mut next, &state, policy, ages);
         next.goal.seen = self
@@ -90,11 +99,6 @@ impl Log {
         policy: &CompactionPolicy,
         ages: &Ages,
     ) {
-        for one in [&mut next.cleaned, &mut next.aging] {
-            if one.since_ms > ages.now_ms.saturating_add(AHEAD_MS_MAX) {
-                one.since_ms = ages.now_ms;
-            }
-        }
         let is_old = |one: &Cleaned| {
             one.offset == 0
                 || ages.is_over(one.since_ms, policy.tombstone_ms)
