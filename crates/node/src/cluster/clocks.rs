@@ -15,8 +15,10 @@ use crate::peer::Peers;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Looks for each time that the others are asked, once a majority has agreed.
 const ASK_EVERY: u32 = 10;
-/// Looks for each time that the time is saved.
-const SAVE_EVERY: u32 = 600;
+/// Bounds of the seconds between two saves of the time, which follow `log.housekeeping_interval`.
+/// After a restart, retention and compaction resume from the last save.
+const SAVE_EVERY_MIN: u64 = 5;
+const SAVE_EVERY_MAX: u64 = 600;
 /// How long an answer may take: a slow one says little.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -34,6 +36,8 @@ pub(crate) async fn run(core: Arc<Core>) {
     let draining = core.lifecycle.reached(crate::lifecycle::Phase::Draining);
     tokio::pin!(draining);
     let mut settled = false;
+    let housekeeping_s = core.config.log.housekeeping_interval.0 / 1000;
+    let save_every = housekeeping_s.clamp(SAVE_EVERY_MIN, SAVE_EVERY_MAX) as u32;
     let mut saved = Ages::default();
     for round in 0u32.. {
         if !settled || round.is_multiple_of(ASK_EVERY) {
@@ -45,7 +49,7 @@ pub(crate) async fn run(core: Arc<Core>) {
             .clock
             .look(brokers.max(core.config.cluster.seeds.0.len()));
         let ages = core.clock.ages();
-        if round.is_multiple_of(SAVE_EVERY) || ages.since_ms != saved.since_ms {
+        if round.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
             core.store.save_ages(ages);
         }
