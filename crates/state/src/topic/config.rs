@@ -112,11 +112,16 @@ const WITHOUT_EFFECT: &[&str] = &[
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
     "leader.replication.throttled.replicas",
+    "local.retention.bytes",
+    "local.retention.ms",
     "message.timestamp.after.max.ms",
     "message.timestamp.before.max.ms",
     "message.timestamp.difference.max.ms",
     "min.insync.replicas",
     "preallocate",
+    "remote.log.copy.disable",
+    "remote.log.delete.on.disable",
+    "remote.storage.enable",
     "segment.index.bytes",
     "segment.jitter.ms",
     "unclean.leader.election.enable",
@@ -150,6 +155,15 @@ fn one_of(text: &str, served: &[&str], later: &[&str]) -> Result<(), String> {
         return Err(format!("`{text}` is not served yet, only {known}"));
     }
     Err(format!("`{text}` is not one of {known}"))
+}
+
+/// Kafka ignores the case of booleans, and Python programs send `False`.
+fn boolean(text: &str) -> Result<(), String> {
+    one_of(&text.to_ascii_lowercase(), &["true", "false"], &[])
+}
+
+fn only_false(text: &str) -> Result<(), String> {
+    one_of(&text.to_ascii_lowercase(), &["false"], &["true"])
 }
 
 /// Every key that is served, in the order they are shown.
@@ -233,6 +247,18 @@ pub const KEYS: &[Key] = &[
         check: |_, _| Ok(()),
     },
     Key {
+        name: "local.retention.bytes",
+        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        default: |_| (-2).to_string(),
+        check: |text, _| integer(text, -2, i64::MAX).map(drop),
+    },
+    Key {
+        name: "local.retention.ms",
+        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        default: |_| (-2).to_string(),
+        check: |text, _| integer(text, -2, i64::MAX).map(drop),
+    },
+    Key {
         name: "max.compaction.lag.ms",
         documentation: "A record of this age, in ms, is compacted however little is dirty; its segment is closed for that.",
         default: |_| i64::MAX.to_string(),
@@ -293,7 +319,25 @@ pub const KEYS: &[Key] = &[
         name: "preallocate",
         documentation: "As segment.index.bytes.",
         default: |_| false.to_string(),
-        check: |text, _| one_of(text, &["true", "false"], &[]),
+        check: |text, _| boolean(text),
+    },
+    Key {
+        name: "remote.log.copy.disable",
+        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        default: |_| false.to_string(),
+        check: |text, _| boolean(text),
+    },
+    Key {
+        name: "remote.log.delete.on.disable",
+        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        default: |_| false.to_string(),
+        check: |text, _| boolean(text),
+    },
+    Key {
+        name: "remote.storage.enable",
+        documentation: "Only false is supported: there is no tiered storage.",
+        default: |_| false.to_string(),
+        check: |text, _| only_false(text),
     },
     Key {
         name: "retention.bytes",
@@ -341,18 +385,12 @@ pub const KEYS: &[Key] = &[
         name: "unclean.leader.election.enable",
         documentation: "Only false is served: who lacks acknowledged records is never elected.",
         default: |_| false.to_string(),
-        check: |text, _| one_of(text, &["false"], &["true"]),
+        check: |text, _| only_false(text),
     },
 ];
 
 /// Kafka's keys that are known but not served, so that the answer can say so.
-const NOT_SERVED: &[&str] = &[
-    "local.retention.bytes",
-    "local.retention.ms",
-    "message.downconversion.enable",
-    "message.format.version",
-    "remote.storage.enable",
-];
+const NOT_SERVED: &[&str] = &["message.downconversion.enable", "message.format.version"];
 
 fn refuse(key: &str, message: String) -> ApiError {
     ApiError::new(Reason::InvalidConfig, message)
@@ -481,6 +519,11 @@ mod tests {
             ("compression.type", "producer"),
             ("compression.type", "zstd"),
             ("min.insync.replicas", "1"),
+            ("remote.storage.enable", "False"),
+            ("remote.log.copy.disable", "true"),
+            ("remote.log.delete.on.disable", "false"),
+            ("local.retention.ms", "-2"),
+            ("local.retention.bytes", "1000000"),
         ] {
             check(name, value, &defaults()).unwrap();
         }
