@@ -361,7 +361,7 @@ sections! {
         /// The longest time-out that a producer may ask for; readers of committed records wait for it when it dies. Flink asks for an hour.
         max_timeout: Span = Span(900 * SECOND), Span(SECOND) => Span(7 * DAY);
         /// Transactional ids that nobody has used for so long are forgotten.
-        ids_retention: Span = Span(7 * DAY), Span(60 * SECOND) => Span(CENTURY);
+        ids_retention: Span = Span(7 * DAY), Span(SECOND) => Span(CENTURY);
     }
 
     /// What scrapes of the HTTP listener show.

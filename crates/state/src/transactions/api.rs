@@ -217,6 +217,8 @@ pub struct View {
     pub name: Arc<str>,
     pub producer: Identity,
     pub state: State,
+    /// Whether the producer's last transaction was committed; `None` before its first one ends.
+    pub last_committed: Option<bool>,
     pub timeout_ms: u32,
     /// Of a transaction that is open or ending: when it began, ms since the epoch. Otherwise when the id was used last.
     pub since_ms: i64,

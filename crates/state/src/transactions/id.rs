@@ -7,6 +7,9 @@ use crate::machine::Now;
 
 use super::api::{EndOfTransaction, Identity, Input, Part, State, View};
 
+/// Time for a producer to reach a coordinator that was unavailable when its transaction timed out.
+pub(super) const GRACE_MS: u64 = 1_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
@@ -30,7 +33,8 @@ pub(super) struct TransactionalId {
     pub(super) ends_as: (Identity, bool),
     /// Who ended the last one, and whether that was a commit: it may ask again.
     pub(super) ended_by: Option<(Identity, bool)>,
-    /// It was aborted because it took too long, and the producer has not heard.
+    /// An older version aborted the transaction without an epoch bump, and the producer has not
+    /// acknowledged that with an abort of its own.
     pub(super) is_over: bool,
     /// As whom the producer asked for the identity that it has: it may ask again.
     pub(super) asked_as: Option<Identity>,
@@ -100,14 +104,31 @@ impl TransactionalId {
         self.parts = parts.into_iter().collect();
         self.raises_epoch = raises_epoch;
         self.begun_at_ms = now.wall_ms;
-        self.restart(now.mono_ms);
+        self.deadline_ms = now.mono_ms + u64::from(self.timeout_ms);
     }
 
-    /// The time-out starts anew.
-    pub(super) fn restart(&mut self, now_ms: u64) {
-        if self.phase == Phase::Open {
-            self.deadline_ms = now_ms + u64::from(self.timeout_ms);
+    /// Restores the deadline after a coordinator change, from the start time in the log.
+    pub(super) fn restore_deadline(&mut self, now: Now) {
+        if let Some(since_ms) = self.since_ms() {
+            let elapsed_ms = u64::try_from(now.wall_ms.saturating_sub(since_ms)).unwrap_or(0);
+            self.deadline_ms = now.mono_ms + u64::from(self.timeout_ms).saturating_sub(elapsed_ms);
+            self.grant_grace(now);
         }
+    }
+
+    /// Postpones the deadline to at least [`GRACE_MS`] from now.
+    pub(super) fn grant_grace(&mut self, now: Now) {
+        self.deadline_ms = self.deadline_ms.max(now.mono_ms + GRACE_MS);
+    }
+
+    /// Aborts an open transaction and retires the producer ID. The next producer gets a new one.
+    pub(super) fn retire(&mut self) {
+        let retired = self.producer.used_up();
+        if self.phase == Phase::Open {
+            self.end(retired, false, true);
+        }
+        self.producer = retired;
+        (self.ended_by, self.asked_as, self.is_over) = (None, None, false);
     }
 
     /// The client is `after` from here on.
@@ -154,6 +175,7 @@ impl TransactionalId {
                 (Phase::Ending, true) => State::Committing,
                 (Phase::Ending, false) => State::Aborting,
             },
+            last_committed: self.ended_by.map(|(_, commits)| commits),
             timeout_ms: self.timeout_ms,
             since_ms: self.since_ms().unwrap_or(self.used_at_ms),
             parts: self.parts.iter().copied().collect(),

@@ -60,8 +60,6 @@ struct End {
     raises: bool,
     /// Who may ask again how it ended.
     ended_by: Option<Identity>,
-    /// The producer has not heard.
-    is_over: bool,
 }
 
 /// All transactional ids of one partition of the transactions' topic.
@@ -114,14 +112,24 @@ impl Transactions {
         record::apply(&mut self.all, record)
     }
 
-    /// The log has been read. Every time-out starts anew, and every end is told again.
+    /// Records were lost at this point of the log, so any ID read so far may have a newer epoch,
+    /// transaction number or partition list. Continuing from the stale state could commit part of a
+    /// transaction, so idle IDs are forgotten and the others are retired. A later record with an
+    /// ID's full state overrides this.
+    pub fn replay_loss(&mut self) {
+        self.all.retain(|_, id| id.phase != Phase::Idle);
+        self.all.values_mut().for_each(TransactionalId::retire);
+    }
+
+    /// Starts serving after the replay: restores timeouts, and resends the markers of ending
+    /// transactions.
     pub fn activate(&mut self, now: Now) {
-        self.sweep_ms = now.mono_ms + SWEEP_EVERY_MS;
+        self.sweep_ms = now.mono_ms + self.sweep_interval_ms();
         for (name, one) in &mut self.all {
             if one.phase == Phase::Ending {
                 self.effects.push(Effect::End(one.ending(name)));
             }
-            one.restart(now.mono_ms);
+            one.restore_deadline(now);
             self.deadlines.extend(one.due(name));
             let busy = one.since_ms().map(|since| (since, Arc::clone(name)));
             self.busy.extend(busy);
@@ -263,7 +271,6 @@ impl Transactions {
                     raises: true,
                     // It asks again if this coordinator dies before it answers.
                     ended_by: returning,
-                    is_over: false,
                 };
                 if !self.decide(now, &name, end) {
                     return self.refuse(call, Refusal::Concurrent);
@@ -377,7 +384,7 @@ impl Transactions {
         if let Some(one) = self.all.get_mut(name) {
             one.end(after, end.commits, end.raises);
             one.ended_by = end.ended_by.map(|by| (by, end.commits));
-            one.is_over = end.is_over;
+            one.is_over = false;
         }
         self.save(now, name);
         if let Some(one) = self.all.get(name) {
@@ -414,7 +421,6 @@ impl Transactions {
                     commits,
                     raises,
                     ended_by: Some(producer),
-                    is_over: false,
                 };
                 if !self.decide(now, &name, end) {
                     return self.refuse(call, Refusal::Concurrent);
@@ -452,7 +458,9 @@ impl Transactions {
             {
                 self.refuse(call, Refusal::OtherProducer);
             }
-            Phase::Idle if one.is_over || one.ended_by == Some((producer, false)) => {
+            Phase::Idle
+                if one.is_over || !is_current && one.ended_by == Some((producer, false)) =>
+            {
                 self.refuse(call, Refusal::TimedOut);
             }
             _ if !is_current => self.refuse(call, Refusal::Fenced),
@@ -467,10 +475,9 @@ impl Transactions {
         };
         let end = End {
             commits: false,
-            raises: one.raises_epoch,
+            // Under the same epoch, the producer could commit the rest of the transaction.
+            raises: true,
             ended_by: Some(one.producer),
-            // A producer that has not heard would go on under the same epoch, and commit half.
-            is_over: !one.raises_epoch,
         };
         self.decide(now, name, end)
     }
@@ -535,8 +542,16 @@ impl Transactions {
         }
     }
 
+    fn sweep_interval_ms(&self) -> u64 {
+        let retention_ms = self.settings.forget_after_ms.unsigned_abs();
+        retention_ms.clamp(WAIT_MS, SWEEP_EVERY_MS)
+    }
+
     fn sweep(&mut self, now: Now) {
-        let before = now.wall_ms.saturating_sub(self.settings.forget_after_ms);
+        let retention_ms = self.settings.forget_after_ms.unsigned_abs();
+        let Some(before) = now.ages.before_ms(retention_ms) else {
+            return;
+        };
         let is_unused = |one: &TransactionalId| one.phase == Phase::Idle && one.used_at_ms < before;
         let unused = self.all.iter().filter(|(_, one)| is_unused(one));
         let unused: Vec<Arc<str>> = unused.map(|(name, _)| Arc::clone(name)).collect();
@@ -642,7 +657,7 @@ impl Machine for Transactions {
             self.save_settled();
         }
         if now.mono_ms >= self.sweep_ms {
-            self.sweep_ms = now.mono_ms + SWEEP_EVERY_MS;
+            self.sweep_ms = now.mono_ms + self.sweep_interval_ms();
             self.sweep(now);
         }
     }
@@ -654,7 +669,7 @@ impl Machine for Transactions {
 
     fn forgive(&mut self, now: Now) {
         for (name, one) in &mut self.all {
-            one.restart(now.mono_ms);
+            one.grant_grace(now);
             self.deadlines.extend(one.due(name));
         }
     }

@@ -112,6 +112,15 @@ impl World {
         }
     }
 
+    /// Takes over from an older version, which kept the epoch when a transaction timed out.
+    fn time_out_without_epoch_bump(&mut self) {
+        let mut id = self.machine.all[NAME].clone();
+        id.end(id.producer, false, false);
+        (id.ended_by, id.is_over) = (Some((id.producer, false)), true);
+        self.records.push(record::state(NAME, &id));
+        self.fail_over();
+    }
+
     fn state(&mut self) -> State {
         let list = |listed| move |call| Input::List { call, listed };
         let Some(Answer::List(busy)) = self.call(list(Listed::Busy)) else {
@@ -354,7 +363,7 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     let mut world = World::new();
     let old = world.init(None);
     world.call(|call| add(call, old, 0));
-    world.pass(10_000);
+    world.time_out_without_epoch_bump();
     assert_eq!(world.state(), State::Aborting);
     world.settle();
     world.fail_over();
@@ -507,7 +516,7 @@ fn who_hears_of_an_abort_before_all_parts_do_goes_on() {
     let mut world = World::new();
     let producer = world.init(None);
     world.call(|call| add(call, producer, 0));
-    world.pass(10_000);
+    world.time_out_without_epoch_bump();
     let abort = world.begin(|call| end(call, producer, false, false));
     world.pass(WAIT_MS);
     assert_eq!(world.answers[&abort], Answer::Producer(producer));
@@ -538,12 +547,14 @@ fn ids_that_nobody_uses_are_forgotten_and_open_ones_are_not() {
     let producer = world.init(None);
     world.call(|call| add(call, producer, 0));
     world.now.wall_ms += 8 * 86_400_000;
+    world.now.ages.now_ms = world.now.wall_ms;
     world.machine.forgive(world.now);
     world.machine.sweep(world.now);
     assert_eq!(world.machine.count(), 1);
     world.begin(|call| end(call, producer, true, false));
     world.settle();
     world.now.wall_ms += 8 * 86_400_000;
+    world.now.ages.now_ms = world.now.wall_ms;
     world.machine.sweep(world.now);
     world.pass(0);
     assert_eq!(world.machine.count(), 0);
@@ -649,4 +660,36 @@ fn transactions_that_time_out_together_are_aborted_over_several_ticks() {
     assert!(world.machine.deadline_ms() <= world.now.mono_ms);
     world.pass(0);
     assert_eq!(world.endings.len(), DUE_MAX + 1);
+}
+
+#[test]
+fn failovers_and_stalls_do_not_restart_the_timeout() {
+    let mut world = World::new();
+    world.pass(1);
+    let producer = world.init(None);
+    world.call(|call| add(call, producer, 0));
+    world.pass(4_000);
+    world.fail_over();
+    world.pass(4_000);
+    world.machine.forgive(world.now);
+    world.pass(1_999);
+    assert_eq!(world.state(), State::Open);
+    world.pass(1);
+    assert_eq!(world.state(), State::Aborting);
+    assert!(world.endings[0].producer.epoch > producer.epoch);
+}
+
+#[test]
+fn a_restored_timeout_is_bounded_whatever_the_clock_shows() {
+    for (jump_ms, remaining_ms) in [(3_600_000, id::GRACE_MS), (-3_600_000, 10_000)] {
+        let mut world = World::new();
+        let producer = world.init(None);
+        world.call(|call| add(call, producer, 0));
+        world.now.wall_ms += jump_ms;
+        world.fail_over();
+        world.pass(remaining_ms - 1);
+        assert_eq!(world.state(), State::Open);
+        world.pass(1);
+        assert_eq!(world.state(), State::Aborting);
+    }
 }
