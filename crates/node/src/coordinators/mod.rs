@@ -14,9 +14,8 @@ mod view;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::FutureExt;
 use parking_lot::Mutex;
-use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::error::ApiError;
 use tokio::sync::oneshot;
 
 pub(crate) use self::link::{Teller, Told, link};
@@ -27,7 +26,6 @@ use crate::machines::{self, Coordinator, Location, MachineTopic, Running, keep, 
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::Answer;
 use timberline_state::groups::limits::Settings;
-use timberline_state::groups::topic::TOPIC;
 use timberline_state::groups::topics::Topics;
 
 /// Where what comes of an input goes.
@@ -62,8 +60,6 @@ pub(crate) struct Coordinators {
     pub(crate) running: Running<Groups>,
     view: View,
     creating: tokio::sync::Mutex<()>,
-    /// Why a coordinator did not become active.
-    broken: Mutex<BTreeMap<i32, String>>,
     /// Groups of each that wait for a repair; none without any.
     damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
 }
@@ -85,7 +81,6 @@ impl Coordinators {
             running: Running::default(),
             view: View::default(),
             creating: tokio::sync::Mutex::default(),
-            broken: Mutex::default(),
             damaged: Mutex::default(),
         })
     }
@@ -93,7 +88,7 @@ impl Coordinators {
     /// What somebody has to know.
     pub(crate) fn troubles(&self) -> Troubles {
         Troubles {
-            broken: self.broken.lock().keys().copied().collect(),
+            broken: self.running.unreadable().into_keys().collect(),
             damaged: {
                 let damaged = self.damaged.lock();
                 let here = damaged
@@ -177,16 +172,11 @@ impl Coordinators {
                 made.ok_or_else(moving::<Groups>)?
             }
         };
-        let number = MachineTopic::partition_of(group, topic.1);
-        if let Some(why) = self.broken.lock().get(&number) {
-            return Err(ApiError::new(Reason::NoCoordinator, why.clone()));
-        }
-        self.running.locate(core, topic.0, number)
+        self.running.locate_key(core, topic, group)
     }
 }
 
 /// Runs a coordinator for each partition of the groups' topic that is led here, for as long as the broker runs.
 pub(crate) async fn run(coordinators: Arc<Coordinators>) {
-    let task = |coordinators, partition, term| task::run(coordinators, partition, term).boxed();
-    keep(coordinators, |one| &one.core, TOPIC, task).await;
+    keep::<task::GroupService>(coordinators).await;
 }

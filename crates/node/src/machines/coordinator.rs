@@ -1,6 +1,6 @@
 //! Coordinators that run here, how they are asked, and where the others are.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -186,31 +186,50 @@ impl OtherBroker {
 }
 
 /// Coordinators of a kind that run here, by partition of their topic.
-pub(crate) struct Running<M: Coordinator>(Arc<Mutex<HashMap<i32, Handle<M>>>>);
+pub(crate) struct Running<M: Coordinator> {
+    handles: Arc<Mutex<HashMap<i32, Handle<M>>>>,
+    /// Partitions whose coordinator cannot start, with the error.
+    unreadable: Mutex<BTreeMap<i32, String>>,
+}
 
 impl<M: Coordinator> Default for Running<M> {
     fn default() -> Running<M> {
-        Running(Arc::default())
+        Running {
+            handles: Arc::default(),
+            unreadable: Mutex::default(),
+        }
     }
 }
 
 impl<M: Coordinator> Running<M> {
     /// The coordinator can be asked from here on, for as long as the answer lives.
     pub(crate) fn enter(&self, number: i32, handle: &Handle<M>) -> Entered<M> {
-        self.0.lock().insert(number, handle.clone());
+        self.handles.lock().insert(number, handle.clone());
         Entered {
-            all: Arc::clone(&self.0),
+            all: Arc::clone(&self.handles),
             number,
             term: handle.term,
         }
     }
 
+    pub(super) fn set_unreadable(&self, number: i32, error: Option<String>) {
+        match error {
+            Some(error) => self.unreadable.lock().insert(number, error),
+            None => self.unreadable.lock().remove(&number),
+        };
+    }
+
+    /// Partitions led by this broker whose log cannot be read, with the error.
+    pub(crate) fn unreadable(&self) -> BTreeMap<i32, String> {
+        self.unreadable.lock().clone()
+    }
+
     pub(crate) fn at(&self, number: i32) -> Option<Handle<M>> {
-        self.0.lock().get(&number).cloned()
+        self.handles.lock().get(&number).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<(i32, Handle<M>)> {
-        let all = self.0.lock();
+        let all = self.handles.lock();
         let all = all.iter();
         all.map(|(number, handle)| (*number, handle.clone()))
             .collect()
@@ -228,6 +247,9 @@ impl<M: Coordinator> Running<M> {
     ) -> Result<Location<M>, ApiError> {
         if let Some(handle) = self.at(number) {
             return Ok(Location::Here(handle));
+        }
+        if let Some(error) = self.unreadable.lock().get(&number) {
+            return Err(ApiError::new(Reason::NoCoordinator, error.clone()));
         }
         let leader = core.cluster.leader_of(topic, number);
         let leader = leader.filter(|(_, broker)| *broker != core.cluster.me());

@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
+use super::task::{Service, run};
 use crate::core::Core;
 use crate::partition::Partition;
 
@@ -18,24 +20,19 @@ const AFTER_DEFECT: Duration = Duration::from_secs(1);
 /// By partition: the term in which each began.
 type Tasks = HashMap<i32, (u64, JoinHandle<()>)>;
 
-/// Runs `task` for each partition of the topic that is led here, in each term anew.
-pub(crate) async fn keep<T: Send + Sync + 'static>(
-    owner: Arc<T>,
-    core: fn(&T) -> &Arc<Core>,
-    topic: &'static str,
-    task: fn(Weak<T>, Arc<Partition>, u64) -> BoxFuture<'static, ()>,
-) {
+/// Runs a coordinator for each partition of the service's topic that this broker leads.
+pub(crate) async fn keep<S: Service>(owner: Arc<S::Shared>) {
     let mut tasks = Tasks::new();
-    let mut changes = core(&owner).cluster.changes();
-    let mut revisions = core(&owner).metadata.revisions();
+    let mut changes = S::core(&owner).cluster.changes();
+    let mut revisions = S::core(&owner).metadata.revisions();
     let weak = Arc::downgrade(&owner);
     drop(owner);
     loop {
         let Some(owner) = Weak::upgrade(&weak) else {
             return;
         };
-        let begin = |partition, term| task(Weak::clone(&weak), partition, term);
-        let ended = start_missing(core(&owner), topic, &begin, &mut tasks);
+        let begin = |partition, term| run::<S>(Weak::clone(&weak), partition, term).boxed();
+        let ended = start_missing(S::core(&owner), S::TOPIC.name, &begin, &mut tasks);
         drop(owner);
         // One that ended although it leads is begun again, but not in a tight loop.
         let again = async {

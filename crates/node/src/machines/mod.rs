@@ -3,12 +3,15 @@
 //! - here: what drives one, from the inputs of its task to batches in the log and effects that may leave. `coordinator`: how one is asked that runs here, and where
 //!   the others are. `topic`: the internal topic that
 //!   a kind of machine has. `keep`: a task for each partition of it that is led here.
+//! - `task`: startup and event loop. `replay`: reading the log, and the damage policy.
 //!
 //! **Invariants.** Effects leave only after the commit of all records before them, while the term in which those were appended lasts. One
 //! batch of a machine is on its way at a time.
 
 mod coordinator;
 mod keep;
+mod replay;
+mod task;
 mod topic;
 
 use std::sync::{Arc, Weak};
@@ -24,6 +27,8 @@ pub(crate) use self::coordinator::{
     Ask, Coordinator, Handle, Location, OtherBroker, Queued, Running, fresh_id, moving,
 };
 pub(crate) use self::keep::keep;
+pub(crate) use self::replay::Replay;
+pub(crate) use self::task::Service;
 pub(crate) use self::topic::MachineTopic;
 use crate::ack::Ticket;
 use crate::core::Core;
@@ -180,7 +185,7 @@ pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
 }
 
 /// Waits until the leader here has committed something in its term; false when it does not lead.
-pub(crate) async fn settled<T>(
+async fn settled<T>(
     owner: &Weak<T>,
     core: impl Fn(&T) -> &Arc<Core>,
     partition: &Partition,

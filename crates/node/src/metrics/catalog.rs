@@ -209,6 +209,8 @@ metrics! {
         "Partitions of the groups' topic that are led here and can't be read: their groups have no coordinator.";
     GROUP_LOG_INCONSISTENCIES: Counter "timberline_group_log_inconsistencies_total" [] Broker ("1")
         "Records of groups that did not fit those before them, or could not be read, when a coordinator began here.";
+    TRANSACTION_LOG_INCONSISTENCIES: Counter "timberline_transaction_log_inconsistencies_total" [] Broker ("1")
+        "Damaged ranges and invalid records that transaction coordinators skipped while reading their logs.";
 
     // Transactions.
     TRANSACTIONS_OPEN: Gauge "timberline_transactions_open" [] Broker ("1")

@@ -55,6 +55,7 @@ pub struct Metrics {
     canary_latency: HistogramVec,
     canary_unavailable: CounterVec,
     pub(crate) group_log_inconsistencies: IntCounter,
+    pub(crate) transaction_log_inconsistencies: IntCounter,
     committed_transactions: IntCounter,
     aborted_transactions: IntCounter,
     pub(crate) transactions_hanging: IntCounter,
@@ -143,6 +144,8 @@ impl Metrics {
                 catalog::CANARY_UNAVAILABLE.labels,
             ))?,
             group_log_inconsistencies: make.counter(&catalog::GROUP_LOG_INCONSISTENCIES)?,
+            transaction_log_inconsistencies: make
+                .counter(&catalog::TRANSACTION_LOG_INCONSISTENCIES)?,
             committed_transactions: transactions.with_label_values(&["committed"]),
             aborted_transactions: transactions.with_label_values(&["aborted"]),
             transactions_hanging: make.counter(&catalog::TRANSACTIONS_HANGING)?,

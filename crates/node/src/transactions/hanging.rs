@@ -13,6 +13,7 @@ use timberline_proto::internal as pb;
 use timberline_state::transactions::api::{Answer, Input, Part};
 use timberline_state::transactions::record::{parts_of, parts_to};
 use timberline_storage::{Marker, ProducerView};
+use tokio::sync::Notify;
 
 use super::ending::end_in_partitions;
 use super::task::coordinator_of;
@@ -27,6 +28,8 @@ pub(crate) const OWNER: &str = "internal.OwnerOfTransaction";
 /// A look at all partitions comes after this part of the longest time-out; what is older than that by as much is looked into.
 const PART: u32 = 10;
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(60);
+/// After a loss, checks start this many times more often than usual.
+const RECHECK_DIVISOR: u32 = 128;
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Looks for them until the broker stops.
@@ -34,16 +37,36 @@ pub(crate) async fn run(transactions: Arc<Transactions>) {
     let longest = Duration::from_millis(transactions.settings.timeout_max_ms.into());
     let every = (longest / PART).min(LOOK_EVERY_MAX);
     let stopped = transactions.core.lifecycle.reached(Phase::Stopped);
+    let records_lost = Arc::clone(&transactions.records_lost);
     let transactions = Arc::downgrade(&transactions);
     tokio::select! {
-        () = look(transactions, every, longest + longest / PART) => {}
+        () = look(transactions, &records_lost, every, longest + longest / PART) => {}
         () = stopped => {}
     }
 }
 
-async fn look(transactions: Weak<Transactions>, every: Duration, after: Duration) {
+async fn look(
+    transactions: Weak<Transactions>,
+    records_lost: &Notify,
+    every: Duration,
+    min_age: Duration,
+) {
+    let mut pause = every;
     loop {
-        tokio::time::sleep(every).await;
+        // After a loss, check transactions of any age. Repeat that with growing pauses, because
+        // their partitions may have no leader yet.
+        if tokio::time::timeout(pause, records_lost.notified())
+            .await
+            .is_ok()
+        {
+            pause = every / RECHECK_DIVISOR;
+        }
+        let after = if pause < every {
+            Duration::ZERO
+        } else {
+            min_age
+        };
+        pause = (2 * pause).min(every);
         let Some(transactions) = transactions.upgrade() else {
             return;
         };

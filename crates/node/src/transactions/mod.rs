@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
 use parking_lot::Mutex;
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
@@ -28,7 +27,7 @@ use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{Answer, Call, Input, Listed, Refusal, Settings, View};
 use timberline_state::transactions::{PARTITIONS, PARTS_MAX, TOPIC, Transactions as Rules, record};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::coordinators::Coordinators;
 use crate::core::Core;
@@ -72,6 +71,8 @@ pub(crate) struct Transactions {
     busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
     creating: tokio::sync::Mutex<()>,
     warned_at: Mutex<Option<Instant>>,
+    /// A coordinator skipped part of its log, so partitions may have hanging transactions.
+    records_lost: Arc<Notify>,
 }
 
 impl Transactions {
@@ -84,6 +85,7 @@ impl Transactions {
             busy: Mutex::default(),
             creating: tokio::sync::Mutex::default(),
             warned_at: Mutex::default(),
+            records_lost: Arc::default(),
         })
     }
 
@@ -97,6 +99,12 @@ impl Transactions {
         let oldest = began.into_iter().flatten().min();
         let age_ms = oldest.map_or(0, |at| (self.core.clock.now_ms() - at).max(0));
         (counts.iter().sum(), age_ms as f64 / 1000.0)
+    }
+
+    /// A health warning for each coordinator on this broker that cannot read its log.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let warning = |(partition, error)| format!("{TOPIC}/{partition}: {error}");
+        self.running.unreadable().into_iter().map(warning).collect()
     }
 
     /// Makes the topic, and keeps brokers out that can't read what transactions write.
@@ -327,6 +335,5 @@ pub const TIMED_OUT: &str = "timed_out";
 
 /// Runs a coordinator for each partition of the transactions' topic that is led here, for as long as the broker runs.
 pub(crate) async fn run(transactions: Arc<Transactions>) {
-    let task = |transactions, partition, term| task::run(transactions, partition, term).boxed();
-    keep(transactions, |one| &one.core, TOPIC, task).await;
+    keep::<task::TransactionService>(transactions).await;
 }

@@ -1,39 +1,23 @@
-//! One coordinator: wait for the lead to be settled, read the log, serve, step down.
+//! The transaction coordinator's part of the coordinator task.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use prost::Message;
-use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
-use timberline_record::{Batch, Limits};
 use timberline_state::machine::{Machine, Runner};
 use timberline_state::transactions::Transactions as Rules;
-use timberline_state::transactions::api::{
-    Answer, Call, Effect, EndOfTransaction, Input, Settings,
-};
-use timberline_storage::Log;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use timberline_state::transactions::api::{Answer, Call, Effect, Input};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::ending::end;
-use super::{Ask, Handle, Transactions};
+use super::{Ask, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
-use crate::lifecycle::Phase;
-use crate::machines::{Driver, leads, now, settled};
-use crate::partition::Partition;
+use crate::machines::{Driver, MachineTopic, Replay, Running, Service, now};
 
-/// Inputs that are applied between two batches.
-const BURST_MAX: usize = 1024;
-/// Aborts that are told for the first time, at once. A commit has a call that waits for it, but any number of transactions may time out together.
+/// Aborts whose markers are sent concurrently. Each commit has a waiting request, which bounds their
+/// number, but any number of transactions may time out together.
 const ABORTS_MAX: usize = 32;
-/// Before a coordinator begins again that leads and could not append, or read its log.
-const BACK_OFF: Duration = Duration::from_millis(100);
-const READ_AGAIN: Duration = Duration::from_secs(1);
-/// One that wakes so much later than it wanted was stopped, or starved: no producer is to blame.
-const STALL_MS: u64 = 1_000;
-/// Bytes read from the log at a time.
-const READ_BYTES: usize = 1 << 20;
 /// Producer ids of transactions lie above those of others, whose epochs clients raise themselves. The last bits name the coordinator. They
 /// exceed 2^53, so a reader of JSON may round them.
 const PRODUCERS_FROM: i64 = 1 << 52;
@@ -45,183 +29,142 @@ pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
     (producer >= PRODUCERS_FROM).then_some(last_bits as i32)
 }
 
-/// Coordinates the transactional ids of a partition for as long as it is led here in this term.
-pub(super) async fn run(transactions: Weak<Transactions>, partition: Arc<Partition>, term: u64) {
-    let started = Instant::now();
-    if !settled(&transactions, |one| &one.core, &partition, term).await {
-        return;
-    }
-    let Some(transactions) = transactions.upgrade() else {
-        return;
-    };
-    let core = Arc::clone(&transactions.core);
-    let number = partition.number;
-    let (log, settings) = (
-        Arc::clone(&partition.log),
-        Arc::clone(&transactions.settings),
-    );
-    let read = tokio::task::spawn_blocking(move || replay(&log, settings)).await;
-    let (mut rules, bytes) = match read {
-        Ok(Ok(read)) => read,
-        Ok(Err(error)) => {
-            let error = core.damage_first(&partition, error);
-            tracing::error!(partition = number, %error, "the transactions' log can't be read");
-            return tokio::time::sleep(READ_AGAIN).await;
-        }
-        Err(_) => return,
-    };
-    rules.activate(now(&core));
-    tracing::info!(partition = number, term, ids = rules.count(), took = ?started.elapsed(), "coordinates transactions");
-    let mut image_bytes = 0;
-    rules.image(&mut |record| image_bytes += record.len() as u64);
-    let (handle, asks) = Handle::new(term);
-    let entered = transactions.running.enter(number, &handle);
-    let runner = Runner::new(rules, bytes.saturating_sub(image_bytes), image_bytes);
-    let task = Task {
-        transactions: Arc::clone(&transactions),
-        driver: Driver::new(&core, Arc::clone(&partition), term, runner),
-        handle,
-        calls: HashMap::new(),
-        aborts: VecDeque::new(),
-    };
-    let why = task.serve(asks).await;
-    drop(entered);
-    tracing::info!(
-        partition = number,
-        term,
-        why,
-        "coordinates transactions no more"
-    );
-    if leads(&partition, term) {
-        // It begins again, but what refused it is not gone at once.
-        tokio::time::sleep(BACK_OFF).await;
+/// The transactional IDs of one partition while its log is being read.
+pub(super) struct TransactionReplay {
+    state: Rules,
+    bytes: u64,
+    inconsistencies: u64,
+    first_cause: Option<&'static str>,
+}
+
+impl TransactionReplay {
+    fn note(&mut self, cause: &'static str) {
+        self.inconsistencies += 1;
+        self.first_cause.get_or_insert(cause);
     }
 }
 
-/// Reads all that is committed, and how many bytes that are. Blocking.
-fn replay(log: &Arc<Log>, settings: Arc<Settings>) -> Result<(Rules, u64), ApiError> {
-    let mut rules = Rules::new(settings);
-    let mut cursor = log.cursor(log.log_start());
-    let (end, mut bytes) = (log.high_watermark(), 0);
-    while cursor.offset() < end {
-        let at = cursor.offset();
-        let batches = log.read_blocking(&mut cursor, READ_BYTES);
-        let batches = batches.map_err(|error| crate::refusals::from_storage(&error))?;
-        if batches.is_empty() {
-            let why = format!("nothing at offset {at}, where something is committed");
-            return Err(ApiError::new(Reason::Internal, why));
-        }
-        for batch in batches {
-            let unreadable = |error| crate::refusals::from_record(&error);
-            let batch = Batch::parse(batch).map_err(unreadable)?;
-            for record in batch.records(&Limits::stored()).map_err(unreadable)? {
-                let record = record.map_err(unreadable)?;
-                let value = record.value.unwrap_or_default();
-                // The first batch may begin below the log start.
-                if record.offset < log.log_start() {
-                    continue;
-                }
-                bytes += value.len() as u64;
-                if let Err(what) = rules.replay(&value) {
-                    tracing::warn!(
-                        offset = record.offset,
-                        what,
-                        "the transactions' log is inconsistent"
-                    );
-                }
-            }
+impl Replay for TransactionReplay {
+    fn apply(&mut self, record: &[u8]) {
+        self.bytes += record.len() as u64;
+        if let Err(cause) = self.state.replay(record) {
+            self.note(cause);
         }
     }
-    Ok((rules, bytes))
+
+    fn skip(&mut self, cause: &'static str) {
+        self.state.replay_loss();
+        self.note(cause);
+    }
 }
 
-struct Task {
-    transactions: Arc<Transactions>,
-    driver: Driver<Rules>,
-    /// For what it has done elsewhere.
+pub(super) struct TransactionService {
+    shared: Arc<Transactions>,
+    /// Background tasks report their results through this.
     handle: Handle,
-    /// Calls that wait.
     calls: HashMap<Call, oneshot::Sender<Answer>>,
-    /// Those that wait for their turn: one for each id at most.
-    aborts: VecDeque<EndOfTransaction>,
+    abort_permits: Arc<Semaphore>,
 }
 
-impl Task {
-    /// Until it steps down. What was held back is dropped then: callers find out by that.
-    async fn serve(mut self, mut asks: mpsc::Receiver<Ask>) -> &'static str {
-        let mut changes = self.driver.core.cluster.changes();
-        let stopped = self.driver.core.lifecycle.reached(Phase::Stopped);
-        tokio::pin!(stopped);
-        let mut burst = Vec::new();
-        let turns = Arc::new(Semaphore::new(ABORTS_MAX));
-        let mut wake_ms = u64::MAX;
-        loop {
-            let now = self.driver.now();
-            if now.mono_ms.saturating_sub(wake_ms) > STALL_MS {
-                self.driver.runner.forgive(now);
-            }
-            match self.driver.advance() {
-                Ok(effects) => effects.into_iter().for_each(|effect| self.perform(effect)),
-                Err(why) => return why,
-            }
-            self.tell_busy();
-            let deadline = self.driver.runner.deadline_ms();
-            let now_ms = self.driver.now().mono_ms;
-            let wait = Duration::from_millis(deadline.saturating_sub(now_ms).max(1));
-            let full = self.driver.runner.is_full();
-            wake_ms = if full { u64::MAX } else { deadline.max(now_ms) };
-            tokio::select! {
-                outcome = self.driver.committed() => {
-                    if let Err(why) = self.driver.batch_ended(outcome) {
-                        return why;
-                    }
-                }
-                changed = changes.changed() => if changed.is_err() { return "the broker is gone" },
-                () = &mut stopped => return "the broker stops",
-                count = asks.recv_many(&mut burst, BURST_MAX), if !full => {
-                    if count == 0 {
-                        return "nobody can ask any more";
-                    }
-                    for Ask { input, reply } in burst.drain(..) {
-                        self.calls.extend(reply.map(|reply| (input.call(), reply)));
-                        self.driver.input(input);
-                    }
-                }
-                turn = Arc::clone(&turns).acquire_owned(), if !self.aborts.is_empty() => {
-                    if let Some(ending) = self.aborts.pop_front() {
-                        self.tell_parts(ending, turn.ok());
-                    }
-                }
-                () = tokio::time::sleep(wait), if !full => {}
-            }
+impl Service for TransactionService {
+    type Shared = Transactions;
+    type Machine = Rules;
+    type Replay = TransactionReplay;
+    const TOPIC: MachineTopic = TRANSACTIONS_TOPIC;
+
+    fn core(shared: &Transactions) -> &Arc<Core> {
+        &shared.core
+    }
+
+    fn running(shared: &Transactions) -> &Running<Rules> {
+        &shared.running
+    }
+
+    fn begin_replay(shared: &Transactions, _: i32) -> TransactionReplay {
+        TransactionReplay {
+            state: Rules::new(Arc::clone(&shared.settings)),
+            bytes: 0,
+            inconsistencies: 0,
+            first_cause: None,
         }
     }
 
-    fn tell_busy(&mut self) {
-        let busy = self.driver.runner.machine().busy();
-        let number = self.driver.partition.number;
-        self.transactions.busy.lock().insert(number, busy);
+    fn start(
+        shared: &Arc<Transactions>,
+        partition: i32,
+        replay: TransactionReplay,
+        handle: Handle,
+    ) -> (TransactionService, Runner<Rules>) {
+        let mut state = replay.state;
+        state.activate(now(&shared.core));
+        let mut image_bytes = 0;
+        state.image(&mut |record| image_bytes += record.len() as u64);
+        let mut runner = Runner::new(state, replay.bytes.saturating_sub(image_bytes), image_bytes);
+        if let Some(cause) = replay.first_cause {
+            let count = replay.inconsistencies;
+            tracing::warn!(
+                partition,
+                count,
+                cause,
+                "skipped records of the transaction log"
+            );
+            let metrics = &shared.core.metrics;
+            metrics.transaction_log_inconsistencies.inc_by(count);
+            shared.records_lost.notify_one();
+            runner.renew();
+        }
+        let service = TransactionService {
+            shared: Arc::clone(shared),
+            handle,
+            calls: HashMap::new(),
+            abort_permits: Arc::new(Semaphore::new(ABORTS_MAX)),
+        };
+        (service, runner)
     }
 
-    fn tell_parts(&self, ending: EndOfTransaction, turn: Option<OwnedSemaphorePermit>) {
-        let core = Arc::clone(&self.driver.core);
-        let groups = Arc::clone(&self.transactions.groups);
-        tokio::spawn(end(core, groups, self.handle.clone(), ending, turn));
+    fn has_timeouts(state: &Rules) -> bool {
+        state.busy().0 > 0
     }
 
-    fn perform(&mut self, effect: Effect) {
-        let core = Arc::clone(&self.driver.core);
-        let handle = self.handle.clone();
+    fn handle(&mut self, driver: &mut Driver<Rules>, Ask { input, reply }: Ask) {
+        self.calls.extend(reply.map(|reply| (input.call(), reply)));
+        driver.input(input);
+    }
+
+    fn perform(&mut self, driver: &mut Driver<Rules>, effects: Vec<Effect>) {
+        let partition = driver.partition.number;
+        for effect in effects {
+            self.perform_one(partition, effect);
+        }
+        let busy = driver.runner.machine().busy();
+        self.shared.busy.lock().insert(partition, busy);
+    }
+}
+
+impl TransactionService {
+    fn perform_one(&mut self, partition: i32, effect: Effect) {
+        let (core, handle) = (Arc::clone(&self.shared.core), self.handle.clone());
         match effect {
             Effect::Answer { call, answer } => {
-                // Whoever asked may have gone.
+                // The caller may have disconnected.
                 self.calls.remove(&call).map(|call| call.send(answer));
             }
-            Effect::End(ending) if ending.commits => self.tell_parts(ending, None),
-            Effect::End(ending) => self.aborts.push_back(ending),
+            Effect::End(ending) => {
+                let groups = Arc::clone(&self.shared.groups);
+                let permits = Arc::clone(&self.abort_permits);
+                tokio::spawn(async move {
+                    let permit = match ending.commits {
+                        true => None,
+                        false => permits.acquire_owned().await.ok(),
+                    };
+                    if !handle.has_gone() {
+                        // Boxed, so that a task that waits for a permit stays small.
+                        Box::pin(end(core, groups, handle, ending, permit)).await;
+                    }
+                });
+            }
             Effect::Decided { commits } => core.metrics.transaction_ended(commits),
             Effect::WantIds(count) => {
-                let partition = self.driver.partition.number;
                 tokio::spawn(async move {
                     let ids = producer_ids(&core, partition, count).await;
                     handle.tell(Input::Ids(ids)).await;

@@ -86,7 +86,11 @@ pub(super) async fn cluster_info(
         unreadable_group_partitions: groups.broken.clone(),
         producers_forgotten: forgotten as i64,
         not_ready: core.not_ready_while_serving().unwrap_or_default(),
-        warnings: core.lifecycle.warnings.all(),
+        warnings: [
+            core.lifecycle.warnings.all(),
+            session.node.transactions.warnings(),
+        ]
+        .concat(),
     });
     let health = health(core, &table);
     Ok(v1::ClusterInfoResponse {

@@ -93,6 +93,10 @@ impl Replay {
     /// There is a record that nobody can read, nor tell whose it is.
     pub fn skip(&mut self, what: &'static str) {
         self.state.inconsistent.add(None, what);
+        // A snapshot replaces the state when it ends, and must not hide its own damage.
+        if let Some(image) = &mut self.image {
+            image.inconsistent.add(None, what);
+        }
     }
 
     /// The first that were met, and how many there were.

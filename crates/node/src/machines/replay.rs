@@ -1,0 +1,80 @@
+//! Rebuilds a coordinator's state from its log.
+//!
+//! **Damage policy**, the same for groups and transactions: while another replica can repair a
+//! damaged range, the coordinator waits. Otherwise it skips the range and writes a snapshot of what
+//! remains, which also removes the damage from the log.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_record::{Batch, Limits};
+use timberline_storage::{Error, Log};
+
+/// Bytes read from the log at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// A coordinator's state while its log is being read.
+pub(crate) trait Replay: Send + 'static {
+    /// Applies the next committed record.
+    fn apply(&mut self, record: &[u8]);
+
+    /// Notes that an unknown number of records were lost at this point.
+    fn skip(&mut self, cause: &'static str);
+}
+
+/// Why a log cannot be read.
+pub(super) struct Unreadable {
+    pub(super) message: String,
+    /// Another replica may have the records.
+    pub(super) is_damage: bool,
+}
+
+/// Reads all committed records into `state`. Blocking.
+pub(super) fn replay<R: Replay>(
+    log: &Arc<Log>,
+    mut state: R,
+    skip_damage: bool,
+) -> Result<R, Unreadable> {
+    let (start, end) = (log.log_start(), log.high_watermark());
+    let mut cursor = log.cursor(start);
+    while cursor.offset() < end {
+        let offset = cursor.offset();
+        let unreadable = |cause: &dyn std::fmt::Display, is_damage| Unreadable {
+            message: format!("cannot read the coordinator's log at offset {offset}: {cause}"),
+            is_damage,
+        };
+        match log.read_blocking(&mut cursor, READ_BYTES) {
+            Ok(batches) if batches.is_empty() => {
+                return Err(unreadable(&"committed records are missing", false));
+            }
+            Ok(batches) => {
+                for batch in batches {
+                    if apply_batch(&mut state, batch, start).is_err() {
+                        state.skip("a batch cannot be decoded");
+                    }
+                }
+            }
+            Err(Error::Damaged { to, .. }) if skip_damage && to > offset => {
+                state.skip("records are damaged");
+                cursor = log.cursor(to);
+            }
+            Err(error) => return Err(unreadable(&error, matches!(error, Error::Damaged { .. }))),
+        }
+    }
+    Ok(state)
+}
+
+fn apply_batch(
+    state: &mut impl Replay,
+    batch: Bytes,
+    log_start: i64,
+) -> timberline_record::Result<()> {
+    for record in Batch::parse(batch)?.records(&Limits::stored())? {
+        let record = record?;
+        // The first batch may begin before the log start offset.
+        if record.offset >= log_start {
+            state.apply(&record.value.unwrap_or_default());
+        }
+    }
+    Ok(())
+}

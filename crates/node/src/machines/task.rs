@@ -1,0 +1,228 @@
+//! The life cycle of every coordinator: wait for leadership, replay the log, serve, step down.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_state::machine::{Machine, Runner};
+use tokio::sync::mpsc;
+
+use super::replay::{Replay, Unreadable, replay};
+use super::{Ask, Coordinator, Driver, Handle, LOOK_EVERY, MachineTopic, Running, leads, settled};
+use crate::core::Core;
+use crate::lifecycle::Phase;
+use crate::partition::Partition;
+
+/// Requests that are applied between two batches.
+const BURST_MAX: usize = 1024;
+/// Delay before a coordinator that could not append starts again.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
+/// A wakeup this late means that the process was stalled, so clients get more time.
+const STALL_MS: u64 = 1_000;
+/// First and longest delay before an unreadable log is read again.
+const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
+const REPLAY_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Timeout of one attempt to catch up with the metadata.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The parts in which the group coordinator and the transaction coordinator differ.
+pub(crate) trait Service: Sized + Send + 'static {
+    /// The state that all coordinators of this kind share on a broker.
+    type Shared: Send + Sync + 'static;
+    type Machine: Coordinator<Effect: Send> + Send;
+    type Replay: Replay;
+    const TOPIC: MachineTopic;
+
+    fn core(shared: &Self::Shared) -> &Arc<Core>;
+
+    fn running(shared: &Self::Shared) -> &Running<Self::Machine>;
+
+    /// The state of an empty log.
+    fn begin_replay(shared: &Self::Shared, partition: i32) -> Self::Replay;
+
+    /// The metadata revision that the broker needs before it can serve the replayed state.
+    fn required_revision(_: &Self::Replay) -> u64 {
+        0
+    }
+
+    /// Turns the replayed state into a running coordinator.
+    fn start(
+        shared: &Arc<Self::Shared>,
+        partition: i32,
+        replay: Self::Replay,
+        handle: Handle<Self::Machine>,
+    ) -> (Self, Runner<Self::Machine>);
+
+    /// Whether any client has a timeout running.
+    fn has_timeouts(machine: &Self::Machine) -> bool;
+
+    /// Brings the machine up to date with the cluster's metadata.
+    fn refresh(&mut self, _: &mut Driver<Self::Machine>) {}
+
+    /// Applies one request.
+    fn handle(&mut self, driver: &mut Driver<Self::Machine>, request: Ask<Self::Machine>);
+
+    /// Carries out effects whose records are committed.
+    fn perform(
+        &mut self,
+        driver: &mut Driver<Self::Machine>,
+        effects: Vec<<Self::Machine as Machine>::Effect>,
+    );
+}
+
+/// Runs the coordinator of a partition while this broker leads it in `term`.
+pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Partition>, term: u64) {
+    let started = Instant::now();
+    if !settled(&shared, S::core, &partition, term).await {
+        return;
+    }
+    let Some(shared) = shared.upgrade() else {
+        return;
+    };
+    let (core, running) = (S::core(&shared), S::running(&shared));
+    let (topic, number) = (S::TOPIC.name, partition.number);
+    let replayed = load::<S>(&shared, &partition, term).await;
+    running.set_unreadable(number, None);
+    let Some(replayed) = replayed else {
+        return;
+    };
+    if !await_metadata(core, &partition, term, S::required_revision(&replayed)).await {
+        return;
+    }
+    let (handle, requests) = Handle::new(term);
+    let (service, runner) = S::start(&shared, number, replayed, handle.clone());
+    let entered = running.enter(number, &handle);
+    let took = started.elapsed();
+    tracing::info!(
+        topic,
+        partition = number,
+        term,
+        ?took,
+        "coordinator started"
+    );
+    let driver = Driver::new(core, Arc::clone(&partition), term, runner);
+    let reason = serve(service, driver, requests).await;
+    drop(entered);
+    tracing::info!(
+        topic,
+        partition = number,
+        term,
+        reason,
+        "coordinator stopped"
+    );
+    if leads(&partition, term) {
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
+fn should_run(core: &Core, partition: &Partition, term: u64) -> bool {
+    leads(partition, term) && core.lifecycle.phase() < Phase::Stopped
+}
+
+/// Replays the log, retrying until it can be read. Returns `None` if leadership ends first.
+async fn load<S: Service>(
+    shared: &S::Shared,
+    partition: &Partition,
+    term: u64,
+) -> Option<S::Replay> {
+    let (core, number) = (S::core(shared), partition.number);
+    let (mut skip_damage, mut backoff) = (false, REPLAY_BACKOFF);
+    loop {
+        let (log, state) = (Arc::clone(&partition.log), S::begin_replay(shared, number));
+        let replayed = tokio::task::spawn_blocking(move || replay(&log, state, skip_damage));
+        let Unreadable { message, is_damage } = match replayed.await {
+            Ok(Ok(state)) => return Some(state),
+            Ok(Err(unreadable)) => unreadable,
+            Err(panic) => Unreadable {
+                message: format!("internal error while reading the coordinator's log: {panic}"),
+                is_damage: false,
+            },
+        };
+        if is_damage && !skip_damage {
+            let error = ApiError::new(Reason::DataDamaged, message.clone());
+            skip_damage = core.damage_first(partition, error).reason == Some(Reason::DataDamaged);
+            if skip_damage {
+                continue;
+            }
+        }
+        if backoff == REPLAY_BACKOFF {
+            tracing::error!(topic = S::TOPIC.name, partition = number, "{message}");
+        }
+        S::running(shared).set_unreadable(number, Some(message));
+        let retry_at = Instant::now() + backoff;
+        backoff = (2 * backoff).min(REPLAY_BACKOFF_MAX);
+        while Instant::now() < retry_at {
+            if !should_run(core, partition, term) {
+                return None;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+/// Waits until the local metadata reach `revision`. Returns false if leadership ends first.
+async fn await_metadata(core: &Core, partition: &Partition, term: u64, revision: u64) -> bool {
+    while *core.metadata.revisions().borrow() < revision {
+        if !should_run(core, partition, term) {
+            return false;
+        }
+        // After a forced recovery, the metadata may never reach that revision.
+        if core.confirm(CONFIRM_TIMEOUT).await.is_ok() {
+            break;
+        }
+    }
+    true
+}
+
+/// The event loop. Returns why it ended; callers notice because their reply channels are dropped.
+async fn serve<S: Service>(
+    mut service: S,
+    mut driver: Driver<S::Machine>,
+    mut requests: mpsc::Receiver<Ask<S::Machine>>,
+) -> &'static str {
+    const STOPPING: &str = "the broker is stopping";
+    let mut leaders = driver.core.cluster.changes();
+    let mut revisions = driver.core.metadata.revisions();
+    let stopped = driver.core.lifecycle.reached(Phase::Stopped);
+    tokio::pin!(stopped);
+    let mut burst = Vec::new();
+    let mut wake_ms = u64::MAX;
+    loop {
+        service.refresh(&mut driver);
+        for request in burst.drain(..) {
+            service.handle(&mut driver, request);
+        }
+        let now = driver.now();
+        if now.mono_ms.saturating_sub(wake_ms) > STALL_MS {
+            driver.runner.forgive(now);
+        }
+        match driver.advance() {
+            Ok(effects) => service.perform(&mut driver, effects),
+            Err(reason) => return reason,
+        }
+        let now_ms = driver.now().mono_ms;
+        let mut deadline_ms = driver.runner.deadline_ms().max(now_ms + 1);
+        if S::has_timeouts(driver.runner.machine()) {
+            // Regular wakeups detect a stall, however far off the next deadline is.
+            deadline_ms = deadline_ms.min(now_ms + STALL_MS);
+        }
+        let is_full = driver.runner.is_full();
+        wake_ms = if is_full { u64::MAX } else { deadline_ms };
+        tokio::select! {
+            outcome = driver.committed() => {
+                if let Err(reason) = driver.batch_ended(outcome) {
+                    return reason;
+                }
+            }
+            changed = leaders.changed() => if changed.is_err() { return STOPPING },
+            changed = revisions.changed() => if changed.is_err() { return STOPPING },
+            () = &mut stopped => return STOPPING,
+            count = requests.recv_many(&mut burst, BURST_MAX), if !is_full => {
+                if count == 0 {
+                    return STOPPING;
+                }
+            }
+            () = tokio::time::sleep(Duration::from_millis(deadline_ms - now_ms)), if !is_full => {}
+        }
+    }
+}
