@@ -36,8 +36,20 @@ pub enum Sending {
     Ahead,
     /// As [`Sending::Ahead`], in the transaction with this number: [`Session::transaction_of`] tells it.
     InTransaction(i32),
+    /// As [`Sending::InTransaction`], in version 1 of Kafka's transaction protocol, where sequences
+    /// continue from one transaction to the next.
+    InTransactionV1(i32),
     /// It copies another log: a batch is written only at the offset that it names, and offsets may be without a record.
     AtItsOffset,
+}
+
+impl Sending {
+    fn transaction(self) -> Option<i32> {
+        match self {
+            Sending::InTransaction(number) | Sending::InTransactionV1(number) => Some(number),
+            Sending::InTurn | Sending::Ahead | Sending::AtItsOffset => None,
+        }
+    }
 }
 
 impl Session {
@@ -102,12 +114,10 @@ impl Core {
                 batch,
                 rules: WriteRules {
                     log_append_time: topic.config.load().log_append_time,
-                    sends_ahead: matches!(sending, Sending::Ahead | Sending::InTransaction(_)),
+                    sends_ahead: sending == Sending::Ahead || sending.transaction().is_some(),
+                    sequences_span_transactions: matches!(sending, Sending::InTransactionV1(_)),
                     at_its_offset: sending == Sending::AtItsOffset,
-                    registered: match sending {
-                        Sending::InTransaction(number) => Some(number),
-                        Sending::InTurn | Sending::Ahead | Sending::AtItsOffset => None,
-                    },
+                    registered: sending.transaction(),
                 },
                 ticket: ticket.traced(way),
             },
@@ -134,7 +144,7 @@ impl Core {
                 "control batches are the broker's own",
             ));
         }
-        if header.is_transactional() && !matches!(sending, Sending::InTransaction(_)) {
+        if header.is_transactional() && sending.transaction().is_none() {
             let why = "a batch of a transaction without its transactional id";
             return Err(ApiError::invalid("batch", why));
         }

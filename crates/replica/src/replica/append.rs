@@ -20,6 +20,8 @@ pub struct WriteRules {
     pub sends_ahead: bool,
     /// Number of the producer's transaction, whose coordinator knows that the partition is part of it.
     pub registered: Option<i32>,
+    /// The producer's sequences do not restart with each transaction.
+    pub sequences_span_transactions: bool,
     /// It is a copy, and is written only at the offset that it names.
     pub at_its_offset: bool,
 }
@@ -100,8 +102,10 @@ impl<O: Outside> Replica<O> {
                 let refused_here = self.missing.is_behind_refused(&header);
                 return Err(Refusal::Early { refused_here });
             }
-            // In a transaction nothing may be missing.
-            SequenceCheck::Unknown if rules.sends_ahead && !header.is_transactional() => {}
+            // The producer's state has expired. That cannot happen within a transaction.
+            SequenceCheck::Unknown
+                if rules.sends_ahead
+                    && (!header.is_transactional() || rules.sequences_span_transactions) => {}
             SequenceCheck::Duplicate {
                 index,
                 base_offset,
