@@ -398,9 +398,9 @@ async fn offsets_by_time_are_bounded() {
         let items = vec![item; count];
         async move { consumer.list_offsets(ListOffsetsRequest { items }).await }
     };
-    let status = ask(1001, list_offsets_item::At::TimestampMs(1)).await;
+    let status = ask(100_001, list_offsets_item::At::TimestampMs(1)).await;
     assert_eq!(reason(&status.unwrap_err()), "INVALID_ARGUMENT");
-    ask(1000, list_offsets_item::At::TimestampMs(1))
+    ask(1001, list_offsets_item::At::TimestampMs(1))
         .await
         .unwrap();
     ask(1001, list_offsets_item::At::Latest(true))

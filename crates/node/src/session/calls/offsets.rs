@@ -17,8 +17,9 @@ use crate::session::{Operation, Session, blocking};
 
 /// Items of one `ListOffsets`.
 const LIST_ITEMS_MAX: usize = 100_000;
-/// Items of one `ListOffsets` that ask by time: each may read a segment, and all of them hold one thread.
-const LIST_TIMES_MAX: usize = 1000;
+/// Items in one blocking task. A lookup by time may read a segment, so a large request must release
+/// its thread in between, and stop when it is cancelled.
+const ITEMS_PER_TASK: usize = 256;
 
 pub(super) async fn list(
     session: &Session,
@@ -31,14 +32,6 @@ pub(super) async fn list(
             format!("a call carries at most {LIST_ITEMS_MAX} items"),
         ));
     }
-    let by_time =
-        |item: &&ListOffsetsItem| matches!(item.at, Some(At::TimestampMs(_) | At::NewestTime(_)));
-    if request.items.iter().filter(by_time).count() > LIST_TIMES_MAX {
-        return Err(ApiError::invalid(
-            "items",
-            format!("a call carries at most {LIST_TIMES_MAX} items by time"),
-        ));
-    }
     let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
     // What is known is answered in any case.
     let doubt = match request.items.iter().all(known) {
@@ -46,15 +39,17 @@ pub(super) async fn list(
         false => core.certain().await.err(),
     };
     let unsure = session.unsure_ends(&request.items).await;
-    let here = session.clone();
-    let items = request.items.clone();
-    // Looking a time up reads segments.
-    let mut results: Vec<_> = blocking(move || {
-        let items = items.into_iter().zip(unsure);
-        let answer = |(item, is_unsure)| list_one(&here, item, is_unsure, doubt.as_ref());
-        items.map(answer).collect()
-    })
-    .await?;
+    let mut results = Vec::with_capacity(request.items.len());
+    let mut items = request.items.clone().into_iter().zip(unsure).peekable();
+    while items.peek().is_some() {
+        let chunk: Vec<_> = items.by_ref().take(ITEMS_PER_TASK).collect();
+        let (session, doubt) = (session.clone(), doubt.clone());
+        let found = blocking(move || {
+            let list = |(item, is_unsure)| list_one(&session, item, is_unsure, doubt.as_ref());
+            chunk.into_iter().map(list).collect::<Vec<_>>()
+        });
+        results.extend(found.await?);
+    }
     if !session.is_of_peer() {
         ask_leaders(session, &request.items, &mut results).await;
     }
