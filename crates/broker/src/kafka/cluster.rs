@@ -243,7 +243,9 @@ async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code>
             Ok(_) => tracing::info!(topic = name, "created for a client that asked for it"),
             // Another client was faster.
             Err(why) if why.reason == Some(Reason::TopicExists) => {}
-            Err(why) => drop(refused.insert(name.clone(), error::code(&why))),
+            Err(why) => {
+                refused.insert(name.clone(), error::code_or(&why, Code::LeaderNotAvailable));
+            }
         }
     }
     refused
@@ -478,10 +480,15 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
     let coordinator = match coordinator {
         Ok(coordinator) => coordinator,
         Err(why) => {
-            (found.error_code, found.error_message) = error::both(&why);
-            if why.reason == Some(Reason::InvalidArgument) && kind == OF_GROUPS {
-                found.error_code = Code::InvalidGroupId.number();
-            }
+            let code = match why.reason {
+                Some(Reason::InvalidArgument) if kind == OF_GROUPS => Code::InvalidGroupId,
+                // The internal topic cannot be created yet.
+                Some(Reason::NotEnoughBrokers | Reason::InvalidReplicationFactor) => {
+                    Code::CoordinatorNotAvailable
+                }
+                _ => error::code_or(&why, Code::CoordinatorNotAvailable),
+            };
+            (found.error_code, found.error_message) = (code.number(), Some(why.message));
             return found;
         }
     };

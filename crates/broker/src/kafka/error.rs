@@ -1,9 +1,11 @@
-//! Refusals as Kafka's codes.
+//! Maps the broker's errors to Kafka's error codes.
+//!
+//! Clients retry each API only after the codes that Kafka sends for that API. An error that
+//! [`is_unavailable`] therefore has no single code, and each family of APIs chooses its own.
 
 use timberline_kafka::Code;
 use timberline_node::MALFORMED;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::ItemError;
 
 /// What a client is told. Where the broker's reason has no counterpart, the code is one that clients treat alike: asked again, or not.
 pub(super) fn code(error: &ApiError) -> Code {
@@ -11,8 +13,13 @@ pub(super) fn code(error: &ApiError) -> Code {
         return Code::UnknownServerError;
     };
     match reason {
-        Reason::NotLeader | Reason::NoLeader | Reason::Draining => Code::NotLeaderOrFollower,
-        Reason::NoCluster => Code::BrokerNotAvailable,
+        Reason::NotLeader
+        | Reason::NoLeader
+        | Reason::Draining
+        | Reason::NoCluster
+        | Reason::WrongReceiver
+        | Reason::DirectoryIsOlder => Code::NotLeaderOrFollower,
+        Reason::NotInSync => Code::PreferredLeaderNotAvailable,
         Reason::Overloaded | Reason::Timeout | Reason::PeerUnreachable => Code::RequestTimedOut,
         Reason::StorageFull | Reason::StoragePoisoned | Reason::DataDamaged => {
             Code::KafkaStorageError
@@ -41,10 +48,10 @@ pub(super) fn code(error: &ApiError) -> Code {
             Code::InvalidRecord
         }
         Reason::CorruptBatch | Reason::MalformedMessage => Code::CorruptMessage,
-        Reason::OutOfOrderSequence => Code::OutOfOrderSequenceNumber,
-        Reason::DuplicateSequence => Code::DuplicateSequenceNumber,
+        // Clients treat DUPLICATE_SEQUENCE_NUMBER as success, which a reused sequence is not.
+        Reason::OutOfOrderSequence | Reason::DuplicateSequence => Code::OutOfOrderSequenceNumber,
         Reason::ProducerFenced => Code::InvalidProducerEpoch,
-        Reason::UnknownProducer => Code::UnknownProducerId,
+        Reason::UnknownProducer => Code::OutOfOrderSequenceNumber,
         // The transaction ended a moment ago: who sends the batch again hears how.
         Reason::NotInTransaction => Code::NotEnoughReplicas,
         Reason::InvalidTransactionState => Code::InvalidTxnState,
@@ -69,17 +76,66 @@ pub(super) fn code(error: &ApiError) -> Code {
     }
 }
 
-/// As [`code`], as it goes over the wire.
+/// Whether a leader, coordinator, controller or disk is temporarily unable to serve the request.
+pub(super) fn is_unavailable(error: &ApiError) -> bool {
+    matches!(
+        error.reason,
+        Some(
+            Reason::NotLeader
+                | Reason::NoLeader
+                | Reason::NoCluster
+                | Reason::NoCoordinator
+                | Reason::Draining
+                | Reason::Overloaded
+                | Reason::Timeout
+                | Reason::PeerUnreachable
+                | Reason::WrongReceiver
+                | Reason::DirectoryIsOlder
+                | Reason::StorageFull
+                | Reason::StoragePoisoned
+        )
+    )
+}
+
+/// As [`code`], with `retry` for every error that [`is_unavailable`].
+pub(super) fn code_or(error: &ApiError, retry: Code) -> Code {
+    match is_unavailable(error) {
+        true => retry,
+        false => code(error),
+    }
+}
+
+/// The code for a read from a partition: Fetch, ListOffsets and similar APIs.
+pub(super) fn of_lookup(error: &ApiError) -> Code {
+    code_or(error, Code::NotLeaderOrFollower)
+}
+
+/// The code for ListGroups and ListTransactions, which clients send to every broker.
+pub(super) fn list_code(error: &ApiError) -> i16 {
+    match code_or(error, Code::CoordinatorLoadInProgress) {
+        Code::NotCoordinator => Code::CoordinatorLoadInProgress.number(),
+        code => code.number(),
+    }
+}
+
+/// The code for a client whose leader epoch, if it sent one, is not the current one.
+pub(super) fn of_leader_epoch(requested: i32, current: i32) -> Option<Code> {
+    match requested {
+        _ if requested < 0 || requested == current => None,
+        _ if requested < current => Some(Code::FencedLeaderEpoch),
+        _ => Some(Code::UnknownLeaderEpoch),
+    }
+}
+
+/// The code for an admin request. Kafka reports an unreachable controller as a timeout.
 pub(super) fn number(error: &ApiError) -> i16 {
-    code(error).number()
+    match code(error) {
+        Code::NotLeaderOrFollower => Code::RequestTimedOut.number(),
+        code => code.number(),
+    }
 }
 
-/// As [`number`], of one item of an answer.
-pub(super) fn of_item(error: Option<&ItemError>) -> i16 {
-    error.map_or(0, |error| number(&ApiError::from_item(error)))
-}
-
-/// Code and message, for answers that have both.
+/// As [`number`], with the message.
 pub(super) fn both(error: &ApiError) -> (i16, Option<String>) {
     (number(error), Some(error.message.clone()))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::produce;
-use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session};
+use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session, TIMED_OUT};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use tokio::time::Instant;
@@ -16,6 +16,10 @@ use super::error;
 const KNOWS_ABORTABLE: i16 = 11;
 /// The first version whose batches begin transactions: their clients add no partitions.
 const BEGINS_TRANSACTIONS: i16 = 12;
+
+/// The number of no transaction. The partition rejects such a batch with a retriable error and
+/// remembers it, so that the producer's later batches cannot overtake the retry.
+const UNVERIFIED: i32 = 0;
 
 /// A question to a coordinator.
 pub(super) struct Joining {
@@ -82,14 +86,12 @@ impl Joining {
         version: i16,
         deadline: Instant,
     ) -> Joined {
-        let epochs = match version >= BEGINS_TRANSACTIONS {
-            true => Epochs::OfTransactions,
-            false => Epochs::OfProducers,
-        };
-        let asked = session.transaction_in(id, self.producer, &self.partitions, epochs);
+        let asked = session.transaction_in(id, self.producer, &self.partitions, epochs(version));
         let number = match tokio::time::timeout_at(deadline, asked).await {
-            Ok(answer) => answer.map_err(|why| code(&why, version)),
-            Err(_) => Err(Code::NotEnoughReplicas),
+            Ok(answer) => {
+                answer.or_else(|why| final_code(&why, version).map_or(Ok(UNVERIFIED), Err))
+            }
+            Err(_) => Ok(UNVERIFIED),
         };
         Joined {
             asked: self,
@@ -111,21 +113,29 @@ impl Joined {
     }
 }
 
-fn code(why: &ApiError, version: i16) -> Code {
-    match why.reason {
-        Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
+/// The transaction protocol of a Produce version.
+pub(super) fn epochs(version: i16) -> Epochs {
+    match version >= BEGINS_TRANSACTIONS {
+        true => Epochs::OfTransactions,
+        false => Epochs::OfProducers,
+    }
+}
+
+/// The code for a coordinator's error, or `None` if the client should retry.
+fn final_code(why: &ApiError, version: i16) -> Option<Code> {
+    match why.reason? {
+        // Kafka Streams recovers from this code, and shuts down on the next two.
+        _ if why.metadata.contains_key(TIMED_OUT) => Some(Code::InvalidProducerEpoch),
+        Reason::NotInTransaction | Reason::InvalidTransactionState => {
             match version >= KNOWS_ABORTABLE {
-                true => Code::TransactionAbortable,
-                false => Code::InvalidTxnState,
+                true => Some(Code::TransactionAbortable),
+                false => Some(Code::InvalidTxnState),
             }
         }
-        Some(
-            Reason::ProducerFenced
-            | Reason::UnknownTransactionalId
-            | Reason::PermissionDenied
-            | Reason::Unauthenticated,
-        ) => error::code(why),
-        // All others pass: the client sends it again.
-        _ => Code::NotEnoughReplicas,
+        Reason::ProducerFenced
+        | Reason::UnknownTransactionalId
+        | Reason::PermissionDenied
+        | Reason::Unauthenticated => Some(error::code(why)),
+        _ => None,
     }
 }

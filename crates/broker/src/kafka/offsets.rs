@@ -14,6 +14,8 @@ use super::{Client, error};
 
 /// The isolation of clients that read committed transactions only.
 const COMMITTED: i8 = 1;
+/// The first version of ListOffsets whose clients know `OFFSET_NOT_AVAILABLE`.
+const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
 /// Times that mean a place.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
@@ -40,11 +42,11 @@ fn is_known(time: i64, version: i16) -> bool {
 /// Of a client that knows another epoch of the leader's than the one that is now.
 fn other_epoch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
     let epoch = client.session.leader_epoch(topic, partition)?;
-    match known {
-        known if known < 0 || known == epoch => None,
-        known if known < epoch => Some(Code::FencedLeaderEpoch),
-        _ => Some(Code::UnknownLeaderEpoch),
-    }
+    error::of_leader_epoch(known, epoch)
+}
+
+fn is_by_time(timestamp: i64) -> bool {
+    timestamp >= 0 || timestamp == NEWEST_TIME
 }
 
 pub(super) async fn list(
@@ -52,78 +54,89 @@ pub(super) async fn list(
     request: list_offsets::Request,
     version: i16,
 ) -> Answered<list_offsets::Response> {
-    // Older brokers may be asked, too, while there are no transactions. Both offsets are the same then.
-    let is_stable = request.isolation_level == COMMITTED && client.session.has_transactions();
+    // Brokers that predate transactions do not know the last stable offset.
+    let read_committed = request.isolation_level == COMMITTED && client.session.has_transactions();
+    let needs_bound = |timestamp| read_committed && is_by_time(timestamp);
     let mut items = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
-            let at = match partition.timestamp {
-                LATEST if is_stable => At::Stable(true),
+            let item = |at| ListOffsetsItem {
+                topic: Some(named(&topic.name)),
+                partition: partition.partition_index,
+                at: Some(at),
+            };
+            items.push(item(match partition.timestamp {
+                LATEST if read_committed => At::Stable(true),
                 LATEST => At::Latest(true),
                 EARLIEST | EARLIEST_LOCAL => At::Earliest(true),
                 NEWEST_TIME => At::NewestTime(true),
                 time => At::TimestampMs(time),
-            };
-            items.push(ListOffsetsItem {
-                topic: Some(named(&topic.name)),
-                partition: partition.partition_index,
-                at: Some(at),
-            });
+            }));
+            if needs_bound(partition.timestamp) {
+                items.push(item(At::Stable(true)));
+            }
         }
     }
-    let asked = ListOffsetsRequest { items };
-    let found = client.session.call(asked).await;
-    let mut found = match found {
-        Ok(found) => Ok(found.results.into_iter()),
-        Err(why) => Err(error::number(&why)),
+    let results = client.session.call(ListOffsetsRequest { items }).await;
+    let mut results = results.map(|response| response.results.into_iter());
+    let mut next_result = || {
+        let results = results.as_mut().map_err(|why| list_code(why, version))?;
+        let result = results.next().unwrap_or_default();
+        match &result.error {
+            Some(error) => Err(list_code(&ApiError::from_item(error), version)),
+            None => Ok(result),
+        }
     };
-    let mut response = list_offsets::Response::default();
-    for topic in request.topics {
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for partition in topic.partitions {
-            let mut told = list_offsets::ListOffsetsPartitionResponse {
+    let mut look_up = |topic: &str, partition: &list_offsets::ListOffsetsPartition| {
+        let (index, timestamp) = (partition.partition_index, partition.timestamp);
+        let (found, bound) = (next_result(), needs_bound(timestamp).then(&mut next_result));
+        if !is_known(timestamp, version) {
+            return Err(Code::UnsupportedVersion);
+        }
+        let (found, bound) = (found?, bound.transpose()?);
+        if let Some(code) = other_epoch(client, topic, index, partition.current_leader_epoch) {
+            return Err(code);
+        }
+        let has_no_match = is_by_time(timestamp) && found.timestamp_ms.is_none()
+            || bound.is_some_and(|stable| found.offset >= stable.offset)
+            || ELSEWHERE.contains(&timestamp);
+        Ok((!has_no_match).then_some(found))
+    };
+    let topics = request.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            let mut response = list_offsets::ListOffsetsPartitionResponse {
                 partition_index: partition.partition_index,
                 ..Default::default()
             };
-            match &mut found {
-                Err(code) => told.error_code = *code,
-                Ok(results) => {
-                    let result = results.next().unwrap_or_default();
-                    let by_time = partition.timestamp >= 0 || partition.timestamp == NEWEST_TIME;
-                    told.error_code = error::of_item(result.error.as_ref());
-                    // Nothing is that young, or lies elsewhere.
-                    let nothing = by_time && result.timestamp_ms.is_none()
-                        || ELSEWHERE.contains(&partition.timestamp);
-                    if told.error_code == 0 && !nothing {
-                        told.offset = result.offset;
-                        told.timestamp = result.timestamp_ms.unwrap_or(-1);
-                        told.leader_epoch = result.leader_epoch;
-                    }
+            match look_up(&topic.name, partition) {
+                Ok(Some(found)) => {
+                    response.offset = found.offset;
+                    response.timestamp = found.timestamp_ms.unwrap_or(-1);
+                    response.leader_epoch = found.leader_epoch;
                 }
+                Ok(None) => {}
+                Err(code) => response.error_code = code.number(),
             }
-            let known = partition.current_leader_epoch;
-            let refused = match is_known(partition.timestamp, version) {
-                false => Some(Code::UnsupportedVersion),
-                true if told.error_code != 0 => None,
-                true => other_epoch(client, &topic.name, partition.partition_index, known),
-            };
-            if let Some(code) = refused {
-                told = list_offsets::ListOffsetsPartitionResponse {
-                    partition_index: partition.partition_index,
-                    error_code: code.number(),
-                    ..Default::default()
-                };
-            }
-            partitions.push(told);
+            response
+        });
+        list_offsets::ListOffsetsTopicResponse {
+            partitions: partitions.collect(),
+            name: topic.name,
         }
-        response
-            .topics
-            .push(list_offsets::ListOffsetsTopicResponse {
-                name: topic.name,
-                partitions,
-            });
+    });
+    Ok(list_offsets::Response {
+        topics: topics.collect(),
+        ..list_offsets::Response::default()
+    })
+}
+
+fn list_code(why: &ApiError, version: i16) -> Code {
+    match error::of_lookup(why) {
+        Code::OffsetNotAvailable if version < OFFSET_NOT_AVAILABLE_VERSION => {
+            Code::LeaderNotAvailable
+        }
+        code => code,
     }
-    Ok(response)
 }
 
 /// Where the records of an epoch end: who has read further has read what was never committed.
@@ -151,7 +164,7 @@ pub(super) async fn for_epoch(
                     told.end_offset = end.offset;
                 }
                 Ok(None) => {}
-                Err(why) => told.error_code = error::number(&why),
+                Err(why) => told.error_code = list_code(&why, 0).number(),
             }
             let known = wanted.current_leader_epoch;
             if told.error_code == 0
@@ -187,7 +200,10 @@ pub(super) async fn delete_records(
             // -1: all that there is.
             before_offset: (one.offset != -1).then_some(one.offset),
         });
+        // As in Kafka, a topic that is only compacted is protected. Other errors take precedence.
+        let is_protected = client.session.is_compact_only(&topic.name);
         let trim = TrimTopicRequest {
+            validate_only: is_protected,
             topic: Some(named(&topic.name)),
             partitions: partitions.collect(),
             ..TrimTopicRequest::default()
@@ -198,14 +214,17 @@ pub(super) async fn delete_records(
             let (code, start) = match result {
                 Ok(Some(result)) => {
                     let why = result.error.as_ref().map(ApiError::from_item);
-                    (
-                        why.map_or(0, |why| error::number(&why)),
-                        result.log_start_offset,
-                    )
+                    let code = why.map_or(Code::None, |why| error::code(&why));
+                    (code, result.log_start_offset)
                 }
-                Ok(None) => (Code::UnknownServerError.number(), -1),
-                Err(why) => (error::number(why), -1),
+                Ok(None) => (Code::UnknownServerError, -1),
+                Err(why) => (error::code(why), -1),
             };
+            let code = match code {
+                Code::None | Code::OffsetOutOfRange if is_protected => Code::PolicyViolation,
+                code => code,
+            }
+            .number();
             delete_records::DeleteRecordsPartitionResult {
                 partition_index: one.partition_index,
                 low_watermark: if code == 0 { start } else { -1 },

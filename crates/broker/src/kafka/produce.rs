@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{AnswerTo, Flow, Operation, Outcome as Written, Resource, Sending};
+use timberline_node::{AnswerTo, Epochs, Flow, Operation, Outcome as Written, Resource, Sending};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::answer::{Answer, Answered, Outcome};
 use super::fetch::throttle;
-use super::joining::{Joined, Joining};
+use super::joining::{Joined, Joining, epochs};
 use super::{Client, error};
 
 /// Before a batch is offered again that did not fit into the bounds on unacknowledged bytes.
@@ -26,6 +26,8 @@ const RETRY_OVERLOADED: Duration = Duration::from_millis(5);
 const LEADERS_KNOWN_AFTER: Duration = Duration::from_millis(30);
 /// Kafka's answer has no room for when to come again, and some clients come at once: a refusal waits here for as long as it asks for, up to this.
 const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The first version whose clients know `KAFKA_STORAGE_ERROR`.
+const STORAGE_ERROR_VERSION: i16 = 4;
 /// How long a request may ask to wait.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -84,7 +86,6 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
         topics.push((topic.name, topic.topic_id, parts));
     }
     let client = Arc::clone(client);
-    let in_transaction = request.transactional_id.is_some();
     let is_silent = request.acks == 0;
     Box::pin(async move {
         let _active = active;
@@ -121,12 +122,7 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
                             refused_until = refused_until.max(came + refusal_wait(&why));
                         }
                         client.hint(&why, &mut response.node_endpoints);
-                        let mut refused = refusal(index, error::code(&why), Some(&why));
-                        // Without a log start Java sends the batch again until its time is over. With this one it blames no retention, and aborts.
-                        if in_transaction && why.reason == Some(Reason::UnknownProducer) {
-                            refused.log_start_offset = 0;
-                        }
-                        refused
+                        refusal(index, code(&why, version), Some(&why))
                     }
                     Ok(Err(_)) | Err(_) => {
                         failed = true;
@@ -155,6 +151,13 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
             )),
         }
     })
+}
+
+fn code(why: &ApiError, version: i16) -> Code {
+    match error::code(why) {
+        Code::KafkaStorageError if version < STORAGE_ERROR_VERSION => Code::NotLeaderOrFollower,
+        code => code,
+    }
 }
 
 /// How long after a batch came its refusal is sent.
@@ -263,7 +266,7 @@ impl BatchTarget<'_> {
                 (None, Some(Reason::Overloaded)) if Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_OVERLOADED).await;
                 }
-                _ if !self.id.is_nil() && error::code(&why) == Code::UnknownTopicOrPartition => {
+                (_, Some(Reason::UnknownTopic)) if !self.id.is_nil() => {
                     return Err(Code::UnknownTopicId);
                 }
                 _ => return refuse(session, why),
@@ -284,11 +287,15 @@ impl BatchTarget<'_> {
         let (Some(id), Some(header)) = (self.transaction, header) else {
             return Ok(Sending::Ahead);
         };
+        let sending = match epochs(self.version) {
+            Epochs::OfTransactions => Sending::InTransaction,
+            Epochs::OfProducers => Sending::InTransactionV1,
+        };
         let place = (topic, self.partition);
         let session = &client.session;
         let known = session.known_transaction_of(id, topic, self.partition, &header);
         if let Ok(Some(number)) = known {
-            return Ok(Sending::InTransaction(number));
+            return Ok(sending(number));
         }
         let number = match self.joined.and_then(|joined| joined.answer(&header, place)) {
             Some(number) => number,
@@ -299,7 +306,7 @@ impl BatchTarget<'_> {
                     .number
             }
         };
-        number.map(Sending::InTransaction)
+        number.map(sending)
     }
 }
 
@@ -324,6 +331,9 @@ pub(super) async fn init(
         ..init_producer_id::Response::default()
     };
     if let Some(id) = &request.transactional_id {
+        if id.is_empty() {
+            return Ok(refused(Code::InvalidRequest));
+        }
         return Ok(super::transactions::init(client, id, &request, version).await);
     }
     Ok(
@@ -333,10 +343,8 @@ pub(super) async fn init(
                 producer_epoch: i16::try_from(producer.producer_epoch).unwrap_or(i16::MAX),
                 ..init_producer_id::Response::default()
             },
-            Err(why) if why.reason == Some(Reason::NoLeader) => {
-                refused(Code::CoordinatorNotAvailable)
-            }
-            Err(why) => refused(error::code(&why)),
+            // After COORDINATOR_NOT_AVAILABLE, clients look for a coordinator that does not exist.
+            Err(why) => refused(error::code_or(&why, Code::CoordinatorLoadInProgress)),
         },
     )
 }

@@ -17,22 +17,14 @@ const INIT_KNOWS_FENCED: i16 = 4;
 /// The first version of `EndTxn` whose clients go on under a newer epoch.
 const RAISES_EPOCH: i16 = 5;
 
-/// What a client is told, whose calls are for a coordinator: most codes it would not survive.
+/// The code for a request to the transaction coordinator. A timeout fences the producer.
 pub(super) fn code(why: &ApiError, knows_fenced: bool) -> Code {
-    let is_late = why.metadata.contains_key(TIMED_OUT);
-    match why.reason {
-        Some(Reason::ProducerFenced) if knows_fenced => Code::ProducerFenced,
-        Some(Reason::InvalidTransactionState) if is_late && knows_fenced => Code::ProducerFenced,
-        Some(Reason::InvalidTransactionState) if is_late => Code::UnknownProducerId,
-        Some(
-            Reason::Overloaded
-            | Reason::Timeout
-            | Reason::PeerUnreachable
-            | Reason::Draining
-            | Reason::NoLeader
-            | Reason::NotLeader,
-        ) => Code::CoordinatorNotAvailable,
-        _ => error::code(why),
+    let is_fenced =
+        why.reason == Some(Reason::ProducerFenced) || why.metadata.contains_key(TIMED_OUT);
+    match (is_fenced, knows_fenced) {
+        (true, true) => Code::ProducerFenced,
+        (true, false) => Code::InvalidProducerEpoch,
+        (false, _) => error::code_or(why, Code::CoordinatorNotAvailable),
     }
 }
 
@@ -83,17 +75,23 @@ pub(super) async fn add_partitions(
     let partitions: Vec<(&str, i32)> = partitions.collect();
     let id = &request.transactional_id;
     let added = client.session.add_to_transaction(id, producer, &partitions);
-    let refused = match added.await {
-        // Either all are added or none is. Some clients go by the first code, whatever it means for the others.
-        Ok(results) => results.into_iter().find_map(Result::err),
-        Err(why) => Some(why),
-    };
-    let refused = refused.map_or(Code::None, |why| code(&why, version >= KNOWS_FENCED));
+    let code = |why: &ApiError| code(why, version >= KNOWS_FENCED);
+    // Either all partitions are added or none is.
+    let mut codes = match added.await {
+        Ok(results) if results.iter().all(Result::is_ok) => vec![Code::None; partitions.len()],
+        Ok(results) => results
+            .iter()
+            .map(|result| result.as_ref().err())
+            .map(|error| error.map_or(Code::OperationNotAttempted, code))
+            .collect(),
+        Err(why) => vec![code(&why); partitions.len()],
+    }
+    .into_iter();
     let results = request.topics.iter().map(|topic| {
         let results = topic.partitions.iter().map(|number| {
             add_partitions_to_txn::AddPartitionsToTxnPartitionResult {
                 partition_index: *number,
-                partition_error_code: refused.number(),
+                partition_error_code: codes.next().unwrap_or(Code::UnknownServerError).number(),
             }
         });
         add_partitions_to_txn::AddPartitionsToTxnTopicResult {

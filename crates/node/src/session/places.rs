@@ -72,6 +72,15 @@ impl Session {
         leads.then(|| partition.leader_epoch())
     }
 
+    /// Whether the topic's `cleanup.policy` is `compact` without `delete`.
+    pub fn is_compact_only(&self, topic: &str) -> bool {
+        let table = self.core().metadata.table();
+        table.topic_named(topic).is_some_and(|topic| {
+            let mut settings = topic.config.iter();
+            settings.any(|(name, value)| timberline_state::topic::config::keeps_all(name, value))
+        })
+    }
+
     /// Another broker in this rack with a replica that is in sync, for a reader that asked the leader.
     pub fn nearer(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();

@@ -124,7 +124,12 @@ impl Session {
             topic.check_number(*number)?;
             Ok(Part::Records(topic.id, *number))
         };
-        let found: Vec<Result<Part, ApiError>> = partitions.iter().map(look).collect();
+        let mut found: Vec<Result<Part, ApiError>> = partitions.iter().map(look).collect();
+        let mut errors = found.iter().filter_map(|result| result.as_ref().err());
+        if let Some(confirm) = errors.find_map(|error| self.doubt(error)) {
+            confirm.await?;
+            found = partitions.iter().map(look).collect();
+        }
         if found.iter().any(Result::is_err) {
             return Ok(found.into_iter().map(|one| one.map(drop)).collect());
         }

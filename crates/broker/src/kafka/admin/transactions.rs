@@ -27,7 +27,11 @@ const STATES: [&str; 8] = [
 
 fn state(one: &TransactionView) -> &'static str {
     match one.state {
-        TransactionState::Empty => "Empty",
+        TransactionState::Empty => match one.last_committed {
+            Some(true) => "CompleteCommit",
+            Some(false) => "CompleteAbort",
+            None => "Empty",
+        },
         TransactionState::Open => "Ongoing",
         TransactionState::Committing => "PrepareCommit",
         TransactionState::Aborting => "PrepareAbort",
@@ -48,7 +52,7 @@ pub(in crate::kafka) async fn list(
     let all = match client.session.transactions(listed).await {
         Ok(all) => all,
         Err(why) => {
-            response.error_code = code(&why, true).number();
+            response.error_code = error::list_code(&why);
             return Ok(response);
         }
     };
@@ -142,7 +146,7 @@ pub(in crate::kafka) async fn producers(
                     told.active_producers = known.into_iter().map(state).collect();
                 }
                 Err(why) => {
-                    told.error_code = error::code(&why).number();
+                    told.error_code = error::of_lookup(&why).number();
                     told.error_message = Some(why.message);
                 }
             }

@@ -11,10 +11,12 @@ use timberline_state::groups::core::classic::api::{Named, Question};
 
 use super::code;
 use super::offsets::{KNOWS_IDS, reference};
-use crate::kafka::Client;
 use crate::kafka::answer::{Answer, Answered, Outcome};
 use crate::kafka::cluster::named;
+use crate::kafka::{Client, error};
 
+/// The first version of TxnOffsetCommit whose clients know `TRANSACTION_ABORTABLE`.
+const ABORTABLE_VERSION: i16 = 4;
 /// The first version of a commit that begins a transaction: its clients add no groups.
 const OFFSETS_BEGIN_TRANSACTIONS: i16 = 5;
 
@@ -228,12 +230,13 @@ pub(in crate::kafka) async fn commit_in_transaction(
                 _ if why.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
                 // Not all clients expect here that the last transaction is still ending.
                 Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
+                Some(Reason::NotInTransaction) if version >= ABORTABLE_VERSION => {
+                    Code::TransactionAbortable
+                }
                 Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
                     Code::InvalidTxnState
                 }
-                Some(Reason::NoCoordinator | Reason::Timeout | Reason::Overloaded) => {
-                    Code::CoordinatorNotAvailable
-                }
+                _ if error::is_unavailable(&why) => Code::CoordinatorNotAvailable,
                 _ => of_commit(&why, false),
             };
             if code == Code::UnknownMemberId && is_replaced(client, &request.group_id, member).await

@@ -14,6 +14,7 @@ use super::code;
 use crate::kafka::Client;
 use crate::kafka::answer::Answered;
 use crate::kafka::cluster::uuid;
+use crate::kafka::error::list_code;
 
 /// The first version that can say of a group that it is not there.
 const KNOWS_MISSING: i16 = 6;
@@ -55,7 +56,7 @@ pub(in crate::kafka) async fn list(
     let found = match client.session.call(ListGroupsRequest::default()).await {
         Ok(found) => found,
         Err(why) => {
-            response.error_code = code(&why).number();
+            response.error_code = list_code(&why);
             return Ok(response);
         }
     };
@@ -65,7 +66,7 @@ pub(in crate::kafka) async fn list(
             .session
             .are_all_coordinators_here(&found.coordinators)
     {
-        response.error_code = code(&ApiError::from_item(why)).number();
+        response.error_code = list_code(&ApiError::from_item(why));
     }
     let here = client.session.here().0;
     let groups = found.groups.into_iter();

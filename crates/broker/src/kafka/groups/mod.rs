@@ -18,18 +18,11 @@ use super::error;
 /// repeats each call.
 fn code(why: &ApiError) -> Code {
     match why.reason {
-        Some(
-            Reason::Timeout
-            | Reason::Draining
-            | Reason::Overloaded
-            | Reason::PeerUnreachable
-            | Reason::NoCoordinator,
-        ) => Code::NotCoordinator,
         Some(Reason::InvalidArgument) => match why.field.as_deref() {
             Some("session_timeout_ms") => Code::InvalidSessionTimeout,
             Some("group_id") => Code::InvalidGroupId,
             _ => Code::InvalidRequest,
         },
-        _ => error::code(why),
+        _ => error::code_or(why, Code::NotCoordinator),
     }
 }
