@@ -275,6 +275,15 @@ impl BatchHeader {
         })
     }
 
+    /// The same header with another offset range, its CRC carried over.
+    #[must_use]
+    pub fn with_last_offset_delta(self, last_offset_delta: i32) -> BatchHeader {
+        self.with_carried_crc(BatchHeader {
+            last_offset_delta,
+            ..self
+        })
+    }
+
     /// The same header from another producer, epoch or sequence, its CRC carried over.
     #[must_use]
     pub fn with_producer(self, producer: Option<ProducerStamp>) -> BatchHeader {

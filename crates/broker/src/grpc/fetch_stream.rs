@@ -336,6 +336,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             }
             let key = self.line.pop_front()?;
             let max_bytes = self.credit.clamp(0, self.message_bytes) as usize;
+            let max_bytes = max_bytes.min(self.session.fetch_bytes_max(""));
             let Some(assigned) = self.assigned.get_mut(&key) else {
                 continue;
             };

@@ -9,7 +9,8 @@ use timberline_state::access::{Access, Entity, Flow, limit};
 
 /// What may go at once after a pause, in seconds of the limit.
 const BURST_S: f64 = 1.0;
-/// Longest wait. What is owed beyond it is forgotten: a client that was told how long to wait runs into its own timeout when it is held longer.
+/// Longest throttle time. Debt beyond it is dropped, since a request that is held longer times out.
+/// Fetches keep their debt: they can be completed without records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Those who were held back lately; beyond, who owes nothing is forgotten.
 const REMEMBERED_MAX: usize = 10_000;
@@ -20,6 +21,8 @@ struct Room {
     /// When that was so; a second gives `rate` more.
     at: Instant,
     rate: f64,
+    /// See [`WAIT_MAX`].
+    keeps_debt: bool,
 }
 
 impl Room {
@@ -32,10 +35,13 @@ impl Room {
     fn take(&mut self, rate: f64, amount: f64, now: Instant) -> Duration {
         self.rate = rate;
         let least = -rate * WAIT_MAX.as_secs_f64();
-        self.amount = (self.left(now) - amount).max(least);
+        self.amount = self.left(now) - amount;
+        if !self.keeps_debt {
+            self.amount = self.amount.max(least);
+        }
         self.at = now;
         match self.amount < 0.0 {
-            true => Duration::from_secs_f64(-self.amount / rate),
+            true => Duration::from_secs_f64(-self.amount.max(least) / rate),
             false => Duration::ZERO,
         }
     }
@@ -77,6 +83,7 @@ impl Paces {
             amount: rate * BURST_S,
             at: now,
             rate,
+            keeps_debt: flow == Flow::Consume,
         };
         let room = rooms.all.entry((flow, entity)).or_insert_with(full);
         room.take(rate, amount as f64, now)
@@ -95,6 +102,7 @@ mod tests {
             amount: 1000.0,
             at: begin,
             rate: 1000.0,
+            keeps_debt: false,
         };
         assert_eq!(room.take(1000.0, 1000.0, at(0)), Duration::ZERO);
         assert_eq!(room.take(1000.0, 500.0, at(0)), Duration::from_millis(500));
@@ -107,5 +115,8 @@ mod tests {
         assert_eq!(room.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
         // Who waits as long as it was told owes nothing more.
         assert_eq!(room.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
+        room.keeps_debt = true;
+        assert_eq!(room.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);
+        assert_eq!(room.take(1000.0, 0.0, at(180_000)), Duration::from_secs(10));
     }
 }

@@ -140,6 +140,19 @@ impl Session {
         core.access.paces.take(rights.access(), who, flow, amount)
     }
 
+    /// The largest fetch response under the caller's quota: the bytes that it allows in a second.
+    pub fn fetch_bytes_max(&self, client_id: &str) -> usize {
+        let rights = self.core().metadata.rights();
+        let quotas = &rights.access().quotas;
+        if quotas.is_empty() {
+            return usize::MAX;
+        }
+        let user = self.caller.user();
+        let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
+        let quota = timberline_state::access::limit(quotas, user, client_id, Flow::Consume);
+        quota.map_or(usize::MAX, |(_, rate)| rate.max(1) as usize)
+    }
+
     /// Waits until the caller owes nothing for what it took before. A call that is given up costs it nothing.
     pub async fn settle(&self, flow: Flow, client_id: &str) {
         while !self.is_of_peer() {

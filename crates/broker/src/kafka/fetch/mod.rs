@@ -1,50 +1,49 @@
-//! Reading records: a request names places, the answer has slices of the mapped segments.
+//! The Fetch API. Responses contain slices of the mapped segments.
 //!
-//! `places`: the places of one client, kept from one request to the next in a *fetch session*: then a request names what has changed, and only
-//! partitions with news are looked at. Who has no session names all of them each time.
-//!
-//! A request waits until there is as much as it wants, or as long as it wants. What is damaged or led elsewhere is said at once.
+//! A *fetch session* keeps a connection's partitions between requests, so that a request names only
+//! those that changed. A request waits for `min_bytes` or `max_wait_ms`; errors are sent at once.
 
-mod places;
+mod gaps;
+mod partition;
+mod partitions;
 
 use std::time::Duration;
 
+use timberline_kafka::Code;
 use timberline_kafka::messages::fetch;
-use timberline_kafka::{Code, Records};
 use timberline_node::Flow;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::places::{Budget, Places, Wish};
+use self::partition::{Budget, Params, TopicPartition};
+use self::partitions::{Partitions, Pass};
 use super::Client;
 use super::answer::Answered;
 
-/// How long a request may ask to wait.
+/// Upper bound on a request's `max_wait_ms`.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Bytes of one answer, whatever is asked for.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// A throttled request is held at least this long, because some clients ignore the throttle time.
+const THROTTLED_WAIT_MIN: Duration = Duration::from_millis(500);
+/// Upper bound on a request's `max_bytes`.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The first version with sessions.
-const KNOWS_SESSIONS: i16 = 7;
-/// The first version whose clients may read from replicas that do not lead.
-const KNOWS_RACKS: i16 = 11;
-/// The epoch of a request that wants no session.
+const SESSIONS_VERSION: i16 = 7;
+/// The session epoch of a request that uses no session.
 const NO_SESSION: i32 = -1;
 
-/// What a connection reads.
+/// The fetch state of a connection.
 #[derive(Default)]
 pub(super) struct Fetches {
     session: Option<FetchSession>,
-    /// The client received more than its limit: it waits before the next answer.
-    owes: bool,
 }
 
 struct FetchSession {
     id: i32,
-    /// That the next request has.
+    /// The epoch that the next request must have.
     epoch: i32,
-    places: Places,
+    partitions: Partitions,
 }
 
-/// The epoch after another one; 0 begins a session and does not come again.
+/// Epoch 0 starts a session, so epochs wrap around to 1.
 fn next_epoch(epoch: i32) -> i32 {
     epoch.checked_add(1).unwrap_or(1)
 }
@@ -54,92 +53,109 @@ pub(super) async fn fetch(
     request: fetch::Request,
     version: i16,
 ) -> Answered<fetch::Response> {
-    // One request of a connection is answered at a time.
     let mut fetches = client.fetches.lock().await;
-    if std::mem::take(&mut fetches.owes) {
-        client.session.settle(Flow::Consume, client.name()).await;
-    }
-    let in_session = version >= KNOWS_SESSIONS && request.session_epoch != NO_SESSION;
-    if version >= KNOWS_SESSIONS && request.session_epoch <= 0 {
-        // A new one, or none: the client has given up the one before.
-        fetches.session = None;
-    }
+    let in_session = version >= SESSIONS_VERSION && request.session_epoch != NO_SESSION;
     let is_full = !in_session || request.session_epoch == 0;
-    let mut places = match fetches.session.take().filter(|_| !is_full) {
-        None if !is_full => return Ok(refused(Code::FetchSessionIdNotFound)),
-        None => Places::default(),
-        Some(session) if session.id != request.session_id => {
-            return Ok(refused(Code::FetchSessionIdNotFound));
+    let mut partitions = match fetches.session.take() {
+        _ if is_full => Partitions::new(),
+        Some(session) if session.id == request.session_id => {
+            if session.epoch != request.session_epoch {
+                return Ok(refused(Code::InvalidFetchSessionEpoch));
+            }
+            session.partitions
         }
-        Some(session) if session.epoch != request.session_epoch => {
-            return Ok(refused(Code::InvalidFetchSessionEpoch));
-        }
-        Some(session) => session.places,
+        _ => return Ok(refused(Code::FetchSessionIdNotFound)),
     };
-    for topic in &request.forgotten_topics_data {
-        for partition in &topic.partitions {
-            places.forget((&topic.topic, topic.topic_id), *partition);
-        }
-    }
-    let committed_only = request.isolation_level == 1;
-    let racks = version >= KNOWS_RACKS;
-    let rack = if racks { request.rack_id.as_str() } else { "" };
-    for topic in &request.topics {
-        for partition in &topic.partitions {
-            let wish = Wish {
-                offset: partition.fetch_offset,
-                max_bytes: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
-                leader_epoch: partition.current_leader_epoch,
-                any_replica: racks,
-                committed: committed_only,
-                rack,
-            };
-            let topic = (topic.topic.as_str(), topic.topic_id);
-            places.want(client, topic, partition.partition, &wish).await;
-        }
-    }
-    places.reopen(client, rack).await;
-    places.revisit();
-    let mut budget = Budget {
-        bytes: usize::try_from(request.max_bytes).map_or(0, |max| max.min(ANSWER_BYTES_MAX)),
-        taken: 0,
-    };
-    let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-    let deadline = Instant::now() + wait;
-    let least = usize::try_from(request.min_bytes).unwrap_or(0);
-    let draining = client.session.draining();
-    tokio::pin!(draining);
-    loop {
-        let is_urgent = places.look(client, &mut budget).await;
-        if is_urgent || budget.taken >= least || budget.is_used_up() {
-            break;
-        }
-        tokio::select! {
-            () = places.news() => {}
-            () = tokio::time::sleep_until(deadline) => break,
-            () = &mut draining => break,
-        }
-    }
-    let (responses, node_endpoints) = places.answer(client, is_full, committed_only);
-    let pause = client
-        .session
-        .pace(Flow::Consume, client.name(), budget.taken);
-    fetches.owes = !pause.is_zero();
-    let mut response = fetch::Response {
-        throttle_time_ms: throttle(pause),
-        responses,
-        node_endpoints,
-        ..fetch::Response::default()
-    };
+    apply(client, &request, version, &mut partitions).await;
+    let bytes = collect(client, &request, &mut partitions).await;
+    client.session.count_bytes(0, bytes);
+    let mut response = partitions.take_response(client, is_full);
+    response.throttle_time_ms = throttle(client.session.pace(Flow::Consume, client.name(), bytes));
     if in_session {
         let (id, epoch) = match is_full {
             true => (fresh_id(), 1),
             false => (request.session_id, next_epoch(request.session_epoch)),
         };
         response.session_id = id;
-        fetches.session = Some(FetchSession { id, epoch, places });
+        fetches.session = Some(FetchSession {
+            id,
+            epoch,
+            partitions,
+        });
     }
     Ok(response)
+}
+
+/// Applies the request's changes to the set of partitions.
+async fn apply(
+    client: &Client,
+    request: &fetch::Request,
+    version: i16,
+    partitions: &mut Partitions,
+) {
+    for topic in &request.forgotten_topics_data {
+        for &partition in &topic.partitions {
+            partitions.remove(&TopicPartition {
+                topic: topic.topic.clone(),
+                topic_id: topic.topic_id,
+                partition,
+            });
+        }
+    }
+    let rack = &request.rack_id;
+    for topic in &request.topics {
+        for partition in &topic.partitions {
+            let id = TopicPartition {
+                topic: topic.topic.clone(),
+                topic_id: topic.topic_id,
+                partition: partition.partition,
+            };
+            let params = Params {
+                offset: partition.fetch_offset,
+                max_bytes: usize::try_from(partition.partition_max_bytes).unwrap_or(0),
+                leader_epoch: partition.current_leader_epoch,
+                read_committed: request.isolation_level == 1,
+                version,
+            };
+            partitions.update(client, id, params, rack).await;
+        }
+    }
+    partitions.refresh(client, rack).await;
+}
+
+/// Reads until the response is due, and returns its bytes of records. A client that is still over
+/// its quota by then gets no records.
+async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Partitions) -> usize {
+    let (session, started) = (&client.session, Instant::now());
+    let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
+    let within_quota = session.settle(Flow::Consume, client.name());
+    let throttled_until = started + wait.max(THROTTLED_WAIT_MIN);
+    if timeout_at(throttled_until, within_quota).await.is_err() {
+        return 0;
+    }
+    let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0);
+    let max_bytes = max_bytes
+        .min(RESPONSE_BYTES_MAX)
+        .min(session.fetch_bytes_max(client.name()))
+        .max(1);
+    let min_bytes = usize::try_from(request.min_bytes).map_or(0, |min| min.min(max_bytes));
+    let mut budget = Budget::new(max_bytes);
+    let draining = session.draining();
+    tokio::pin!(draining);
+    loop {
+        match partitions.read(&mut budget).await {
+            _ if budget.available >= min_bytes => break,
+            Pass::Urgent => break,
+            Pass::Progress if started.elapsed() < wait => {}
+            Pass::Progress => break,
+            Pass::Idle => tokio::select! {
+                () = partitions.changed() => {}
+                () = sleep_until(started + wait) => break,
+                () = &mut draining => break,
+            },
+        }
+    }
+    budget.used
 }
 
 /// What a client is told of a pause.

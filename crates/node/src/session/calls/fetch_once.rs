@@ -108,7 +108,8 @@ async fn fetch_here(
     request: &FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
     let core = session.core();
-    let wanted = wanted(request)?;
+    let mut wanted = wanted(request)?;
+    wanted.bytes = wanted.bytes.min(session.fetch_bytes_max(""));
     let topic = session.topic(Operation::Read, request.topic.as_ref())?;
     let reading = Reading {
         offset: wanted.offset,

@@ -241,8 +241,8 @@ impl Reader {
         self.partition.ends()
     }
 
-    /// Up to where it reads.
-    fn end(&self) -> i64 {
+    /// The end of the log at the reader's isolation level.
+    pub fn end(&self) -> i64 {
         let ends = self.partition.ends();
         match self.isolation {
             Isolation::Uncommitted => ends.high_watermark,

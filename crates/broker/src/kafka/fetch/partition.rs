@@ -1,0 +1,362 @@
+//! One partition of a fetch: its reader, and its part of the response that is being built.
+//!
+//! **Invariant.** A response lists each aborted transaction at most once. franz-go removes one entry
+//! for each abort marker, so a duplicate makes it drop the producer's committed records.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_kafka::messages::fetch;
+use timberline_kafka::{Code, Records};
+use timberline_node::{Ends, Isolation, Next, Reader, Reading, Signal};
+use timberline_proto::error::{ApiError, Reason};
+use uuid::Uuid;
+
+use super::gaps;
+use crate::kafka::{Client, error};
+
+/// The first version whose clients know `KAFKA_STORAGE_ERROR`.
+const STORAGE_ERROR_VERSION: i16 = 6;
+/// The first version whose clients can read from followers.
+const FOLLOWER_FETCH_VERSION: i16 = 11;
+/// Consecutive reads without a record, after which the client is moved past the gap so far.
+const EMPTY_READS_MAX: usize = 256;
+
+/// Identifies a partition to the signal. Never reused, so that a late wakeup is harmless.
+pub(super) type Key = u64;
+
+/// A partition as the request names it: by topic name or by topic ID.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct TopicPartition {
+    pub(super) topic: String,
+    pub(super) topic_id: Uuid,
+    pub(super) partition: i32,
+}
+
+/// What the client requests from a partition.
+#[derive(Clone, Copy)]
+pub(super) struct Params {
+    pub(super) offset: i64,
+    pub(super) max_bytes: usize,
+    pub(super) leader_epoch: i32,
+    pub(super) read_committed: bool,
+    pub(super) version: i16,
+}
+
+/// The size of the response that is being built.
+pub(super) struct Budget {
+    max_bytes: usize,
+    /// Bytes of records in the response.
+    pub(super) used: usize,
+    /// Bytes that count towards the request's `min_bytes`. As in Kafka, a partition with more data
+    /// than fits counts with its whole limit.
+    pub(super) available: usize,
+}
+
+impl Budget {
+    pub(super) fn new(max_bytes: usize) -> Budget {
+        Budget {
+            max_bytes,
+            used: 0,
+            available: 0,
+        }
+    }
+
+    fn remaining(&self) -> usize {
+        self.max_bytes.saturating_sub(self.used)
+    }
+}
+
+/// A partition's part of the next response.
+#[derive(Default)]
+struct Pending {
+    batches: Vec<Bytes>,
+    bytes: usize,
+    aborted: Vec<fetch::AbortedTransaction>,
+    /// No more batches may be added.
+    is_full: bool,
+    error: Option<(Code, Option<ApiError>)>,
+    preferred_replica: Option<i32>,
+}
+
+pub(super) struct FetchPartition {
+    pub(super) id: TopicPartition,
+    pub(super) params: Params,
+    pub(super) is_queued: bool,
+    reader: Option<Reader>,
+    pending: Pending,
+    /// The offsets in the last response.
+    reported: Option<Ends>,
+}
+
+impl FetchPartition {
+    pub(super) fn new(id: TopicPartition, params: Params) -> FetchPartition {
+        FetchPartition {
+            id,
+            params,
+            is_queued: false,
+            reader: None,
+            pending: Pending::default(),
+            reported: None,
+        }
+    }
+
+    /// Opens the reader. An error that depends on metadata is final only after they are confirmed.
+    pub(super) async fn open(
+        &mut self,
+        client: &Client,
+        rack: &str,
+        confirmed: &mut Option<Result<(), ApiError>>,
+    ) {
+        let (session, id) = (&client.session, &self.id);
+        let reading = Reading {
+            offset: self.params.offset,
+            any_replica: self.params.version >= FOLLOWER_FETCH_VERSION,
+            isolation: match self.params.read_committed {
+                true => Isolation::Listed,
+                false => Isolation::Uncommitted,
+            },
+        };
+        let try_open = || {
+            let topic_id = match id.topic_id.is_nil() {
+                true => session.topic_id(&id.topic).unwrap_or_default(),
+                false => id.topic_id,
+            };
+            session.read(topic_id.as_bytes(), id.partition, reading)
+        };
+        let mut opened = try_open();
+        if let Some(confirm) = opened.as_ref().err().and_then(|error| session.doubt(error)) {
+            let result = match confirmed {
+                Some(result) => result,
+                None => confirmed.insert(confirm.await),
+            };
+            opened = result.clone().and_then(|()| try_open());
+        }
+        match opened {
+            Ok(reader) => {
+                if reader.leads() {
+                    self.pending.preferred_replica =
+                        session.nearer(reader.topic(), id.partition, rack);
+                }
+                self.reader = Some(reader);
+                self.check_leader_epoch();
+            }
+            Err(error) => self.fail(error),
+        }
+    }
+
+    /// Applies the parameters if the open reader can serve them, and returns whether it can.
+    pub(super) fn resume(&mut self, params: Params) -> bool {
+        let can_resume = self.reader.as_ref().map(Reader::offset) == Some(params.offset)
+            && self.params.read_committed == params.read_committed;
+        if can_resume {
+            self.params = params;
+        }
+        can_resume
+    }
+
+    pub(super) fn close(&mut self, signal: &Arc<Signal>, key: Key) {
+        if let Some(mut reader) = self.reader.take() {
+            reader.leave(signal, key);
+        }
+    }
+
+    /// Handles a wakeup. Returns false if the reader no longer waits for one.
+    pub(super) fn wake(&mut self) -> bool {
+        self.reader.as_mut().is_some_and(Reader::rang)
+    }
+
+    pub(super) fn reads_follower(&self) -> bool {
+        self.reader.as_ref().is_some_and(|reader| !reader.leads())
+    }
+
+    pub(super) fn check_leader_epoch(&mut self) {
+        if let (Some(reader), None) = (&self.reader, &self.pending.error) {
+            let code = error::of_leader_epoch(self.params.leader_epoch, reader.leader_epoch());
+            self.pending.error = code.map(|code| (code, None));
+        }
+    }
+
+    pub(super) fn fail(&mut self, error: ApiError) {
+        let is_unknown_id =
+            error.reason == Some(Reason::UnknownTopic) && !self.id.topic_id.is_nil();
+        let code = match error::of_lookup(&error) {
+            _ if is_unknown_id => Code::UnknownTopicId,
+            Code::InvalidRequest => Code::OffsetOutOfRange,
+            Code::OffsetNotAvailable => Code::NotLeaderOrFollower,
+            Code::KafkaStorageError if self.params.version < STORAGE_ERROR_VERSION => {
+                Code::NotLeaderOrFollower
+            }
+            code => code,
+        };
+        self.pending.error = Some((code, Some(error)));
+    }
+
+    /// Whether the response has an error or a redirect for this partition.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.pending.error.is_some() || self.pending.preferred_replica.is_some()
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        !self.pending.batches.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.pending.is_full
+    }
+
+    /// Adds batches to the response. At the end of the log, registers for a wakeup instead.
+    pub(super) async fn read(&mut self, budget: &mut Budget, signal: &Arc<Signal>, key: Key) {
+        if self.is_urgent() || self.is_full() {
+            return;
+        }
+        let Some(reader) = &mut self.reader else {
+            return;
+        };
+        let pending = &mut self.pending;
+        let is_first_read = pending.batches.is_empty();
+        if is_first_read && reader.offset() != self.params.offset {
+            reader.go_to(self.params.offset);
+        }
+        let limit = self.params.max_bytes.saturating_sub(pending.bytes);
+        let room = limit.min(budget.remaining());
+        if room == 0 && budget.used > 0 {
+            pending.is_full = true;
+            return;
+        }
+        let read = read_records(reader, room, self.params.version, signal, key).await;
+        let aborted = reader.take_aborted();
+        let (batches, is_gap) = match read {
+            Ok(Read::End) => return,
+            Ok(Read::Records(batches)) => (batches, false),
+            Ok(Read::Gap(batch)) if is_first_read => (vec![batch], true),
+            Err(error) if is_first_read => return self.fail(error),
+            // The next request starts there.
+            Ok(Read::Gap(_)) | Err(_) => (Vec::new(), true),
+        };
+        let bytes: usize = batches.iter().map(Bytes::len).sum();
+        // Only the first batch of a response may exceed the client's limits.
+        let fits = bytes <= room || budget.used == 0;
+        pending.is_full = is_gap || !fits || bytes >= room;
+        budget.available += if fits { bytes } else { limit };
+        if fits {
+            budget.used += bytes;
+            pending.bytes += bytes;
+            pending.batches.extend(batches);
+            let aborted = aborted.iter().map(|aborted| fetch::AbortedTransaction {
+                producer_id: aborted.producer_id,
+                first_offset: aborted.first,
+            });
+            pending.aborted.extend(aborted);
+        }
+    }
+
+    /// Takes this partition's part of the response: always if `always`, otherwise if it changed.
+    pub(super) fn take_data(&mut self, always: bool) -> Option<fetch::PartitionData> {
+        let ends = self.reader.as_ref().map(Reader::ends);
+        let has_changed = self.has_records() || self.is_urgent() || self.reported != ends;
+        let mut pending = std::mem::take(&mut self.pending);
+        if !always && !has_changed {
+            return None;
+        }
+        let mut listed = HashSet::new();
+        let aborted = &mut pending.aborted;
+        aborted.retain(|aborted| listed.insert(aborted.first_offset));
+        let mut data = fetch::PartitionData {
+            partition_index: self.id.partition,
+            high_watermark: -1,
+            aborted_transactions: self.params.read_committed.then_some(pending.aborted),
+            records: Some(Records(pending.batches)),
+            ..fetch::PartitionData::default()
+        };
+        if let Some((code, cause)) = &pending.error {
+            data.error_code = code.number();
+            if let Some((leader_id, leader_epoch)) = cause.as_ref().and_then(error::leader_in) {
+                data.current_leader = fetch::LeaderIdAndEpoch {
+                    leader_id,
+                    leader_epoch,
+                };
+            }
+            if *code != Code::OffsetOutOfRange {
+                return Some(data);
+            }
+        }
+        if let Some(replica) = pending.preferred_replica {
+            data.preferred_read_replica = replica;
+        }
+        if let Some(ends) = ends {
+            data.high_watermark = ends.high_watermark;
+            data.last_stable_offset = ends.stable;
+            data.log_start_offset = ends.log_start;
+            self.reported = Some(ends);
+        }
+        Some(data)
+    }
+}
+
+enum Read {
+    /// Batches with at least one record at or after the reader's offset.
+    Records(Vec<Bytes>),
+    /// A batch that moves the client past offsets without records.
+    Gap(Bytes),
+    End,
+}
+
+/// Reads about `max_bytes`, and at least one batch.
+async fn read_records(
+    reader: &mut Reader,
+    max_bytes: usize,
+    version: i16,
+    signal: &Arc<Signal>,
+    key: Key,
+) -> Result<Read, ApiError> {
+    if reader.needs_looks() {
+        let checked = reader.look(signal, key);
+        checked.map_err(|error| reader.refusal(error))?;
+    }
+    let from = reader.offset();
+    let mut gap_end = None;
+    for _ in 0..EMPTY_READS_MAX {
+        let Some(mut batches) = read_stored(reader, max_bytes.max(1), signal, key).await? else {
+            break;
+        };
+        gap_end = batches.last().cloned();
+        gaps::remove_empty(&mut batches, from);
+        if let Some(last) = batches.last_mut() {
+            if reader.offset() >= reader.end() {
+                gaps::end_at_last_record(last);
+            }
+            return Ok(Read::Records(batches));
+        }
+    }
+    let placeholder = gap_end.and_then(|batch| gaps::placeholder(from, &batch, version));
+    Ok(placeholder.map_or(Read::End, Read::Gap))
+}
+
+/// Reads batches as they are stored, from disk if necessary. Returns `None` at the end of the log.
+async fn read_stored(
+    reader: &mut Reader,
+    max_bytes: usize,
+    signal: &Arc<Signal>,
+    key: Key,
+) -> Result<Option<Vec<Bytes>>, ApiError> {
+    loop {
+        let next = reader.next(max_bytes, signal, key);
+        match next.map_err(|error| reader.refusal(error))? {
+            Next::Batches(batches) => return Ok(Some(batches)),
+            Next::CaughtUp | Next::HeldBack => return Ok(None),
+            Next::Again => {}
+            Next::Cold(read) => {
+                // The task is cancelled only while the runtime shuts down.
+                let done = tokio::task::spawn_blocking(move || read.run()).await;
+                let done = done.unwrap_or(Ok(()));
+                done.map_err(|error| reader.refusal(error))?;
+            }
+            Next::Unsure(confirmed) => {
+                confirmed.await?;
+                reader.end_is_confirmed();
+            }
+        }
+    }
+}
