@@ -19,6 +19,8 @@ const BURST_MAX: usize = 1024;
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// A wakeup this late means that the process was stalled, so clients get more time.
 const STALL_MS: u64 = 1_000;
+/// Interval of the check for damage that was found while the coordinator runs.
+const DAMAGE_CHECK_MS: u64 = 30_000;
 /// First and longest delay before an unreadable log is read again.
 const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
 const REPLAY_BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -138,12 +140,9 @@ async fn load<S: Service>(
                 is_damage: false,
             },
         };
-        if is_damage && !skip_damage {
-            let error = ApiError::new(Reason::DataDamaged, message.clone());
-            skip_damage = core.damage_first(partition, error).reason == Some(Reason::DataDamaged);
-            if skip_damage {
-                continue;
-            }
+        if is_damage && !skip_damage && is_irreparable(core, partition) {
+            skip_damage = true;
+            continue;
         }
         if backoff == REPLAY_BACKOFF {
             tracing::error!(topic = S::TOPIC.name, partition = number, "{message}");
@@ -157,6 +156,25 @@ async fn load<S: Service>(
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
+}
+
+/// Whether no other replica can repair damage in the partition.
+fn is_irreparable(core: &Core, partition: &Partition) -> bool {
+    let damage = ApiError::new(Reason::DataDamaged, "");
+    core.damage_first(partition, damage).reason == Some(Reason::DataDamaged)
+}
+
+/// Writes a snapshot to a new segment if the log has irreparable damage. The trim that follows a
+/// snapshot then deletes the damaged segments.
+async fn replace_damaged_segments<M: Machine>(driver: &mut Driver<M>) {
+    let log = Arc::clone(&driver.partition.log);
+    if log.quarantined().is_empty() || !is_irreparable(&driver.core, &driver.partition) {
+        return;
+    }
+    // A failure is retried at the next check.
+    if let Ok(Ok(())) = tokio::task::spawn_blocking(move || log.roll()).await {
+        driver.runner.renew();
     }
 }
 
@@ -187,7 +205,12 @@ async fn serve<S: Service>(
     tokio::pin!(stopped);
     let mut burst = Vec::new();
     let mut wake_ms = u64::MAX;
+    let mut damage_check_ms = 0;
     loop {
+        if driver.now().mono_ms >= damage_check_ms {
+            replace_damaged_segments(&mut driver).await;
+            damage_check_ms = driver.now().mono_ms + DAMAGE_CHECK_MS;
+        }
         service.refresh(&mut driver);
         for request in burst.drain(..) {
             service.handle(&mut driver, request);
@@ -201,7 +224,11 @@ async fn serve<S: Service>(
             Err(reason) => return reason,
         }
         let now_ms = driver.now().mono_ms;
-        let mut deadline_ms = driver.runner.deadline_ms().max(now_ms + 1);
+        let mut deadline_ms = driver
+            .runner
+            .deadline_ms()
+            .min(damage_check_ms)
+            .max(now_ms + 1);
         if S::has_timeouts(driver.runner.machine()) {
             // Regular wakeups detect a stall, however far off the next deadline is.
             deadline_ms = deadline_ms.min(now_ms + STALL_MS);

@@ -84,7 +84,22 @@ impl Log {
         self.roll_within(ages, u64::MAX)
     }
 
-    /// The same, and when it has records and is older than this.
+    /// Closes the active segment, so that a later trim can delete everything written so far.
+    ///
+    /// # Errors
+    /// The log is not writable, or there is no space for a new segment.
+    pub fn roll(self: &Arc<Self>) -> Result<()> {
+        let mut state = self.state.lock();
+        self.check_writable(&state)?;
+        let active = self.files.read().last().map(|segment| segment.id);
+        if active == Some(state.tail.file) {
+            self.start_next_file(&mut state)?;
+            state.active_since_ms = None;
+        }
+        Ok(())
+    }
+
+    /// As [`Log::maybe_roll`], and when it has records and is older than this.
     pub(crate) fn roll_within(self: &Arc<Self>, ages: &Ages, records_ms_max: u64) -> Result<()> {
         let config = self.config();
         let mut state = self.state.lock();
