@@ -12,7 +12,7 @@ use std::time::Duration;
 use timberline_kafka::Code;
 use timberline_kafka::messages::fetch;
 use timberline_node::Flow;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use self::partition::{Budget, Params, TopicPartition};
 use self::partitions::{Partitions, Pass};
@@ -130,8 +130,13 @@ async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Par
     let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
     let within_quota = session.settle(Flow::Consume, client.name());
     let throttled_until = started + wait.max(THROTTLED_WAIT_MIN);
-    if timeout_at(throttled_until, within_quota).await.is_err() {
-        return 0;
+    let draining = session.draining();
+    tokio::pin!(draining);
+    tokio::select! {
+        biased;
+        () = within_quota => {}
+        () = sleep_until(throttled_until) => return 0,
+        () = &mut draining => return 0,
     }
     let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0);
     let max_bytes = max_bytes
@@ -140,9 +145,8 @@ async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Par
         .max(1);
     let min_bytes = usize::try_from(request.min_bytes).map_or(0, |min| min.min(max_bytes));
     let mut budget = Budget::new(max_bytes);
-    let draining = session.draining();
-    tokio::pin!(draining);
-    loop {
+    // Connections that share the quota may use it up while this request waits.
+    while session.pace(Flow::Consume, client.name(), 0).is_zero() {
         match partitions.read(&mut budget).await {
             _ if budget.available >= min_bytes => break,
             Pass::Urgent => break,
