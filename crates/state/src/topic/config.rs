@@ -8,6 +8,8 @@ use crate::nearest;
 
 /// Longest value of a key, in bytes.
 const VALUE_LEN_MAX: usize = 256;
+/// The same for the replica lists that Kafka's reassignment tool sets.
+const REPLICA_LIST_LEN_MAX: usize = 32_767;
 
 /// The policy under which only a newer record of the same key replaces a record.
 const COMPACT: &str = "compact";
@@ -174,7 +176,7 @@ pub const KEYS: &[Key] = &[
         default: |_| "delete".to_owned(),
         check: |text, _| {
             let served = ["delete", COMPACT, "compact,delete", "delete,compact"];
-            one_of(text, &served, &[])
+            one_of(&text.replace(", ", ","), &served, &[])
         },
     },
     Key {
@@ -343,7 +345,7 @@ pub const KEYS: &[Key] = &[
         name: "retention.bytes",
         documentation: "Bytes of a partition that are kept, whole segments at a time; -1: unlimited.",
         default: |defaults| unlimited(defaults.retention_bytes),
-        check: |text, _| integer(text, -1, 1 << 60).map(drop),
+        check: |text, _| integer(text, -1, i64::MAX).map(drop),
     },
     Key {
         name: "retention.ms",
@@ -449,10 +451,14 @@ pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), Api
 /// `INVALID_CONFIG` that names the key and what is allowed.
 pub fn check(name: &str, value: &str, defaults: &Defaults) -> Result<(), ApiError> {
     let key = key(name)?;
-    if value.len() > VALUE_LEN_MAX {
+    let len_max = match name.ends_with(".throttled.replicas") {
+        true => REPLICA_LIST_LEN_MAX,
+        false => VALUE_LEN_MAX,
+    };
+    if value.len() > len_max {
         return Err(refuse(
             name,
-            format!("the value of `{name}` is longer than {VALUE_LEN_MAX} bytes"),
+            format!("the value of `{name}` is longer than {len_max} bytes"),
         ));
     }
     (key.check)(value, defaults).map_err(|why| refuse(name, format!("{name}: {why}")))
@@ -523,6 +529,9 @@ mod tests {
             ("remote.log.copy.disable", "true"),
             ("remote.log.delete.on.disable", "false"),
             ("local.retention.ms", "-2"),
+            ("cleanup.policy", "compact, delete"),
+            ("retention.bytes", "9223372036854775807"),
+            ("leader.replication.throttled.replicas", &"0:1,".repeat(100)),
             ("local.retention.bytes", "1000000"),
         ] {
             check(name, value, &defaults()).unwrap();
