@@ -106,6 +106,7 @@ impl Remembered {
             metadata: "".into(),
             rewind: false,
             takes_back: false,
+            allows_unassigned: false,
             refused: None,
         };
         let commit = Input::Commit {

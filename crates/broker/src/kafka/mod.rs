@@ -36,6 +36,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use timberline_node::{CountedConnection, Listener, Metrics, Node, Phase, Session};
+use timberline_state::groups::limits::TEXT_LEN_MAX;
 use timberline_state::metadata::table::{Broker, KafkaAddresses};
 use timberline_tls::{BrokerTls, Purpose};
 use tokio::sync::Semaphore;
@@ -239,6 +240,13 @@ impl Client {
 
     fn name(&self) -> &str {
         self.name.get().map_or("", String::as_str)
+    }
+
+    /// The client ID, shortened to what a group stores.
+    fn short_name(&self) -> &str {
+        let name = self.name();
+        let mut prefixes = (0..=name.len().min(TEXT_LEN_MAX)).rev();
+        prefixes.find_map(|end| name.get(..end)).unwrap_or_default()
     }
 
     /// Where this client reaches a broker; `None`: nowhere by this protocol.

@@ -64,6 +64,11 @@ impl Caller {
         }
     }
 
+    /// Whether the caller is connected to a Kafka listener.
+    pub(super) fn is_kafka(&self) -> bool {
+        self.listener.contains("kafka")
+    }
+
     /// A client.
     pub fn client(origin: Option<&Origin>) -> Caller {
         Caller::new(origin, Via::Client)

@@ -46,6 +46,18 @@ async fn is_replaced(client: &Client, group: &str, member: Named) -> bool {
     asked.is_err_and(|why| why.reason == Some(Reason::InstanceFenced))
 }
 
+/// The code for a commit with an outdated epoch, which depends on the member's protocol.
+async fn stale_epoch_code(client: &Client, group: &str, member: &Named) -> Code {
+    match client
+        .members()
+        .get(&(group.to_owned(), member.id.to_string()))
+    {
+        Some(consumer) if consumer.lock().await.is_classic => Code::IllegalGeneration,
+        Some(_) => Code::StaleMemberEpoch,
+        None => Code::UnknownMemberId,
+    }
+}
+
 /// A commit as it came, and as the coordinator is asked.
 struct Commit {
     topics: Vec<offset_commit::OffsetCommitRequestTopic>,
@@ -103,11 +115,18 @@ impl Commit {
         } = self;
         let mut codes = match done {
             Ok(done) => {
-                let results = done.results.into_iter().map(|one| {
-                    let why = one.error.as_ref().map(ApiError::from_item);
-                    why.map_or(0, |why| of_commit(&why, by_id).number())
-                });
-                results.collect()
+                let mut codes = Vec::with_capacity(done.results.len());
+                for result in done.results {
+                    let code = match result.error.as_ref().map(ApiError::from_item) {
+                        None => Code::None,
+                        Some(why) if why.reason == Some(Reason::NotAssigned) => {
+                            stale_epoch_code(client, &asked.group_id, &member).await
+                        }
+                        Some(why) => of_commit(&why, by_id),
+                    };
+                    codes.push(code.number());
+                }
+                codes
             }
             Err(why) => {
                 let mut code = of_commit(&why, by_id);

@@ -51,6 +51,8 @@ pub(super) struct Consumer {
     /// What it reads, as it said last. `None`: it said nothing to this coordinator.
     owned: Option<Vec<(bytes::Bytes, Vec<i32>)>>,
     instance: Option<String>,
+    /// The member uses the classic protocol, in a group that the broker assigns.
+    pub(super) is_classic: bool,
     /// The one by which it was heard last.
     connection: Weak<()>,
 }
@@ -224,7 +226,7 @@ pub(super) async fn begin(
     let parts = owned(request.topic_partitions.as_deref().unwrap_or_default());
     let hello = JoinHello {
         hello: Some(Hello {
-            software: client.name().to_owned(),
+            software: client.short_name().to_owned(),
             protocol_version: 1,
             rack: request.rack_id.clone().unwrap_or_default(),
         }),
@@ -236,13 +238,14 @@ pub(super) async fn begin(
         subscription: Some(subscription.clone()),
         assignor: assignor.to_owned(),
         session_timeout_ms: session_ms.into(),
-        rebalance_timeout_ms: request.rebalance_timeout_ms.max(0).into(),
-        client_id: client.name().to_owned(),
+        rebalance_timeout_ms: super::rebalance_timeout_ms(request.rebalance_timeout_ms.max(0)),
+        client_id: client.short_name().to_owned(),
         owned: named(&parts),
         ..JoinHello::default()
     };
     let member = client.session.join_and_vote(hello).await?;
     let mut consumer = Consumer::of(client, request, member);
+    consumer.is_classic = session_ms != 0;
     consumer.subscription = subscription;
     consumer.owned = Some(parts);
     consumer.hear_first().await?;
@@ -338,6 +341,7 @@ impl Consumer {
             is_told: false,
             owned: None,
             instance: request.instance_id.clone(),
+            is_classic: false,
             connection: Arc::downgrade(&client.life),
         }
     }

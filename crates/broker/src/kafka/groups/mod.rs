@@ -11,6 +11,7 @@ pub(super) mod offsets;
 
 use timberline_kafka::Code;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_state::groups::limits::REBALANCE_MS;
 
 use super::error;
 
@@ -24,5 +25,13 @@ fn code(why: &ApiError) -> Code {
             _ => Code::InvalidRequest,
         },
         _ => error::code_or(why, Code::NotCoordinator),
+    }
+}
+
+/// Raises a rebalance timeout to the coordinator's minimum. Kafka accepts any positive value.
+fn rebalance_timeout_ms(requested: i32) -> i64 {
+    match i64::from(requested) {
+        ms @ 1.. => ms.max(*REBALANCE_MS.start()),
+        ms => ms,
     }
 }

@@ -24,6 +24,8 @@ const STABLE_WITHIN: Duration = Duration::from_millis(100);
 const STABLE_EVERY: Duration = Duration::from_millis(10);
 /// The first version with many groups in one request.
 const KNOWS_GROUPS: i16 = 8;
+/// The first version of OffsetFetch whose response has an error code for the whole group.
+const GROUP_ERROR_VERSION: i16 = 2;
 
 pub(super) fn reference(name: &str, id: Uuid) -> TopicRef {
     match id.is_nil() {
@@ -126,7 +128,25 @@ pub(in crate::kafka) async fn fetch(
                 .map(|one| (one.name, Uuid::nil(), one.partition_indexes))
                 .collect()
         });
-        match read(client, &request.group_id, wanted, request.require_stable).await {
+        let found = match read(
+            client,
+            &request.group_id,
+            wanted.clone(),
+            request.require_stable,
+        )
+        .await
+        {
+            // Without an error, the client would reset its offsets.
+            Err(code) if version < GROUP_ERROR_VERSION => {
+                let topics = wanted.into_iter().flatten().map(|(name, id, partitions)| {
+                    let failed = partitions.into_iter().map(|number| (number, Err(code)));
+                    (name, id, failed.collect())
+                });
+                Ok(topics.collect())
+            }
+            found => found,
+        };
+        match found {
             Err(code) => response.error_code = code.number(),
             Ok(found) => {
                 let topics = found.into_iter().map(|(name, _, partitions)| {
@@ -218,7 +238,8 @@ pub(in crate::kafka) async fn delete(
         .map(|topic| refused(&topic.name))
         .collect();
     let asked = request.topics.iter().zip(&refused);
-    let asked = asked.filter(|(_, refused)| refused.is_none());
+    // The session would take a topic without partitions to mean all of them.
+    let asked = asked.filter(|(topic, refused)| refused.is_none() && !topic.partitions.is_empty());
     let topics = asked.map(|(topic, _)| FetchOffsetsTopic {
         topic: Some(named(&topic.name)),
         partitions: topic
@@ -232,8 +253,15 @@ pub(in crate::kafka) async fn delete(
         topics: topics.collect(),
     };
     let mut response = offset_delete::Response::default();
-    let results = match client.session.call(asked).await {
-        Ok(done) => done.results,
+    let results = match asked.topics.is_empty() {
+        true => client
+            .session
+            .allow(Operation::Delete, Resource::Group(&asked.group_id))
+            .map(|()| Vec::new()),
+        false => client.session.call(asked).await.map(|done| done.results),
+    };
+    let results = match results {
+        Ok(results) => results,
         Err(why) => {
             response.error_code = code(&why).number();
             return Ok(response);

@@ -68,6 +68,8 @@ pub struct CommitItem {
     pub rewind: bool,
     /// There shall be no committed offset any more.
     pub takes_back: bool,
+    /// As in Kafka, a member at its current epoch may commit a partition that it is not assigned.
+    pub allows_unassigned: bool,
     /// What the edge found wrong with it.
     pub refused: Option<Error>,
 }

@@ -79,7 +79,7 @@ impl Groups {
                 let tp = item.tp;
                 let epoch = member.as_ref().map_or(0, |(_, epoch)| *epoch);
                 let checked = check_item(&item, context.topics)
-                    .and_then(|()| group.check_holder(tp, slot, epoch))
+                    .and_then(|()| group.check_holder(&item, slot, epoch))
                     .and_then(|()| group.check_forward(&item));
                 match checked {
                     Ok(()) if item.takes_back => {
@@ -167,6 +167,7 @@ impl Groups {
             metadata: Box::default(),
             rewind: true,
             takes_back: false,
+            allows_unassigned: false,
             refused: None,
         });
         self.commit(now, id, None, items.collect())
@@ -249,10 +250,21 @@ impl Group {
     }
 
     /// A member commits what it holds, at an epoch at which it held it (KIP-1251).
-    pub(super) fn check_holder(&self, tp: Tp, slot: Option<u32>, epoch: i64) -> Result<()> {
+    pub(super) fn check_holder(
+        &self,
+        item: &CommitItem,
+        slot: Option<u32>,
+        epoch: i64,
+    ) -> Result<()> {
         let Some(slot) = slot else { return Ok(()) };
-        match self.holder(tp) {
+        let is_current = || {
+            self.members
+                .get(&slot)
+                .is_some_and(|member| member.epoch == epoch)
+        };
+        match self.holder(item.tp) {
             Some(holder) if holder.slot == slot && holder.epoch <= epoch => Ok(()),
+            _ if item.allows_unassigned && is_current() => Ok(()),
             _ => Err(Error::NotAssigned),
         }
     }

@@ -104,7 +104,7 @@ impl Groups {
             let results = items.into_iter().map(|item| {
                 let tp = item.tp;
                 check_item(&item, context.topics)
-                    .and_then(|()| group.check_holder(tp, slot, epoch))
+                    .and_then(|()| group.check_holder(&item, slot, epoch))
                     .map_err(|error| (tp, error))?;
                 let committed = Committed {
                     offset: item.offset,

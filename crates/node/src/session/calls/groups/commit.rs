@@ -158,6 +158,7 @@ async fn queue(
                     rewind: item.rewind,
                     // As Kafka's clients do who want to begin anew.
                     takes_back: item.offset < 0 && item.rewind && item.anywhere,
+                    allows_unassigned: session.caller.is_kafka(),
                     refused: None,
                 });
                 anywhere.push(item.anywhere);

@@ -82,6 +82,7 @@ pub(super) fn join(group: &str, id: &str, to: &str) -> Join {
 pub(super) fn item(tp: Tp, offset: i64) -> CommitItem {
     CommitItem {
         takes_back: false,
+        allows_unassigned: false,
         tp,
         offset,
         leader_epoch: None,
