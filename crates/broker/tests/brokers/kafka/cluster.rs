@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    consumer_group_describe, consumer_group_heartbeat, fetch, heartbeat, metadata,
+    consumer_group_describe, consumer_group_heartbeat, fetch, find_coordinator, heartbeat,
+    init_producer_id, metadata, offset_fetch,
 };
 use timberline_proto::v1::{MovePartitionRequest, OperationState};
 
@@ -440,4 +441,36 @@ async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
     assert_eq!(kafka.ask(&only_brokers, 12).await.brokers.len(), 3);
     assert_eq!(kafka.topic("t").await.partitions[0].leader_id, -1);
     assert_eq!(kafka.frame().await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_controller_clients_get_codes_that_they_retry() {
+    let mut cluster = Cluster::start(3).await;
+    let survivor = cluster.controller().await % 3 + 1;
+    for id in (1..=3).filter(|id| *id != survivor) {
+        cluster.at_mut(id).crash(false).await;
+    }
+    let (mut producer, mut consumer) = (at(&cluster, survivor).await, at(&cluster, survivor).await);
+    let init = init_producer_id::Request::default();
+    let find = find_coordinator::Request {
+        key: "g".to_owned(),
+        ..find_coordinator::Request::default()
+    };
+    let (init, find) = tokio::join!(producer.ask(&init, 4), consumer.ask(&find, 3));
+    // Version 1 has no error code for the whole group.
+    let offsets = offset_fetch::Request {
+        group_id: "g".to_owned(),
+        topics: Some(vec![offset_fetch::OffsetFetchRequestTopic {
+            name: "t".to_owned(),
+            partition_indexes: vec![0],
+        }]),
+        ..offset_fetch::Request::default()
+    };
+    let offsets = consumer.ask(&offsets, 1).await;
+    assert_eq!(
+        offsets.topics[0].partitions[0].error_code,
+        Code::NotCoordinator.number()
+    );
+    assert_eq!(init.error_code, Code::CoordinatorLoadInProgress.number());
+    assert_eq!(find.error_code, Code::CoordinatorNotAvailable.number());
 }

@@ -5,7 +5,10 @@ mod admin;
 mod bad_input;
 mod client;
 mod cluster;
+mod coordinator_logs;
+mod fetch;
 mod groups;
+mod offsets;
 mod records;
 mod transactions;
 

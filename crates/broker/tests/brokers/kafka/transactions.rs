@@ -7,8 +7,8 @@ use bytes::Bytes;
 use timberline_broker::config::{ByteSize, Span};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    add_partitions_to_txn, describe_transactions, end_txn, fetch, find_coordinator,
-    init_producer_id, list_transactions, produce, txn_offset_commit,
+    add_partitions_to_txn, describe_producers, describe_transactions, end_txn, fetch,
+    find_coordinator, init_producer_id, list_transactions, produce, txn_offset_commit,
 };
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
 use timberline_storage::disk::FaultDisk;
@@ -17,16 +17,16 @@ use super::client::{Client, from_offsets, to_partition};
 use crate::cluster::support::until;
 use crate::e2e::support::{TestBroker, batch};
 
-const ID: &str = "billing";
+pub(super) const ID: &str = "billing";
 
 /// A producer's id and epoch.
 type Producer = (i64, i16);
 
-async fn start() -> (TestBroker, Client) {
+pub(super) async fn start() -> (TestBroker, Client) {
     start_with(TestBroker::start().await).await
 }
 
-async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
+pub(super) async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
     broker.topic("t", 2, &[]).await;
     let mut client = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     let find = find_coordinator::Request {
@@ -68,11 +68,11 @@ impl Client {
         self.ask(&request, 4).await
     }
 
-    async fn begin_producer(&mut self) -> Producer {
+    pub(super) async fn begin_producer(&mut self) -> Producer {
         self.begin_as(ID, 60_000).await
     }
 
-    async fn begin_as(&mut self, id: &str, timeout_ms: i32) -> Producer {
+    pub(super) async fn begin_as(&mut self, id: &str, timeout_ms: i32) -> Producer {
         loop {
             let told = self.init(id, timeout_ms).await;
             match told.error_code {
@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// Adds a partition to the transaction.
-    async fn add(&mut self, producer: Producer, partition: i32) -> i16 {
+    pub(super) async fn add(&mut self, producer: Producer, partition: i32) -> i16 {
         self.add_as(ID, producer, partition).await
     }
 
@@ -109,7 +109,7 @@ impl Client {
         told.results_by_topic[0].results_by_partition[0].partition_error_code
     }
 
-    async fn write(&mut self, producer: Producer, base_sequence: i32) -> i16 {
+    pub(super) async fn write(&mut self, producer: Producer, base_sequence: i32) -> i16 {
         let request = writing(producer, base_sequence);
         let told = self.ask(&request, 9).await;
         told.responses[0].partition_responses[0].error_code
@@ -131,7 +131,11 @@ impl Client {
         self.ask(&request, 5).await.topics[0].partitions[0].error_code
     }
 
-    async fn end(&mut self, (producer_id, producer_epoch): Producer, committed: bool) -> i16 {
+    pub(super) async fn end(
+        &mut self,
+        (producer_id, producer_epoch): Producer,
+        committed: bool,
+    ) -> i16 {
         let request = end_txn::Request {
             transactional_id: ID.to_owned(),
             producer_id,
@@ -143,7 +147,7 @@ impl Client {
 
     /// What a reader of committed records is told of partition 0: the stable offset, where aborted transactions begin, and whether there are
     /// any bytes.
-    async fn committed(&mut self) -> (i64, Vec<i64>, bool) {
+    pub(super) async fn committed(&mut self) -> (i64, Vec<i64>, bool) {
         let request = fetch::Request {
             isolation_level: 1,
             ..from_offsets("t", &[(0, 0)])
@@ -262,7 +266,6 @@ async fn more_transactions_time_out_than_are_aborted_at_once() {
         let producer = kafka.begin_as(&id, 3_000).await;
         assert_eq!(kafka.add_as(&id, producer, 0).await, 0);
     }
-    // The time-outs of those that are still open begin anew, together.
     drop(kafka);
     broker.restart().await;
     until("a marker of each", async || {
@@ -288,7 +291,7 @@ async fn fill_coordinator(disk: &FaultDisk, kafka: &mut Client, id: &str) {
     succeeds(async || kafka.ask(&describe, 0).await.transaction_states[0].error_code).await;
 }
 
-async fn succeeds(mut call: impl AsyncFnMut() -> i16) {
+pub(super) async fn succeeds(mut call: impl AsyncFnMut() -> i16) {
     until("an answer without an error", async || {
         (call().await == 0).then_some(())
     })
@@ -387,4 +390,54 @@ async fn an_end_need_not_wait_for_its_markers() {
         (took < NOT_HELD).then_some(())
     })
     .await;
+}
+
+/// The expected codes are those of Kafka 4.3.1.
+#[tokio::test]
+async fn a_timeout_fences_the_producer() {
+    let (broker, mut kafka) = start().await;
+    let producer = kafka.begin_as(ID, 1).await;
+    assert_eq!(kafka.add(producer, 0).await, 0);
+    until("the abort marker", async || {
+        (broker.offsets("t").await == (0, 1)).then_some(())
+    })
+    .await;
+    for version in [7, 11, 12] {
+        let response = kafka.ask(&writing(producer, 0), version).await;
+        let code = response.responses[0].partition_responses[0].error_code;
+        assert_eq!(code, Code::InvalidProducerEpoch.number(), "v{version}");
+    }
+    assert_eq!(kafka.add(producer, 1).await, Code::ProducerFenced.number());
+    assert_eq!(
+        kafka.end(producer, true).await,
+        Code::ProducerFenced.number()
+    );
+}
+
+#[tokio::test]
+async fn a_producer_continues_after_its_state_in_a_partition_expired() {
+    let broker = TestBroker::with(|config| {
+        config.log.producer_expiry = Span(1_000);
+        config.log.housekeeping_interval = Span(100);
+    });
+    let (_broker, mut kafka) = start_with(broker.await).await;
+    let producer = kafka.begin_producer().await;
+    let describe = describe_producers::Request {
+        topics: vec![describe_producers::TopicRequest {
+            name: "t".to_owned(),
+            partition_indexes: vec![0],
+        }],
+    };
+    for sequence in 0..2 {
+        until("no producer state", async || {
+            let response = kafka.ask(&describe, 0).await;
+            let producers = &response.topics[0].partitions[0].active_producers;
+            producers.is_empty().then_some(())
+        })
+        .await;
+        assert_eq!(kafka.add(producer, 0).await, 0);
+        assert_eq!(kafka.write(producer, sequence).await, 0);
+        assert_eq!(kafka.end(producer, true).await, 0);
+    }
+    assert_eq!(kafka.committed().await, (4, vec![], true));
 }
