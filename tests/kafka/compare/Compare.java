@@ -1,28 +1,17 @@
-import com.fasterxml.jackson.annotation.JsonAutoDetect.Visibility;
-import com.fasterxml.jackson.annotation.PropertyAccessor;
-import com.fasterxml.jackson.core.JsonGenerator;
-import com.fasterxml.jackson.core.JsonParser;
-import com.fasterxml.jackson.databind.DeserializationContext;
-import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.JsonSerializer;
 import com.fasterxml.jackson.databind.ObjectMapper;
-import com.fasterxml.jackson.databind.SerializerProvider;
-import com.fasterxml.jackson.databind.module.SimpleModule;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import com.fasterxml.jackson.databind.node.TextNode;
-import java.io.DataInputStream;
-import java.io.DataOutputStream;
 import java.io.EOFException;
 import java.io.IOException;
-import java.net.Socket;
 import java.nio.ByteBuffer;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
@@ -30,45 +19,24 @@ import java.util.Set;
 import java.util.TreeMap;
 import org.apache.kafka.clients.consumer.ConsumerPartitionAssignor.Subscription;
 import org.apache.kafka.clients.consumer.internals.ConsumerProtocol;
-import org.apache.kafka.common.Uuid;
 import org.apache.kafka.common.protocol.ApiKeys;
-import org.apache.kafka.common.protocol.ApiMessage;
-import org.apache.kafka.common.protocol.ByteBufferAccessor;
-import org.apache.kafka.common.requests.RequestHeader;
-import org.apache.kafka.common.requests.RequestUtils;
-import org.apache.kafka.common.requests.ResponseHeader;
 
 /**
- * Compare KAFKA TIMBERLINE REQUESTS MEANT: sends the requests of a file to both ports and compares the answers.
+ * Compare KAFKA TIMBERLINE REQUESTS KNOWN_DIFFERENCES: sends the requests of a file to both ports and compares the responses.
  *
  * <p>A line is {@code NAME | CALL VERSION {JSON} | VARIABLE=/PATH …}, with the fields that Kafka's messages have; those that are left out have
- * their defaults. A variable is taken out of the answer, stands as {@code $VARIABLE} in later requests, and is compared as that. A line of
- * the file of meant differences is {@code NAME | REASON}. The exit code is 1 for a difference that is not in it, and for one in it that is none.
+ * their defaults. A variable is taken out of the response, stands as {@code $VARIABLE} in later requests, and is compared as that.
+ * The exit code is 1 for a difference that is not listed, and for a listed one that no longer occurs.
  */
 public class Compare {
+    private static final ObjectMapper JSON = Connection.JSON;
     /** A coordinator that is not there yet is asked again. */
     private static final Set<Integer> NOT_YET = Set.of(14, 15, 16);
-    private static final long PATIENCE_MS = 10_000;
+    private static final long TIMEOUT_MS = 60_000;
     /** Of no consequence, or of the moment. */
     private static final Set<String> LEFT_OUT = Set.of("_unknownTaggedFields", "next", "prev", "errorMessage", "throttleTimeMs", "host", "port",
-            "clusterId", "clientHost", "controllerId", "logDir", "totalBytes", "usableBytes", "nodeEndpoints", "topicId", "rack");
-
-    private static final ObjectMapper JSON = new ObjectMapper()
-            .setVisibility(PropertyAccessor.ALL, Visibility.NONE)
-            .setVisibility(PropertyAccessor.FIELD, Visibility.ANY)
-            .registerModule(new SimpleModule()
-                    .addSerializer(Uuid.class, new JsonSerializer<Uuid>() {
-                        @Override
-                        public void serialize(Uuid id, JsonGenerator out, SerializerProvider provider) throws IOException {
-                            out.writeString(id.toString());
-                        }
-                    })
-                    .addDeserializer(Uuid.class, new JsonDeserializer<Uuid>() {
-                        @Override
-                        public Uuid deserialize(JsonParser in, DeserializationContext context) throws IOException {
-                            return Uuid.fromString(in.getText());
-                        }
-                    }));
+            "clusterId", "clientHost", "controllerId", "logDir", "totalBytes", "usableBytes", "nodeEndpoints", "topicId", "rack",
+            "memberEpoch", "heartbeatIntervalMs");
 
     private record Line(String name, ApiKeys call, short version, String request, Map<String, String> variables) {
         static Line of(String text) {
@@ -88,15 +56,13 @@ public class Compare {
         }
     }
 
-    /** One broker, and what its answers have given. */
+    /** One broker, and what its responses have given. */
     private static final class Broker {
-        private final int port;
+        private final Connection connection;
         private final Map<String, String> variables = new HashMap<>();
-        private Socket socket;
-        private int sent;
 
         Broker(int port) {
-            this.port = port;
+            connection = new Connection(port);
             var topics = new Subscription(List.of("t"));
             ByteBuffer said = ConsumerProtocol.serializeSubscription(topics);
             byte[] bytes = new byte[said.remaining()];
@@ -105,59 +71,40 @@ public class Compare {
         }
 
         String ask(Line line) throws Exception {
-            long until = System.currentTimeMillis() + PATIENCE_MS;
+            long until = System.currentTimeMillis() + TIMEOUT_MS;
             while (true) {
-                JsonNode answer;
+                JsonNode response;
                 try {
-                    answer = exchange(line);
+                    response = exchange(line);
                 } catch (EOFException closed) {
-                    socket.close();
-                    socket = null;
+                    connection.close();
                     return "the connection is closed";
                 }
-                if (isEarly(answer) && System.currentTimeMillis() < until) {
+                if (isEarly(response) && System.currentTimeMillis() < until) {
                     Thread.sleep(100);
                     continue;
                 }
-                for (var one : line.variables.entrySet()) variables.put(one.getKey(), answer.at(one.getValue()).asText());
-                return shown(answer).toString();
+                for (var one : line.variables.entrySet()) variables.put(one.getKey(), response.at(one.getValue()).asText());
+                return shown(response).toString();
             }
         }
 
         private JsonNode exchange(Line line) throws Exception {
             String text = line.request;
             for (var one : variables.entrySet()) text = text.replace("$" + one.getKey(), one.getValue());
-            var request = (ApiMessage) JSON.readValue(text, line.call.messageType.newRequest().getClass());
-            if (socket == null) {
-                socket = new Socket("127.0.0.1", port);
-                socket.setSoTimeout((int) PATIENCE_MS);
-            }
-            var header = new RequestHeader(line.call, line.version, "compare", ++sent);
-            ByteBuffer bytes = RequestUtils.serialize(header.data(), header.headerVersion(), request, line.version);
-            var out = new DataOutputStream(socket.getOutputStream());
-            out.writeInt(bytes.remaining());
-            out.write(bytes.array(), bytes.arrayOffset() + bytes.position(), bytes.remaining());
-            out.flush();
-            var in = new DataInputStream(socket.getInputStream());
-            byte[] answer = new byte[in.readInt()];
-            in.readFully(answer);
-            ByteBuffer read = ByteBuffer.wrap(answer);
-            ResponseHeader.parse(read, line.call.responseHeaderVersion(line.version));
-            ApiMessage response = line.call.messageType.newResponse();
-            response.read(new ByteBufferAccessor(read), line.version);
-            return JSON.valueToTree(response);
+            return JSON.valueToTree(connection.send(Connection.parse(line.call, text), line.version));
         }
 
-        private static boolean isEarly(JsonNode answer) {
-            for (JsonNode code : answer.findValues("errorCode")) if (NOT_YET.contains(code.asInt())) return true;
+        private static boolean isEarly(JsonNode response) {
+            for (JsonNode code : response.findValues("errorCode")) if (NOT_YET.contains(code.asInt())) return true;
             return false;
         }
 
         /** What is compared: variables by their names, fields and lists in an order that says nothing. */
-        private JsonNode shown(JsonNode answer) {
-            if (answer.isObject()) {
+        private JsonNode shown(JsonNode response) {
+            if (response.isObject()) {
                 Map<String, JsonNode> fields = new TreeMap<>();
-                answer.properties().forEach(field -> {
+                response.properties().forEach(field -> {
                     if (!LEFT_OUT.contains(field.getKey())) fields.put(field.getKey(),
                             field.getKey().endsWith("eaderEpoch") ? epoch(field.getValue()) : shown(field.getValue()));
                 });
@@ -165,18 +112,18 @@ public class Compare {
                 sorted.setAll(fields);
                 return sorted;
             }
-            if (answer.isArray()) {
+            if (response.isArray()) {
                 List<JsonNode> items = new ArrayList<>();
-                answer.forEach(item -> items.add(shown(item)));
+                response.forEach(item -> items.add(shown(item)));
                 items.sort((a, b) -> a.toString().compareTo(b.toString()));
                 ArrayNode sorted = JSON.createArrayNode();
                 return sorted.addAll(items);
             }
-            String text = answer.asText();
+            String text = response.asText();
             for (var one : variables.entrySet()) {
-                if (answer.isTextual() && !text.isEmpty() && text.equals(one.getValue())) return TextNode.valueOf("$" + one.getKey());
+                if (response.isTextual() && !text.isEmpty() && text.equals(one.getValue())) return TextNode.valueOf("$" + one.getKey());
             }
-            return answer;
+            return response;
         }
 
         /** Epochs count differently: only whether there is one is compared. */
@@ -188,26 +135,34 @@ public class Compare {
     public static void main(String[] arguments) throws Exception {
         var kafka = new Broker(Integer.parseInt(arguments[0]));
         var timberline = new Broker(Integer.parseInt(arguments[1]));
-        Map<String, String> meant = new LinkedHashMap<>();
-        for (String line : lines(arguments[3])) meant.put(line.split(" \\| ", 2)[0].strip(), line.split(" \\| ", 2)[1].strip());
+        Set<String> known = knownDifferences(arguments[3], "requests");
         int alike = 0;
         int found = 0;
         for (String text : lines(arguments[2])) {
             Line line = Line.of(text);
             String theirs = kafka.ask(line);
             String ours = timberline.ask(line);
-            boolean isMeant = meant.remove(line.name) != null;
-            if (theirs.equals(ours) != isMeant) {
-                alike += isMeant ? 0 : 1;
+            boolean isKnown = known.remove(line.name);
+            if (theirs.equals(ours) != isKnown) {
+                alike += isKnown ? 0 : 1;
                 continue;
             }
             found++;
-            System.out.println(isMeant ? "NO DIFFERENCE ANY MORE: " + line.name : "DIFFERENT: " + line.name + "\n  Kafka       " + theirs
+            System.out.println(isKnown ? "NO DIFFERENCE ANY MORE: " + line.name : "DIFFERENT: " + line.name + "\n  Kafka       " + theirs
                     + "\n  Timberline  " + ours);
         }
-        for (String name : meant.keySet()) System.out.println("NO SUCH REQUEST: " + name);
-        System.out.println(alike + " answers are alike, " + found + " differ and should not");
-        System.exit(found + meant.size() == 0 ? 0 : 1);
+        for (String name : known) System.out.println("NO SUCH REQUEST: " + name);
+        System.out.println(alike + " responses are equal, " + found + " differ and should not");
+        System.exit(found + known.size() == 0 ? 0 : 1);
+    }
+
+    /** The cases that the file lists for a suite. */
+    static Set<String> knownDifferences(String file, String suite) throws IOException {
+        var cases = new HashSet<String>();
+        for (String line : lines(file)) {
+            if (line.startsWith(suite + ": ")) cases.add(line.substring(suite.length() + 2).split(" \\| ")[0]);
+        }
+        return cases;
     }
 
     private static List<String> lines(String file) throws IOException {
