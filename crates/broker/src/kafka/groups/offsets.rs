@@ -269,6 +269,7 @@ pub(in crate::kafka) async fn delete(
     };
     let mut results = results.into_iter();
     let topics = request.topics.into_iter().zip(refused);
+    let topics = topics.filter(|(topic, _)| !topic.partitions.is_empty());
     let topics = topics.map(|(topic, refused)| {
         let partitions = topic.partitions.iter().map(|one| {
             if let Some(error_code) = refused {
