@@ -130,7 +130,7 @@ async function keyboard(page) {
   await until("the filter holds", async () => !(await page.text()).includes("orders"));
   await page.key("Escape");
   await page.key("?");
-  await page.shows("the page's filter", "dialog");
+  await page.shows("focus the filter", "dialog");
   await page.key("Escape");
   await until("help closes", () => page.run(() => document.querySelector("dialog") === null));
   // Tab reaches a topic's link, Enter opens it.
@@ -152,7 +152,7 @@ async function pages(page, url) {
   ok("topics: sparklines and the worst group");
 
   await page.go(url("topics/orders"));
-  await page.shows("Records a second");
+  await page.shows("Records per second");
   await until("all replicas say how far they are", async () => (await page.run(() => document.querySelectorAll(".matrix .number").length)) === 18);
   const leaders = told("topic", "describe", "orders").partitions.map((one) => one.leader);
   const shown = await page.run(() => [...document.querySelectorAll(".matrix tbody tr")].map((row) => [...row.querySelectorAll("td")].find((one) => one.querySelector(".leader"))?.dataset.label));
@@ -187,7 +187,7 @@ async function pages(page, url) {
   ok("transactions: one that is open, until it is committed");
 
   await page.go(url("brokers/2"));
-  await page.shows("It may be stopped");
+  await page.shows("This broker can be stopped safely");
   await page.shows("Roles");
   assert.equal(await page.run(() => document.querySelectorAll("details.section tbody tr").length > 10), true);
   await page.run(() => { document.querySelectorAll("details").forEach((one) => { one.open = true; }); });
@@ -204,7 +204,7 @@ async function records(page, url) {
   assert.equal(await page.run(() => document.querySelectorAll("main img").length), 0);
   assert.ok(await page.run(() => document.querySelector("main").innerText.length) < 8000);
   await page.run(() => [...document.querySelectorAll(".records button.link")].at(0).click());
-  await page.shows("The first 64 KiB of 1 MiB", "dialog");
+  await page.shows("Showing the first 64 KiB of 1 MiB", "dialog");
   await page.key("Escape");
   const answer = await fetch(`http://${http(1)}/console/api/topics/hostile/records?tail=10`);
   const bytes = (await answer.arrayBuffer()).byteLength;
@@ -273,7 +273,7 @@ async function killed(page, url) {
     await save(page, "console-timeline");
   }
   timberline(["dev", "restart", "2"]);
-  await until("all is well again", async () => (await watching.text(".headline")).includes("All is well"), 60_000);
+  await until("all is well again", async () => (await watching.text(".headline")).includes("The cluster is healthy"), 60_000);
   await watching.send("Page.close");
 }
 
@@ -364,7 +364,7 @@ async function pictures(page, url) {
   await sleep(2500);
   await save(page, "console-racks");
   await open(page, url, "topics/orders");
-  await page.shows("Records a second");
+  await page.shows("Records per second");
   await page.run(() => document.querySelector(".browser form").requestSubmit());
   await sleep(2500);
   await save(page, "console-topic");

@@ -95,7 +95,7 @@ const context = {
 
 async function answer(response) {
   const body = await response.json().catch(() => ({}));
-  if (!response.ok) throw new Error(body.error?.message ?? `the broker answered ${response.status}`);
+  if (!response.ok) throw new Error(body.error?.message ?? `the broker returned HTTP ${response.status}`);
   return body;
 }
 
@@ -120,7 +120,7 @@ function told(name, data) {
   if (name === "page") draw(data);
   if (name === "failed") {
     last = undefined;
-    show(main, h("div", { class: "notice bad" }, h("h1", null, "This page can't be shown"), h("p", null, data.message)));
+    show(main, h("div", { class: "notice bad" }, h("h1", null, "This page cannot be displayed"), h("p", null, data.message)));
   }
   if (name === "silent") silent(data);
   else if (name !== "speaks") {
@@ -133,9 +133,9 @@ function silent(ms) {
   const others = consoles.filter((one) => !one.me);
   show(pulse, h("span", { class: "dot off" }), "not live");
   show(banner, h("p", null,
-    h("b", null, `${me === undefined ? "This broker" : `Broker ${me}`} has been silent for ${span(Math.floor(ms / 1000) * 1000)}.`),
-    " What you see is as old. ",
-    others.length > 0 && ["Look from another one: ",
+    h("b", null, `${me === undefined ? "This broker" : `Broker ${me}`} has not responded for ${span(Math.floor(ms / 1000) * 1000)}.`),
+    " The data shown is stale. ",
+    others.length > 0 && ["Try another broker: ",
       others.map((one) => [h("a", { href: `//${one.http}/console/${location.hash}` }, `broker ${one.id}`), " "])]));
 }
 
@@ -150,7 +150,7 @@ function go() {
   show(document.getElementById("nav"), NAV.map(([name, title]) =>
     h("a", { href: href(name), "aria-current": route.name === name ? "page" : undefined }, title)));
   document.title = `${route.page.title(route.one)} · Timberline`;
-  show(main, h("p", { class: "quiet loading", key: "loading" }, "Asking the cluster …"));
+  show(main, h("p", { class: "quiet loading", key: "loading" }, "Loading …"));
   window.scrollTo(0, 0);
   watch();
 }
@@ -159,7 +159,7 @@ function help() {
   const key = (name, what) => [h("dt", null, h("kbd", null, name)), h("dd", null, what)];
   const dialog = h("dialog", { class: "help", "aria-label": "Keys" },
     h("h2", null, "Keys"),
-    h("dl", null, NAV.map(([, title], at) => key(String(at + 1), title)), key("/", "the page's filter"), key("Esc", "leave a field, close this"), key("?", "these keys")),
+    h("dl", null, NAV.map(([, title], at) => key(String(at + 1), title)), key("/", "focus the filter"), key("Esc", "leave a field or close this dialog"), key("?", "show keyboard shortcuts")),
     h("form", { method: "dialog" }, h("button", { autofocus: true }, "Close")));
   dialog.addEventListener("close", () => dialog.remove());
   document.body.append(dialog);

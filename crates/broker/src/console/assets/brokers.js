@@ -44,7 +44,7 @@ function drain(data, context) {
       }
       try {
         await context.post(`brokers/${broker.id}/${change}`, {});
-        outcome.textContent = "It is under way.";
+        outcome.textContent = "The operation has started.";
       } catch (error) {
         outcome.textContent = error.message;
       }
@@ -56,7 +56,7 @@ function drain(data, context) {
 function roles(data, context) {
   return h("details", { class: "section", key: "roles", open: true },
     h("summary", null, h("h2", null, "Roles"), h("span", { class: "quiet" }, `leads ${count(data.roles.filter((one) => one.leads).length)} of ${many(data.roles_count, "replica")}`)),
-    data.roles.length < data.roles_count && h("p", { class: "quiet" }, `The first ${count(data.roles.length)}.`),
+    data.roles.length < data.roles_count && h("p", { class: "quiet" }, `Showing the first ${count(data.roles.length)}.`),
     h("table", { class: "stack" },
       h("thead", null, h("tr", null, ["partition", "role", "term", "committed / last index", "offsets", "size"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.roles.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
@@ -70,10 +70,10 @@ function roles(data, context) {
 
 function kafkaClients(data) {
   return h("details", { class: "section", key: "kafka clients", open: true },
-    h("summary", null, h("h2", null, "Kafka clients"), h("span", { class: "quiet" }, data.kafka_clients_count === 0 ? "none is connected" : count(data.kafka_clients_count))),
-    data.kafka_clients.length < data.kafka_clients_count && h("p", { class: "quiet" }, `The first ${count(data.kafka_clients.length)}.`),
+    h("summary", null, h("h2", null, "Kafka clients"), h("span", { class: "quiet" }, data.kafka_clients_count === 0 ? "none connected" : count(data.kafka_clients_count))),
+    data.kafka_clients.length < data.kafka_clients_count && h("p", { class: "quiet" }, `Showing the first ${count(data.kafka_clients.length)}.`),
     data.kafka_clients.length > 0 && h("table", { class: "stack" },
-      h("thead", null, h("tr", null, ["client id", "library", "host", "connections"].map((name) => h("th", { scope: "col" }, name)))),
+      h("thead", null, h("tr", null, ["client ID", "library", "host", "connections"].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.kafka_clients.map((one) => h("tr", { key: `${one.client_id} ${one.software} ${one.version} ${one.host}` },
         h("th", { scope: "row" }, one.client_id || "–"),
         h("td", { "data-label": "library" }, [one.software, one.version].filter(Boolean).join(" ") || "–"),
@@ -92,11 +92,11 @@ export function renderOne(data, context) {
       fact("rack", broker.rack || "none"), fact("clients", broker.grpc), fact("http", broker.http), fact("version", broker.version),
       fact("since", moment(broker.started_at_ms)), fact("disk free", broker.disk_total_bytes ? `${bytes(broker.disk_free_bytes)} of ${bytes(broker.disk_total_bytes)}` : "–"),
       fact("log", bytes(broker.log_bytes)), fact("sync p99", span(broker.sync_p99_ms))),
-    data.silent && h("p", { class: "notice bad" }, `It does not answer: ${data.silent}`),
-    h("p", { class: data.can_stop ? "verdict good" : "verdict warn" }, h("b", null, data.can_stop ? "✓ It may be stopped." : "! It should not be stopped now."),
-      data.can_stop ? " Every partition would keep a majority." : ` Without a majority would be ${list(risk)}${more > 0 ? ` and ${count(more)} more` : ""}.`),
+    data.silent && h("p", { class: "notice bad" }, `The broker is not responding: ${data.silent}`),
+    h("p", { class: data.can_stop ? "verdict good" : "verdict warn" }, h("b", null, data.can_stop ? "✓ This broker can be stopped safely." : "! Do not stop this broker now."),
+      data.can_stop ? " Every partition would keep a majority." : ` These partitions would lose their majority: ${list(risk)}${more > 0 ? ` and ${count(more)} more` : ""}.`),
     data.write && drain(data, context),
-    h("div", { class: "charts" }, chart("In", data.charts.bytes_in, perSecond, data.sample_ms), chart("Out", data.charts.bytes_out, perSecond, data.sample_ms), chart("Sync, 99th of 100", data.charts.sync_p99_ms, span, data.sample_ms)),
+    h("div", { class: "charts" }, chart("In", data.charts.bytes_in, perSecond, data.sample_ms), chart("Out", data.charts.bytes_out, perSecond, data.sample_ms), chart("Sync latency, p99", data.charts.sync_p99_ms, span, data.sample_ms)),
     roles(data, context),
     kafkaClients(data),
     settings(data.settings, "this broker"),

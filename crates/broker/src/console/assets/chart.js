@@ -26,7 +26,7 @@ function line(values, width, height, label, kind) {
 
 // A line in a row of a table.
 export function spark(values, label, kind = "") {
-  if (!values || values.length < 2) return h("span", { class: "spark none", "aria-label": `${label}: too early` });
+  if (!values || values.length < 2) return h("span", { class: "spark none", "aria-label": `${label}: no samples yet` });
   return h("span", { class: "spark" }, line(values, 120, 24, label, kind));
 }
 
@@ -37,7 +37,7 @@ export function chart(title, values, say, sampleMs, kind = "") {
   return h("figure", { class: "chart" },
     h("figcaption", null, h("span", null, title), h("b", null, known ? say(values.at(-1)) : "–")),
     known ? line(values, 600, 72, `${title}, now ${say(values.at(-1))}, at most ${say(top)}`, kind)
-      : h("p", { class: "quiet wait" }, "Sampling begins when somebody watches: one moment."),
+      : h("p", { class: "quiet wait" }, "Collecting the first samples."),
     h("p", { class: "axis" },
       h("span", null, known ? `${span((SAMPLES - 1) * sampleMs)} ago` : ""),
       h("span", null, known ? `highest ${say(top)}` : ""), h("span", null, "now")));

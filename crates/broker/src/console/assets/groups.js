@@ -17,17 +17,17 @@ export function render(data, context) {
     h("h1", null, "Groups"),
     h("div", { class: "strip" }, filter(context, "groups")),
     data.errors.map((error) => h("p", { class: "notice warn" }, `Some groups are missing: ${error}`)),
-    data.groups.length < data.found && h("p", { class: "quiet" }, `${count(data.groups.length)} of ${many(data.found, "group")} are shown; the filter finds the others.`),
-    data.groups.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "No group yet, or the first sample is on its way." : "No group has such an id.")
+    data.groups.length < data.found && h("p", { class: "quiet" }, `${count(data.groups.length)} of ${many(data.found, "group")} are shown; use the filter to find others.`),
+    data.groups.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "No groups found yet." : "No groups match the filter.")
       : h("table", { class: "stack" },
-        h("thead", null, h("tr", null, ["group", "state", "members", "behind, records · time", "records", "seconds", "topics"].map((name) => h("th", { scope: "col" }, name)))),
+        h("thead", null, h("tr", null, ["group", "state", "members", "lag, records · time", "records", "seconds", "topics"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.groups.map((group) => h("tr", { key: group.id },
           h("th", { scope: "row" }, h("a", { href: context.href("groups", group.id) }, group.id)),
           cell("state", state(group.state)),
           cell("members", count(group.members)),
-          cell("behind", lag(group.lag, group.lag_ms)),
-          cell("records", spark(group.lag_chart, `records behind of ${group.id}`, "lag")),
-          cell("seconds", spark(group.lag_ms_chart, `seconds behind of ${group.id}`, "lag")),
+          cell("lag", lag(group.lag, group.lag_ms)),
+          cell("records", spark(group.lag_chart, `record lag of ${group.id}`, "lag")),
+          cell("seconds", spark(group.lag_ms_chart, `time lag of ${group.id}`, "lag")),
           cell("topics", group.topics.map((name, at) => [at > 0 && ", ", h("a", { href: context.href("topics", name) }, name)]), group.topics_count > group.topics.length && ` and ${group.topics_count - group.topics.length} more`))))),
   ];
 }
@@ -47,7 +47,7 @@ const shortId = (id) => (id.length > 12 ? `${id.slice(0, 8)}…` : id);
 
 function members(data, context) {
   return h("section", null, h("h2", null, `Members`),
-    data.members.length === 0 ? h("p", { class: "quiet" }, "Nobody is in the group; its offsets are kept for a while.")
+    data.members.length === 0 ? h("p", { class: "quiet" }, "The group has no members. Its offsets are kept until they expire.")
       : h("table", { class: "stack" },
         h("thead", null, h("tr", null, ["member", "client", "from", "holds", "epoch"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.members.map((one) => h("tr", { key: one.id },
@@ -62,15 +62,15 @@ function partitions(data, context) {
   const names = new Map(data.members.map((one) => [one.id, one.client || shortId(one.id)]));
   const most = Math.max(...data.partitions.map((one) => one.lag ?? 0), 1);
   return h("section", null, h("h2", null, "Partitions"),
-    data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} furthest behind of ${count(data.partitions_count)}.`),
+    data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} partitions with the highest lag, out of ${count(data.partitions_count)}.`),
     h("table", { class: "stack" },
-      h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "behind", ""].map((name) => h("th", { scope: "col" }, name)))),
+      h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "lag", ""].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
         h("th", { scope: "row" }, h("a", { href: context.href("topics", one.topic) }, `${one.topic} / ${one.partition}`)),
         h("td", { "data-label": "member" }, one.member === "" ? h("span", { class: "quiet" }, "nobody") : h("span", { title: one.member }, names.get(one.member) ?? shortId(one.member))),
         h("td", { "data-label": "committed", title: moment(one.committed_at_ms) }, count(one.committed), one.metadata !== "" && h("span", { class: "quiet" }, ` ${one.metadata.slice(0, 40)}`)),
         h("td", { "data-label": "end" }, count(one.end)),
-        h("td", { "data-label": "behind" }, one.error !== undefined ? h("span", { class: "warn" }, one.error) : lag(one.lag, one.lag_ms)),
+        h("td", { "data-label": "lag" }, one.error !== undefined ? h("span", { class: "warn" }, one.error) : lag(one.lag, one.lag_ms)),
         h("td", { class: "meter", "aria-hidden": "true" }, h("span", { class: "bar" }, h("i", { style: { width: `${(((one.lag ?? 0) / most) * 100).toFixed(1)}%` } }))))))));
 }
 
@@ -78,15 +78,15 @@ export function renderOne(data, context) {
   const fact = (name, value) => h("div", null, h("dt", null, name), h("dd", null, value));
   return [
     h("h1", null, data.id, state(data.state)),
-    h("dl", { class: "facts" }, fact("behind", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
+    h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
       fact("coordinator", h("a", { href: context.href("brokers", String(data.coordinator)) }, `broker ${data.coordinator}`))),
-    h("div", { class: "charts" }, chart("Records behind", data.lag_chart, count, data.sample_ms, "lag"), chart("Time behind", data.lag_ms_chart, span, data.sample_ms, "lag")),
+    h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),
     members(data, context),
     partitions(data, context),
     h("section", null, h("h2", null, "Rebalances"),
-      data.changes.length === 0 ? h("p", { class: "quiet" }, "None since somebody watches.")
+      data.changes.length === 0 ? h("p", { class: "quiet" }, "No rebalances since monitoring started.")
         : h("ol", { class: "events" }, data.changes.map((one) => h("li", { key: one.at_ms }, h("time", null, clock(one.at_ms)), " ",
-          list([one.joined.length > 0 && `${list(one.joined)} joined`, one.left.length > 0 && `${list(one.left)} left`, one.moved > 0 && `${many(one.moved, "partition")} changed hands`].filter(Boolean)),
+          list([one.joined.length > 0 && `${list(one.joined)} joined`, one.left.length > 0 && `${list(one.left)} left`, one.moved > 0 && `${many(one.moved, "partition")} reassigned`].filter(Boolean)),
           h("span", { class: "quiet" }, ` — ${many(one.members, "member")}, ${one.state}, epoch ${count(one.epoch)}`))))),
   ];
 }

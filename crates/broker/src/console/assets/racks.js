@@ -31,7 +31,7 @@ function troubles({ health, racks }) {
   if (health.leaderless > 0) found.push(`${many(health.leaderless, "partition")} without a leader`);
   if (health.under_replicated > 0) found.push(`${many(health.under_replicated, "partition")} under-replicated`);
   const unwritable = racks.flatMap((one) => one.brokers).filter((broker) => broker.writable === false);
-  for (const broker of unwritable) found.push(`broker ${broker.id} takes no writes until it is restarted`);
+  for (const broker of unwritable) found.push(`broker ${broker.id} rejects writes until it is restarted`);
   return found;
 }
 
@@ -40,8 +40,8 @@ function headline(data) {
   const { health } = data;
   const bad = health.leaderless > 0;
   const kind = bad ? "bad" : found.length > 0 ? "warn" : "good";
-  const sentence = found.length === 0 ? "All is well" : found.join("; ");
-  const why = health.fragile.map((one) => `without ${one.rack === "" ? `broker ${one.broker}` : rack(one.rack)} ${many(one.partitions, "partition")} would stop`);
+  const sentence = found.length === 0 ? "The cluster is healthy" : found.join("; ");
+  const why = health.fragile.map((one) => `without ${one.rack === "" ? `broker ${one.broker}` : rack(one.rack)} ${many(one.partitions, "partition")} would be unavailable`);
   return h("section", { class: `headline ${kind}`, "aria-live": "polite" },
     h("h1", null, h("span", { class: "sign", "aria-hidden": "true" }, kind === "good" ? "✓" : kind === "warn" ? "!" : "✕"),
       sentence.charAt(0).toUpperCase() + sentence.slice(1)),
@@ -118,7 +118,7 @@ export function render(data, context) {
         fact("leaderless", count(health.leaderless)), fact("under-replicated", count(health.under_replicated)),
         fact("controller", data.controller === null ? h("b", { class: "bad" }, "none") : `broker ${data.controller}`)),
       filter(context, "topics")),
-    data.listed < data.partitions && h("p", { class: "quiet" }, `${count(data.listed)} of ${many(data.partitions, "partition")} are shown, those in trouble first.`),
+    data.listed < data.partitions && h("p", { class: "quiet" }, `${count(data.listed)} of ${many(data.partitions, "partition")} are shown, unhealthy ones first.`),
     h("div", { class: "racks" }, racks.map((one) => h("section", { class: "rack", key: `rack ${one.rack}` },
       h("h2", null, one.rack === "" ? "No rack" : `Rack ${one.rack}`),
       one.brokers.map((broker) => card(broker, context))))),

@@ -27,7 +27,7 @@ function part(name, value) {
   return h("section", null,
     h("h3", null, name, h("span", { class: "quiet" }, value === null ? "" : ` ${bytes(value.size)}${value.hex === undefined ? "" : ", not UTF-8"}`)),
     value === null ? h("p", { class: "null" }, "null") : h("pre", { class: value.hex === undefined ? "" : "hex" }, lines ?? value.text ?? value.hex.replace(/(..)/g, "$1 ")),
-    value?.cut && h("p", { class: "quiet" }, `The first ${bytes(WHOLE_BYTES)} of ${bytes(value.size)}. The whole: timberline consume`));
+    value?.cut && h("p", { class: "quiet" }, `Showing the first ${bytes(WHOLE_BYTES)} of ${bytes(value.size)}. Use timberline consume to read the full value.`));
 }
 
 async function open(topic, row, context) {
@@ -40,7 +40,7 @@ async function open(topic, row, context) {
   try {
     const found = await context.get(`topics/${encodeURIComponent(topic)}/records?partition=${row.partition}&offset=${row.offset}&limit=1&bytes=${WHOLE_BYTES}`);
     const record = found.records[0];
-    if (!record || record.offset !== row.offset) throw new Error("the record is not there any more");
+    if (!record || record.offset !== row.offset) throw new Error("the record no longer exists");
     show(dialog, h("h2", null, `${topic} ${row.partition} / ${count(row.offset)}`), h("p", { class: "quiet" }, moment(record.timestamp_ms, true)),
       part("Key", record.key), part("Value", record.value),
       record.headers_count > 0 && h("section", null, h("h3", null, many(record.headers_count, "header")),
@@ -100,8 +100,8 @@ export function browser(data, context) {
       further.hidden = next === undefined;
       show(result,
         failed.map((one) => h("p", { class: "notice warn" }, `Partition ${one.partition}: ${one.error}`)),
-        found.partitions.length < found.partitions_count && partition.value === "" && h("p", { class: "quiet" }, `The first ${found.partitions.length} of ${found.partitions_count} partitions.`),
-        found.records.length === 0 ? h("p", { class: "quiet" }, "No records there.") : rows(found));
+        found.partitions.length < found.partitions_count && partition.value === "" && h("p", { class: "quiet" }, `Showing the first ${found.partitions.length} of ${found.partitions_count} partitions.`),
+        found.records.length === 0 ? h("p", { class: "quiet" }, "No records at this position.") : rows(found));
     } catch (error) {
       further.hidden = true;
       show(result, h("p", { class: "notice bad" }, error.message));

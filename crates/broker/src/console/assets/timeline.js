@@ -15,11 +15,11 @@ export function say(event) {
   switch (event.kind) {
     case "elected":
       return [h("b", null, partitionOf(event)), ` is led by broker ${event.leader}`,
-        event.previous !== null && event.previous !== event.leader && `, before by ${event.previous}`,
+        event.previous !== null && event.previous !== event.leader && `, previously by ${event.previous}`,
         event.unavailable_ms !== null && [", ", h("b", null, span(event.unavailable_ms)), " without a leader"]];
     case "broker":
-      return [h("b", null, `broker ${event.broker}`), { down: " was lost", up: " is connected again", draining: " hands over what it leads",
-        decommissioning: " is being emptied", active: " takes part again", removed: " was taken out of the cluster" }[event.state]];
+      return [h("b", null, `broker ${event.broker}`), { down: " was lost", up: " is connected again", draining: " is draining",
+        decommissioning: " is being decommissioned", active: " is active again", removed: " was removed from the cluster" }[event.state]];
     default:
       return [h("b", null, event.operation), event.broker !== null && ` of broker ${event.broker}`, ` ${event.state === "running" ? "began" : event.state}`];
   }
@@ -47,14 +47,14 @@ function heading(events, racks) {
   tell("down", "was lost", "were lost");
   tell("up", "came back", "came back");
   tell("draining", "was drained", "were drained");
-  tell("decommissioning", "is being emptied", "are being emptied");
-  tell("active", "takes part again", "take part again");
+  tell("decommissioning", "is being decommissioned", "are being decommissioned");
+  tell("active", "is active again", "are active again");
   tell("removed", "was removed", "were removed");
   if (parts.length > 0) return parts.join("; ");
   const elected = events.filter((one) => one.kind === "elected");
   if (elected.length === 0) return "an operation";
   if (elected.every((one) => one.reason === "startup")) return "partitions came up";
-  if (elected.every((one) => one.reason === "transfer")) return "leaderships were handed over";
+  if (elected.every((one) => one.reason === "transfer")) return "leadership was transferred";
   return "leaders were elected";
 }
 
@@ -64,8 +64,8 @@ function summary(elected) {
   if (moved === 0) return "No partition changed its leader.";
   const text = `${many(moved, "leader")} elected`;
   if (spans.length === 0) return `${text}.`;
-  return [`${text}; without a leader for `, h("b", null, span(spans[Math.floor((spans.length - 1) / 2)])), " in the middle, ",
-    h("b", { class: "worst" }, span(spans.at(-1))), " at worst."];
+  return [`${text}; without a leader for `, h("b", null, span(spans[Math.floor((spans.length - 1) / 2)])), " (median), ",
+    h("b", { class: "worst" }, span(spans.at(-1))), " (maximum)."];
 }
 
 function rows(events, context) {
@@ -99,7 +99,7 @@ export function render(data, context) {
   const all = incidents(data.events);
   return [
     h("h1", null, "Timeline"),
-    all.length === 0 && h("p", { class: "quiet" }, "Nothing has happened since these brokers started."),
+    all.length === 0 && h("p", { class: "quiet" }, "No events since these brokers started."),
     all.map((events, at) => {
       const elected = events.filter((one) => one.kind === "elected");
       const text = heading(events, racks);
@@ -109,6 +109,6 @@ export function render(data, context) {
           h("span", { class: "quiet" }, summary(elected))),
         rows(events, context));
     }),
-    h("p", { class: "quiet" }, "Each broker remembers what it saw since it started. “Unavailable” is from when the leader before was last heard of to the first entry committed after it, at most."),
+    h("p", { class: "quiet" }, "Each broker reports events since its last start. “Unavailable” is an upper bound, measured from the last contact with the old leader to the first commit by the new leader."),
   ];
 }

@@ -50,9 +50,9 @@ export function settings(entries, name) {
   const changed = entries.filter((one) => one.changed);
   const row = (one) => h("tr", { key: one.key, class: one.changed ? "changed" : "" },
     h("th", { scope: "row" }, h("code", null, one.key)), h("td", { "data-label": "value" }, h("code", null, one.value), one.changed && h("span", { class: "badge" }, "set")),
-    h("td", { "data-label": "what it does", class: "quiet" }, one.documentation));
+    h("td", { "data-label": "description", class: "quiet" }, one.documentation));
   return h("details", { class: "section", key: "settings" },
-    h("summary", null, h("h2", null, "Configuration"), h("span", { class: "quiet" }, changed.length === 0 ? `nothing is set for ${name}` : `${many(changed.length, "key")} set`)),
+    h("summary", null, h("h2", null, "Configuration"), h("span", { class: "quiet" }, changed.length === 0 ? `no overrides for ${name}` : `${many(changed.length, "key")} set`)),
     h("table", { class: "stack" }, h("tbody", null, changed.map(row), entries.filter((one) => !one.changed).map(row))));
 }
 
@@ -64,10 +64,10 @@ export function render(data, context) {
       h("div", null, h("dt", null, isCompacted(data) ? "offsets" : "records"), h("dd", null, count(data.records))),
       h("div", null, h("dt", null, "records / s"), h("dd", null, rate(data.rate))),
       h("div", null, h("dt", null, "id"), h("dd", { class: "id" }, data.id))),
-    chart("Records a second", data.rate_chart, rate, data.sample_ms),
+    chart("Records per second", data.rate_chart, rate, data.sample_ms),
     matrix(data, context),
     h("section", null, h("h2", null, "Groups"),
-      data.groups.length === 0 ? h("p", { class: "quiet" }, "No group has committed an offset here, as far as was sampled.")
+      data.groups.length === 0 ? h("p", { class: "quiet" }, "No sampled group has committed offsets for this topic.")
         : h("ul", { class: "plain" }, data.groups.map((one) => h("li", { key: one.group }, h("a", { href: context.href("groups", one.group) }, one.group), " ", lag(one.lag, one.lag_ms))))),
     browser(data, context),
     data.write && form(data, context),

@@ -1,4 +1,4 @@
-// All topics: how fast they grow, and who is worst behind.
+// All topics: how fast they grow, and who is highest lag.
 
 import { spark } from "./chart.js";
 import { h } from "./dom.js";
@@ -28,17 +28,17 @@ export function render(data, context) {
       h("label", { class: "check" }, h("input", { type: "checkbox", key: "internal", keep: true, checked: context.query.get("internal") === "true",
         onchange: (event) => context.set({ internal: event.target.checked }) }), " internal topics"),
       filter(context, "topics")),
-    data.topics.length < data.found && h("p", { class: "quiet" }, `${count(data.topics.length)} of ${many(data.found, "topic")} are shown; the filter finds the others.`),
-    data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There is no topic yet: `timberline topic create NAME`." : "No topic has such a name.")
+    data.topics.length < data.found && h("p", { class: "quiet" }, `${count(data.topics.length)} of ${many(data.found, "topic")} are shown; use the filter to find others.`),
+    data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There is no topic yet: `timberline topic create NAME`." : "No topics match the filter.")
       : h("table", { class: "stack" },
-        h("thead", null, h("tr", null, ["topic", "partitions", "records", "records / s", "last minutes", "groups", "worst behind"].map((name) => h("th", { scope: "col" }, name)))),
+        h("thead", null, h("tr", null, ["topic", "partitions", "records", "records / s", "last minutes", "groups", "highest lag"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.topics.map((topic) => h("tr", { key: topic.name, class: topic.internal ? "quiet" : "" },
           h("th", { scope: "row" }, h("a", { href: context.href("topics", topic.name) }, topic.name), trouble(topic)),
           cell("partitions", `${count(topic.partitions)} × ${count(topic.replication_factor)}`),
           cell("records", count(topic.records)),
           cell("records / s", rate(topic.rate)),
-          cell("last minutes", spark(topic.rate_chart, `records a second of ${topic.name}`)),
+          cell("last minutes", spark(topic.rate_chart, `records per second of ${topic.name}`)),
           cell("groups", count(topic.groups)),
-          cell("worst behind", topic.worst === null ? "–" : [h("a", { href: context.href("groups", topic.worst.group) }, topic.worst.group), " ", lag(topic.worst.lag, topic.worst.lag_ms)]))))),
+          cell("highest lag", topic.worst === null ? "–" : [h("a", { href: context.href("groups", topic.worst.group) }, topic.worst.group), " ", lag(topic.worst.lag, topic.worst.lag_ms)]))))),
   ];
 }

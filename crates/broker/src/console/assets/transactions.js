@@ -13,17 +13,17 @@ export function render(data, context) {
   const cell = (label, ...content) => h("td", { "data-label": label }, content);
   return [
     h("h1", null, "Transactions"),
-    h("div", { class: "strip" }, filter(context, "by how ids begin")),
+    h("div", { class: "strip" }, filter(context, "by ID prefix")),
     data.errors.map((error) => h("p", { class: "notice warn" }, `Some transactions are missing: ${error}`)),
-    data.transactions.length < data.found && h("p", { class: "quiet" }, `The ${count(data.transactions.length)} oldest of ${many(data.found, "transaction")}; the filter finds the others.`),
+    data.transactions.length < data.found && h("p", { class: "quiet" }, `The ${count(data.transactions.length)} oldest of ${many(data.found, "transaction")}; use the filter to find others.`),
     data.transactions.length === 0 ? h("p", { class: "quiet" }, "No transaction is open.")
       : h("table", { class: "stack" },
-        h("thead", null, h("tr", null, ["transactional id", "state", "for", "aborted after", "writes to", "coordinator"].map((name) => h("th", { scope: "col" }, name)))),
+        h("thead", null, h("tr", null, ["transactional ID", "state", "for", "timeout", "writes to", "coordinator"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.transactions.map((one) => h("tr", { key: one.id },
           h("th", { scope: "row" }, one.id),
           cell("state", h("span", { class: one.phase === "open" ? "badge quiet" : "badge warn" }, one.phase)),
           cell("for", age(one.age_ms)),
-          cell("aborted after", span(one.timeout_ms)),
+          cell("timeout", span(one.timeout_ms)),
           cell("writes to", one.topics.map((written) => h("div", null, h("a", { href: context.href("topics", written.topic) }, written.topic), ` ${ranges(written.partitions)}`))),
           cell("coordinator", h("a", { href: context.href("brokers", String(one.coordinator)) }, `broker ${one.coordinator}`)))))),
   ];
