@@ -1,4 +1,4 @@
-# An example: what wakes somebody and what waits. Put your own receivers.
+# Example routing by severity. Replace the receivers with your own.
 route:
   receiver: morning
   group_by: [cluster, alertname]
@@ -11,14 +11,14 @@ route:
       group_wait: 0s
       repeat_interval: 1h
 inhibit_rules:
-  # Who knows that partitions can't be used need not be told what follows from it.
+  # Suppress alerts that are consequences of unavailable partitions.
   - source_matchers: ['alertname=~"TimberlineLeaderless|TimberlineNoController|TimberlineUnderQuorum"']
     target_matchers: ['alertname=~"TimberlineUnderReplicated|TimberlineRackNotSurvivable|TimberlineRequestErrors|TimberlineProduceP99|TimberlineCanaryFails"']
     equal: [cluster]
   - source_matchers: ['alertname=~"TimberlineBrokerDown|TimberlineBrokerMissing"']
     target_matchers: ['alertname=~"TimberlineUnderReplicated|TimberlineRackNotSurvivable"']
     equal: [cluster]
-  # A group that is far behind is also one that falls behind.
+  # Send only one lag alert per group.
   - source_matchers: ['alertname="TimberlineLagSeconds"']
     target_matchers: ['alertname="TimberlineLagGrowing"']
     equal: [cluster, group]

@@ -1,11 +1,11 @@
-# The same three brokers with TLS, users and rights (docs/security.md):
+# Adds TLS, authentication and ACLs to docker-compose.yml (docs/security.md):
 #
 #   docker compose -f deploy/compose/docker-compose.yml -f deploy/compose/docker-compose.secure.yml up -d
 #   docker compose … exec broker1 /timberline user create alice
 #
-# Certificates are made by services of their own, once; the CA's key is in a volume that no broker has. Inside the containers `timberline` is
+# Separate services generate the certificates once. No broker mounts the CA key. Inside the containers, `timberline` authenticates as
 # the administrator. Clients on the host need the CA: docker compose … cp broker1:/certificates/ca.pem .
-# Probes stay plain; Prometheus and the console come by HTTPS on the same port. Prometheus logs in by its certificate.
+# Probes use plain HTTP; Prometheus and the console use HTTPS on the same port. Prometheus authenticates with a certificate.
 
 x-secure: &secure
   TIMBERLINE_TLS__CERTIFICATE_FILE: /certificates/broker.pem
@@ -67,7 +67,7 @@ services:
     volumes: ["certificates:/certificates:ro"]
 
   prometheus:
-    # Its key belongs to the brokers' user and is for nobody else, and its data belongs to the user of its image.
+    # Prometheus needs files of two owners: its private key belongs to the broker user, and its data to the image's user.
     user: "0:0"
     depends_on:
       prometheus-certificate: {condition: service_completed_successfully}

@@ -1,14 +1,13 @@
-# Three brokers in three racks, and Prometheus beside them; Grafana with `--profile grafana`.
+# Three brokers in three racks, with Prometheus. Add `--profile grafana` for Grafana.
 #
 #   docker build -t timberline:local -f deploy/docker/Dockerfile .
 #   docker compose -f deploy/compose/docker-compose.yml up -d        (docker-compose 1.29 takes it, too)
 #   docker compose -f deploy/compose/docker-compose.yml exec broker1 /timberline cluster racks
 #
-# Inside the network brokers are called broker1 to broker3. To reach them from the host as well, either let the host know
-# these names (`127.0.0.1 broker1 broker2 broker3` in /etc/hosts: ports are the same on both sides), or set
-# TIMBERLINE_HOST to an address of the host that containers reach, too; clients are told that one then. Kafka's clients need neither: they
-# have a listener for the network (broker1:9092 and so on) and one for the host (localhost:9092 to 9094). There is no TLS: whoever reaches the
-# ports may do anything.
+# Brokers advertise the names broker1 to broker3. For gRPC clients on the host, add `127.0.0.1 broker1 broker2 broker3` to
+# /etc/hosts, or set TIMBERLINE_HOST to a host address that containers can also reach. Kafka clients need neither step: they use
+# broker1:9092 inside the network and localhost:9092 to 9094 on the host.
+# TLS and authentication are disabled, so any client that reaches the ports has full access.
 
 x-broker: &broker
   image: ${TIMBERLINE_IMAGE:-timberline:local}
@@ -19,7 +18,7 @@ x-broker: &broker
   security_opt: ["no-new-privileges:true"]
   networks: [timberline]
   restart: unless-stopped
-  # A broker hands over what it leads before it ends.
+  # Allow time to transfer leadership before exiting.
   stop_grace_period: 90s
   healthcheck:
     test: ["CMD", "/timberline", "probe", "readyz", "--http", "127.0.0.1:7073"]

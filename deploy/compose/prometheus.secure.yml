@@ -1,4 +1,4 @@
-# Prometheus of the Compose file with TLS and logins: it shows its certificate, whose name is in access.metrics_users of the brokers.
+# Prometheus configuration for the secure Compose cluster. The certificate's common name is listed in access.metrics_users.
 global:
   scrape_interval: 2s
   evaluation_interval: 2s

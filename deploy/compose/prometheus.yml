@@ -1,4 +1,4 @@
-# Prometheus of the Compose file: its three brokers, every two seconds.
+# Scrapes the three Compose brokers every two seconds.
 global:
   scrape_interval: 2s
   evaluation_interval: 2s

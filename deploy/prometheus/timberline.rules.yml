@@ -1,9 +1,9 @@
-# Alerts of a Timberline cluster. README.md beside this file says how they are loaded and tested.
+# Timberline alerts. deploy/README.md explains how to load and test them.
 #
-# `severity: critical` wakes somebody: records can't be written or read, or one more failure would bring that about.
-# `severity: warning` waits for the morning. Every alert has a page, which `runbook_url` names.
+# `severity: critical` needs immediate action: data is unavailable, or would be after one more failure.
+# `severity: warning` can wait for working hours. `runbook_url` links each alert to its runbook page.
 #
-# Each cluster is judged by itself: give its targets a label `cluster` where one Prometheus watches several.
+# If one Prometheus monitors several clusters, give the targets a `cluster` label.
 # The job must be called `timberline`.
 groups:
   - name: timberline-availability
@@ -16,8 +16,8 @@ groups:
         annotations:
           summary: '{{ $value }} partitions have no leader'
           description: >-
-            {{ $value }} partitions of cluster "{{ $labels.cluster }}" have had no leader for 30 s: nobody can write to them or
-            read from them. An election takes less than a second, so most of their replicas can't be reached.
+            {{ $value }} partitions in cluster "{{ $labels.cluster }}" have had no leader for 30 s and cannot be read or written.
+            A majority of their replicas is unavailable.
           runbook_url: docs/runbook/Leaderless.md
 
       - alert: TimberlineNoController
@@ -26,10 +26,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No broker leads the metadata
+          summary: 'The cluster has no controller'
           description: >-
-            No reachable broker of cluster "{{ $labels.cluster }}" has led the metadata for 30 s. Partitions that have a majority go on;
-            topics can't be changed, and brokers report themselves not ready.
+            No reachable broker in cluster "{{ $labels.cluster }}" has been the controller for 30 s. Partitions with a leader and
+            a majority stay available, but topics cannot be changed and readiness probes fail.
           runbook_url: docs/runbook/NoController.md
 
       - alert: TimberlineUnderQuorum
@@ -38,10 +38,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} partitions have no majority in sync'
+          summary: '{{ $value }} partitions have no in-sync majority'
           description: >-
-            {{ $value }} partitions of cluster "{{ $labels.cluster }}" have had a leader but no majority in sync for a minute: what is
-            written to them waits.
+            {{ $value }} partitions in cluster "{{ $labels.cluster }}" have had a leader but no in-sync majority for one minute.
+            Writes to them are blocked.
           runbook_url: docs/runbook/UnderQuorum.md
 
       - alert: TimberlineNotWritable
@@ -50,10 +50,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} refuses writes after a failed sync'
+          summary: '{{ $labels.instance }} rejects writes after a failed sync'
           description: >-
-            The disk of {{ $labels.instance }} failed to make data durable. This broker leads nothing and takes no writes until it is
-            restarted, and it must not be before its disk was looked at.
+            A disk sync failed on {{ $labels.instance }}. The broker leads no partitions and rejects writes until restarted. Check
+            the disk before restarting.
           runbook_url: docs/runbook/NotWritable.md
 
       - alert: TimberlineBrokerDown
@@ -62,14 +62,14 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} does not answer'
+          summary: '{{ $labels.instance }} is not responding'
           description: >-
-            {{ $labels.instance }} has not answered a scrape for a minute. Others lead what it led. Until it is back, the partitions
-            that it holds bear one failure less.
+            Scrapes of {{ $labels.instance }} have failed for one minute. If the broker is down, its partitions have reduced
+            redundancy.
           runbook_url: docs/runbook/BrokerDown.md
 
       - alert: TimberlineBrokerMissing
-        # A broker whose pod or host is gone is often no target any more, and a target that does not answer is told above.
+        # A broker whose pod or host is gone often has no target. TimberlineBrokerDown covers targets that are down.
         expr: >-
           max by (cluster) (timberline_cluster_brokers) - max by (cluster) (timberline_cluster_brokers_live) > 0
           unless on (cluster) up{job="timberline"} == 0
@@ -77,11 +77,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} brokers are gone'
+          summary: '{{ $value }} brokers are missing'
           description: >-
-            {{ $value }} of the brokers that are registered in cluster "{{ $labels.cluster }}" have been connected to no other broker for
-            two minutes, and Prometheus does not look for them. Others lead what they led; the partitions that they hold bear one
-            failure less.
+            {{ $value }} registered brokers in cluster "{{ $labels.cluster }}" have been disconnected for two minutes and are not
+            Prometheus targets. Their partitions have reduced redundancy.
           runbook_url: docs/runbook/BrokerMissing.md
 
       - alert: TimberlineNoTargets
@@ -90,9 +89,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Prometheus watches no broker
+          summary: 'Prometheus has no Timberline targets'
           description: >-
-            There has been no target with job="timberline" for five minutes, so no other alert of Timberline can fire.
+            No target has had job="timberline" for five minutes, so no other Timberline alert can fire.
           runbook_url: docs/runbook/NoTargets.md
 
       - alert: TimberlineElectionStorm
@@ -101,10 +100,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Leaders have been lost again and again for ten minutes
+          summary: 'Unplanned leader elections have recurred for ten minutes'
           description: >-
-            In every two minutes of the last ten, some partition of cluster "{{ $labels.cluster }}" lost its leader without anybody's
-            wish. One broker's death causes elections for a second, not for ten minutes.
+            Partitions in cluster "{{ $labels.cluster }}" have lost leaders at least every two minutes for ten minutes. Check for
+            a restarting or stalled broker, or packet loss.
           runbook_url: docs/runbook/ElectionStorm.md
 
   - name: timberline-redundancy
@@ -115,10 +114,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} partitions miss a replica'
+          summary: '{{ $value }} partitions are under-replicated'
           description: >-
-            {{ $value }} partitions of cluster "{{ $labels.cluster }}" have had a replica that is not in sync for five minutes. All of
-            them can be written and read.
+            {{ $value }} partitions in cluster "{{ $labels.cluster }}" have had an out-of-sync replica for five minutes. They
+            remain readable and writable.
           runbook_url: docs/runbook/UnderReplicated.md
 
       - alert: TimberlineRackNotSurvivable
@@ -127,10 +126,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The loss of one rack would stop partitions
+          summary: 'A rack failure would make partitions unavailable'
           description: >-
-            For five minutes there has been a rack in cluster "{{ $labels.cluster }}" whose loss would leave some partition, or the
-            metadata, without a majority.
+            For five minutes, a partition or the metadata in cluster "{{ $labels.cluster }}" has depended on a single rack for its
+            majority.
           runbook_url: docs/runbook/RackNotSurvivable.md
 
       - alert: TimberlineClockOff
@@ -141,21 +140,21 @@ groups:
         annotations:
           summary: 'The clock of {{ $labels.instance }} is wrong'
           description: >-
-            The clock of {{ $labels.instance }} has been more than five seconds off the other brokers' for two minutes. The cluster does not
-            go by it.
+            The clock of {{ $labels.instance }} has differed from cluster time by more than five seconds for two minutes. Check
+            time synchronization on the host.
           runbook_url: docs/runbook/ClockOff.md
 
-      # Certificates that live for days are renewed late, and by themselves.
+      # The lifetime fraction avoids alerts for short-lived certificates that renew automatically.
       - alert: TimberlineCertificateExpires
         expr: timberline_certificate_remaining_seconds < clamp_max(timberline_certificate_lifetime_seconds / 5, 14 * 86400)
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} expires soon, or has expired'
+          summary: 'The certificate of {{ $labels.instance }} expires soon or has expired'
           description: >-
-            The certificate of {{ $labels.instance }} has less than 14 days and less than a fifth of its lifetime left. When it has expired,
-            clients and other brokers can't connect any more.
+            The certificate of {{ $labels.instance }} has less than 14 days and less than a fifth of its lifetime left. After
+            expiry, new TLS connections fail.
           runbook_url: docs/runbook/CertificateExpires.md
 
       - alert: TimberlineDamaged
@@ -164,10 +163,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} replicas on {{ $labels.instance }} lack records'
+          summary: '{{ $value }} replicas on {{ $labels.instance }} are damaged'
           description: >-
-            {{ $value }} replicas on {{ $labels.instance }} have had damaged or missing records for ten minutes. They get them from other
-            replicas within seconds: so there is none that has them, or none that can be reached.
+            {{ $value }} replicas on {{ $labels.instance }} have had corrupt or missing records for ten minutes. No reachable
+            replica has supplied an intact copy.
           runbook_url: docs/runbook/Damaged.md
 
   - name: timberline-disks
@@ -178,10 +177,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'The disk of {{ $labels.instance }} is full within four hours'
+          summary: 'The disk of {{ $labels.instance }} will be full within four hours'
           description: >-
-            If the last hour goes on, the file system with the data of {{ $labels.instance }} has no free space in four hours. Writes
-            are refused then, with STORAGE_FULL.
+            At the growth rate of the last hour, the data file system of {{ $labels.instance }} will be full within four hours.
+            Writes will then fail with STORAGE_FULL.
           runbook_url: docs/runbook/DiskFillsSoon.md
 
       - alert: TimberlineSlowSync
@@ -192,10 +191,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'The disk of {{ $labels.instance }} syncs slowly'
+          summary: 'Disk syncs on {{ $labels.instance }} are slow'
           description: >-
-            One in a hundred syncs of the journal of {{ $labels.instance }} has taken more than 60 ms for ten minutes
-            (now {{ $value | humanizeDuration }}). Every acknowledgement waits for such a sync on a majority.
+            The p99 journal sync time on {{ $labels.instance }} has exceeded 60 ms for ten minutes (now
+            {{ $value | humanizeDuration }}). Every acknowledgement waits for a sync on a majority of replicas.
           runbook_url: docs/runbook/SlowSync.md
 
       - alert: TimberlineCompactionStuck
@@ -205,7 +204,8 @@ groups:
           severity: warning
         annotations:
           summary: 'Compaction on {{ $labels.instance }} has completed no pass for an hour'
-          description: '{{ $value }} replicas wait for it. They grow, and their tombstones stay.'
+          description: >-
+            {{ $value }} replicas are waiting for compaction. Their logs keep growing and tombstones are not removed.
           runbook_url: docs/runbook/CompactionStuck.md
 
   - name: timberline-service
@@ -218,14 +218,13 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Produce takes {{ $value | humanizeDuration }} (p99)'
+          summary: 'Produce latency is {{ $value | humanizeDuration }} (p99)'
           description: >-
-            One in a hundred batches to cluster "{{ $labels.cluster }}" has waited more than 100 ms for its acknowledgement for five
-            minutes.
+            The p99 produce latency in cluster "{{ $labels.cluster }}" has exceeded 100 ms for five minutes.
           runbook_url: docs/runbook/ProduceP99.md
 
       - alert: TimberlineRequestErrors
-        # What is the caller's own mistake (INVALID_ARGUMENT, NOT_FOUND, a fenced member …) is no error of the cluster.
+        # Client errors (INVALID_ARGUMENT, NOT_FOUND, a fenced member …) are excluded.
         expr: >-
           sum by (cluster) (rate(timberline_request_duration_seconds_count{code=~"UNAVAILABLE|RESOURCE_EXHAUSTED|DEADLINE_EXCEEDED|INTERNAL|UNKNOWN|DATA_LOSS"}[5m]))
           / sum by (cluster) (rate(timberline_request_duration_seconds_count[5m])) > 0.01
@@ -233,24 +232,22 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value | humanizePercentage }} of requests fail'
+          summary: '{{ $value | humanizePercentage }} of requests are failing'
           description: >-
-            More than one in a hundred requests to cluster "{{ $labels.cluster }}" has failed for five minutes, by no fault of the
-            caller. Clients of ours try again by themselves.
+            More than 1% of requests to cluster "{{ $labels.cluster }}" have failed with server errors for five minutes.
           runbook_url: docs/runbook/RequestErrors.md
 
       - alert: TimberlineCanaryFails
-        # There are such series only where canary.enabled is set.
+        # These series exist only if canary.enabled is set.
         expr: max by (cluster, broker) (increase(timberline_canary_unavailable_seconds_total[5m])) > 10
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: 'A canary could not use broker {{ $labels.broker }}''s partition'
+          summary: 'Canary requests to broker {{ $labels.broker }} are failing'
           description: >-
-            For {{ $value | humanizeDuration }} of the last five minutes a broker of cluster "{{ $labels.cluster }}" that behaves as a
-            client could not write to, or read from, the canary partition of broker {{ $labels.broker }}. An election takes less than a
-            second.
+            The canary partition of broker {{ $labels.broker }} in cluster "{{ $labels.cluster }}" could not be written or read
+            for {{ $value | humanizeDuration }} of the last five minutes.
           runbook_url: docs/runbook/CanaryFails.md
 
   - name: timberline-groups
@@ -261,13 +258,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind'
+          summary: 'Group {{ $labels.group }} is lagging by {{ $value | humanizeDuration }}'
           description: >-
-            The oldest record that group "{{ $labels.group }}" has not committed has been older than five minutes for five minutes.
+            The lag of group "{{ $labels.group }}", measured as the age of its oldest uncommitted record, has stayed above 300 s
+            for five minutes.
           runbook_url: docs/runbook/LagSeconds.md
 
       - alert: TimberlineLagGrowing
-        # Who is seconds behind and swings there is well: only lag that also has an age counts.
+        # The age condition ignores normal fluctuations of a few seconds.
         expr: >-
           delta(sum by (cluster, group) (timberline_group_lag_records)[5m:1m]) > 0
           and max by (cluster, group) (timberline_group_lag_seconds) > 30
@@ -275,10 +273,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Group {{ $labels.group }} falls behind'
+          summary: 'The lag of group {{ $labels.group }} is growing'
           description: >-
-            Group "{{ $labels.group }}" has got further behind for fifteen minutes: by {{ $value | humanize }} records in the last
-            five.
+            The lag of group "{{ $labels.group }}" has grown for 15 minutes, by {{ $value | humanize }} records in the last five.
           runbook_url: docs/runbook/LagGrowing.md
 
       - alert: TimberlineGroupsDamaged
@@ -287,10 +284,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} consumer groups stand still'
+          summary: '{{ $value }} consumer groups need repair'
           description: >-
-            The log of {{ $value }} consumer groups of cluster "{{ $labels.cluster }}" has had records that can't be read for two minutes.
-            Their members get no partitions until somebody repairs them.
+            {{ $value }} consumer groups in cluster "{{ $labels.cluster }}" have had unreadable records in the group log for two
+            minutes. Their members receive no partitions until the groups are repaired.
           runbook_url: docs/runbook/GroupsDamaged.md
 
       - alert: TimberlineLongTransaction
@@ -301,6 +298,6 @@ groups:
         annotations:
           summary: 'A transaction has been open for {{ $value | humanizeDuration }}'
           description: >-
-            Readers of committed records in cluster "{{ $labels.cluster }}" wait for a transaction that has been open for more than ten
-            minutes.
+            A transaction in cluster "{{ $labels.cluster }}" has been open for more than ten minutes and is blocking
+            read_committed consumers.
           runbook_url: docs/runbook/LongTransaction.md

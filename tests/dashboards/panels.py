@@ -23,13 +23,13 @@ SOURCE = {"type": "prometheus", "uid": "timberline-prometheus"}
 BUILT_IN = {"$__rate_interval": "6s"}
 # Under load, with a group that is behind and a leader that was killed, these are more than zero.
 MORE_THAN_ZERO = {
-    "Brokers that answer", "Leaders by rack", "Leaders by broker", "Records", "Bytes", "Requests", "Produce", "Commit, p99 by leader",
-    "Sync of the journal, p99", "Elections", "Unavailable, longest", "Partitions", "Records kept", "Bytes on all replicas",
-    "Records written, by topic", "Records written, by partition", "End of the log", "Leader's term", "Bytes by broker",
-    "Groups", "Members", "Behind, by age of the first record not committed", "Behind, records", "By partition: age", "By partition: records",
-    "Groups behind, records", "Elections won", "Leaders that changed", "Messages between brokers", "Messages dropped", "Sync, p99",
-    "Syncs", "Free space", "Logs", "Segments", "Batches, records", "Requests, p99", "Connections", "CPU", "Memory", "Descriptors", "Threads",
-    "Runs since", "Version", "Can write", "Brokers that it sees",
+    "Brokers up", "Leaders by rack", "Leaders by broker", "Records", "Bytes", "Requests", "Produce", "Commit, p99 by leader",
+    "Journal sync, p99", "Elections", "Longest partition outage", "Partitions", "Records retained", "Bytes on all replicas",
+    "Records written, by topic", "Records written, by partition", "High watermark", "Leader epoch", "Bytes by broker",
+    "Groups", "Members", "Lag, age of oldest uncommitted record", "Lag, records", "Lag by partition, time", "Lag by partition, records",
+    "Consumer lag, records", "Elections won", "Leader changes", "Messages between brokers", "Messages dropped", "Sync, p99",
+    "Syncs", "Free space", "Log size", "Segments", "Records per batch", "Requests, p99", "Connections", "CPU", "Memory", "File descriptors", "Threads",
+    "Uptime", "Version", "Writable", "Connected brokers",
 }
 
 

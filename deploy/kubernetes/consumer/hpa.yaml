@@ -1,5 +1,5 @@
-# Consumers scaled by how far they are behind, with Kubernetes' own means; needs prometheus-adapter.yaml.
-# More members than the topic has partitions would have nothing to do: maxReplicas is that number.
+# Scales consumers by lag with a HorizontalPodAutoscaler. Requires prometheus-adapter.yaml.
+# Set maxReplicas to the partition count, because additional consumers would be idle.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
@@ -14,12 +14,12 @@ spec:
         metric:
           name: timberline_group_lag_seconds
           selector: {matchLabels: {group: billing}}
-        # A member for each 30 s that the group is behind.
+        # One consumer per 30 s of lag.
         target: {type: AverageValue, averageValue: "30"}
   behavior:
     scaleUp:
       policies: [{type: Percent, value: 100, periodSeconds: 30}]
-    # Each change moves partitions: go down slowly.
+    # Scale down slowly, because each change causes a rebalance.
     scaleDown:
       stabilizationWindowSeconds: 600
       policies: [{type: Pods, value: 1, periodSeconds: 120}]

@@ -1,4 +1,4 @@
-# The same with KEDA, which asks Prometheus itself. It replaces hpa.yaml: one of them for a Deployment, not both.
+# Scales consumers by lag with KEDA, which queries Prometheus directly. Use either this file or hpa.yaml.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -7,9 +7,9 @@ spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: billing}
   pollingInterval: 15
   minReplicaCount: 1
-  # As many as the topic has partitions.
+  # Set this to the partition count.
   maxReplicaCount: 12
-  # Without an answer from Prometheus it stays as it is. `behavior` needs KEDA 2.17; an older one scales to `replicas` then.
+  # Keep the current size if Prometheus is unavailable. KEDA before 2.17 lacks `behavior` and scales to `replicas` instead.
   fallback: {failureThreshold: 4, replicas: 4, behavior: currentReplicas}
   advanced:
     horizontalPodAutoscalerConfig:
@@ -19,11 +19,11 @@ spec:
           policies: [{type: Pods, value: 1, periodSeconds: 120}]
   triggers:
     - type: prometheus
-      # A member for each 30 s that the group is behind.
+      # One consumer per 30 s of lag.
       metricType: AverageValue
       metadata:
         serverAddress: http://prometheus.monitoring.svc:9090
         query: max(timberline_group_lag_seconds{group="billing"})
         threshold: "30"
-        # An empty answer is no lag of zero.
+        # Do not treat an empty result as zero lag.
         ignoreNullValues: "false"

@@ -1,4 +1,4 @@
-# What hpa.yaml or keda.yaml scales: the example `billing` of timberline-worker, built with the feature `s3`, in an image of yours.
+# The Deployment that hpa.yaml or keda.yaml scales. Supply an image of timberline-worker's `billing` example, built with the `s3` feature.
 # It has no `replicas`, which the autoscaler sets, and no volume that outlives a pod: a partition's state comes from its snapshot.
 apiVersion: apps/v1
 kind: Deployment
@@ -11,7 +11,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: billing}
     spec:
-      # For the last checkpoint after SIGTERM. A pod that is killed before its end loses only work, which another one repeats.
+      # Allow time for a final checkpoint after SIGTERM. If the pod is killed first, another pod repeats the work.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532}
       containers:

@@ -5,5 +5,5 @@ type: application
 version: 0.1.0
 appVersion: "0.1.0"
 # The zone comes from a label that Kubernetes copies from the node to the pod: KEP-4742, on by default from 1.35.
-# Below, set rack.label to a label that you put on the pods yourself, and allow the version with rack.anyVersion.
+# On older versions, set rack.anyVersion, label the pods yourself and name that label in rack.label.
 kubeVersion: ">=1.31.0-0"

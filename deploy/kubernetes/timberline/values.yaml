@@ -1,59 +1,59 @@
-# Brokers. Three or more, as many in each zone.
+# Number of brokers. Use at least three, with the same number in each zone.
 replicas: 3
 
-# How many of the first brokers found the cluster: 1, 3 or 5, and not more than there are. Never changed afterwards.
+# Number of brokers that bootstrap the cluster: 1, 3 or 5, at most `replicas`. Never change it after installation.
 seeds: 3
 
 image:
   repository: timberline
-  # Empty: the chart's appVersion.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 rack:
-  # The pod's label that says in which rack it stands. Kubernetes copies this one from the node (1.35 and later).
+  # Pod label that holds the rack name. Kubernetes 1.35 and later copy the default label from the node.
   label: topology.kubernetes.io/zone
-  # The node's label by which pods are spread: no rack has two more than another.
+  # Node label used to spread pods. Rack sizes differ by at most one.
   topologyKey: topology.kubernetes.io/zone
-  # Install on a Kubernetes below 1.35, where nobody sets that label unless you do. A broker without it does not start.
+  # Allow Kubernetes before 1.35. You must then set the pod label yourself; a broker cannot start without it.
   anyVersion: false
 
 storage:
   size: 100Gi
-  # Empty: the cluster's default class. It must bind volumes where the pod is (WaitForFirstConsumer).
+  # Empty selects the default storage class. The class must use WaitForFirstConsumer binding.
   storageClass: ""
 
-# The name that alerts and dashboards have for this cluster. Empty: the release's name.
+# Cluster name in alerts and dashboards. Defaults to the release name.
 clusterName: ""
-# The domain of the cluster's DNS.
+# DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
 
-# TLS, and a login for everybody (docs/security.md). Inside the pods `timberline` is the administrator:
+# Require TLS and authentication (docs/security.md). Inside the pods, `timberline` authenticates as the administrator:
 #   kubectl exec log-timberline-1 -- /timberline user create alice
-# For a release that runs, go there step by step with `config`, as that page says.
+# To secure a running release, apply the steps in docs/security.md through `config`.
 security:
   enabled: false
-  # A Secret with ca.pem, broker.pem, broker.key, admin.pem and admin.key. Empty: the chart makes RELEASE-timberline-certificates, and keeps it.
-  # For that Helm must see the cluster. `helm template`, Argo CD and Flux's kustomize don't: make the Secret yourself, once, before the first start.
+  # Secret with ca.pem, broker.pem, broker.key, admin.pem and admin.key. If empty, the chart generates RELEASE-timberline-certificates once.
+  # That requires cluster access. With `helm template`, Argo CD or Flux's kustomize, create the Secret before the first start.
   # For a release `log` in the namespace `logs`:
   #   timberline generate certificates --ca ca --output certificates --client admin,prometheus \
   #     --host '*.log-timberline-brokers.logs.svc.cluster.local,log-timberline.logs.svc,log-timberline.logs.svc.cluster.local,localhost,127.0.0.1'
   #   kubectl -n logs create secret generic log-timberline-certificates --from-file=certificates
-  # and name it as monitoring.secret, too.
+  # Also set monitoring.secret to the name of this Secret.
   secret: ""
-  # More names by which brokers are reached, for their certificate.
+  # Additional host names for the broker certificate.
   hosts: []
 
-# More keys of the broker's configuration, as TIMBERLINE_SECTION__KEY would have them: {"log.retention_time": "3d"}.
+# Additional broker settings, passed as TIMBERLINE_SECTION__KEY variables. Example: {"log.retention_time": "3d"}.
 config: {}
 
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 4Gi}
 
-# How long a stopping broker may wait until everything else keeps a majority without it (`broker can-stop`), before it is
-# told to stop. The grace period holds this wait and the drain.
+# Maximum wait before shutdown for all partitions to have an in-sync majority without the broker (`broker can-stop`).
+# terminationGracePeriodSeconds must cover this wait plus drainTimeout.
 rollGate:
   wait: 60s
 terminationGracePeriodSeconds: 90
@@ -64,22 +64,22 @@ minReadySeconds: 10
 podDisruptionBudget:
   enabled: true
 
-# A service for clients with the brokers that are ready. They follow leaders by the brokers' own names.
+# Bootstrap Service that selects ready brokers. Clients then connect to leaders by their individual DNS names.
 service:
   type: ClusterIP
 
-# Objects of the Prometheus operator; its definitions must be installed.
+# Prometheus Operator resources. The operator's CRDs must be installed.
 monitoring:
   enabled: false
-  # A Secret with ca.pem, prometheus.pem and prometheus.key, by which Prometheus logs in where `security` is enabled. Empty: the one that the chart
-  # made, if it has them.
+  # Secret with ca.pem, prometheus.pem and prometheus.key, which authenticates Prometheus when `security` is enabled.
+  # Defaults to the chart's generated Secret, if it contains these files.
   secret: ""
   interval: 15s
-  # Also a series for each replica, for the dashboards of topics and groups.
+  # Also scrape per-replica series, which the topic and group dashboards need.
   detailed: true
-  # Labels that your Prometheus selects by.
+  # Labels that match your Prometheus selectors.
   labels: {}
-  # The alerts, as a PrometheusRule.
+  # Install the alerts as a PrometheusRule.
   rules: true
 
 podAnnotations: {}

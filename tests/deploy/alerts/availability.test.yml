@@ -30,10 +30,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: 2 partitions have no leader
+              summary: '2 partitions have no leader'
               description: >-
-                2 partitions of cluster "c" have had no leader for 30 s: nobody can write to them or
-                read from them. An election takes less than a second, so most of their replicas can't be reached.
+                2 partitions in cluster "c" have had no leader for 30 s and cannot be read or written. A majority of their
+                replicas is unavailable.
               runbook_url: docs/runbook/Leaderless.md
   - name: an election that takes long, again and again, is over each time
     interval: 10s

@@ -29,10 +29,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: timberline, cluster: c, instance: b1}
             exp_annotations:
-              summary: The disk of b1 is full within four hours
+              summary: 'The disk of b1 will be full within four hours'
               description: >-
-                If the last hour goes on, the file system with the data of b1 has no free space in four hours. Writes
-                are refused then, with STORAGE_FULL.
+                At the growth rate of the last hour, the data file system of b1 will be full within four hours. Writes will then
+                fail with STORAGE_FULL.
               runbook_url: docs/runbook/DiskFillsSoon.md
   - name: a load of five minutes, and retention that gives back what comes
     interval: 1m
@@ -132,6 +132,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: b1}
             exp_annotations:
-              summary: Compaction on b1 has completed no pass for an hour
-              description: 1 replicas wait for it. They grow, and their tombstones stay.
+              summary: 'Compaction on b1 has completed no pass for an hour'
+              description: >-
+                1 replicas are waiting for compaction. Their logs keep growing and tombstones are not removed.
               runbook_url: docs/runbook/CompactionStuck.md

@@ -29,9 +29,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, group: billing, cluster: c}
             exp_annotations:
-              summary: Group billing is 6m 0s behind
+              summary: 'Group billing is lagging by 6m 0s'
               description: >-
-                The oldest record that group "billing" has not committed has been older than five minutes for five minutes.
+                The lag of group "billing", measured as the age of its oldest uncommitted record, has stayed above 300 s for five
+                minutes.
               runbook_url: docs/runbook/LagSeconds.md
   - name: the coordinator moves and the group goes on being late
     interval: 30s
@@ -106,10 +107,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: 2 consumer groups stand still
+              summary: '2 consumer groups need repair'
               description: >-
-                The log of 2 consumer groups of cluster "c" has had records that can't be read for two minutes.
-                Their members get no partitions until somebody repairs them.
+                2 consumer groups in cluster "c" have had unreadable records in the group log for two minutes. Their members
+                receive no partitions until the groups are repaired.
               runbook_url: docs/runbook/GroupsDamaged.md
 
   # ── LongTransaction: above 600 for 1 m ──
@@ -137,8 +138,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: A transaction has been open for 15m 0s
+              summary: 'A transaction has been open for 15m 0s'
               description: >-
-                Readers of committed records in cluster "c" wait for a transaction that has been open for more than ten
-                minutes.
+                A transaction in cluster "c" has been open for more than ten minutes and is blocking read_committed consumers.
               runbook_url: docs/runbook/LongTransaction.md

@@ -24,10 +24,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
-              summary: 5 partitions miss a replica
+              summary: '5 partitions are under-replicated'
               description: >-
-                5 partitions of cluster "c" have had a replica that is not in sync for five minutes. All of
-                them can be written and read.
+                5 partitions in cluster "c" have had an out-of-sync replica for five minutes. They remain readable and writable.
               runbook_url: docs/runbook/UnderReplicated.md
   - name: a broker restarts and catches up within five minutes
     interval: 30s

@@ -89,10 +89,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: bad}
             exp_annotations:
-              summary: 2% of requests fail
+              summary: '2% of requests are failing'
               description: >-
-                More than one in a hundred requests to cluster "bad" has failed for five minutes, by no fault of the
-                caller. Clients of ours try again by themselves.
+                More than 1% of requests to cluster "bad" have failed with server errors for five minutes.
               runbook_url: docs/runbook/RequestErrors.md
   - name: a leader dies, and one request in ten fails for half a minute
     interval: 30s

@@ -90,7 +90,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{/* What the schema can't see: values that do not go together. */}}
 {{- define "timberline.check" -}}
 {{- if gt (int .Values.seeds) (int .Values.replicas) -}}
-{{- fail (printf "seeds (%d) are the first of the replicas (%d): there can't be more" (int .Values.seeds) (int .Values.replicas)) -}}
+{{- fail (printf "seeds (%d) cannot exceed replicas (%d)" (int .Values.seeds) (int .Values.replicas)) -}}
 {{- end -}}
 {{- $needed := add (include "timberline.seconds" .Values.rollGate.wait | int) (include "timberline.seconds" .Values.drainTimeout | int) 5 -}}
 {{- if gt (int $needed) (int .Values.terminationGracePeriodSeconds) -}}
