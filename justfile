@@ -1,17 +1,17 @@
-# The everyday commands. `just` lists them; each is one line that also works without `just`.
+# Common commands. `just` lists them. Each command also works without `just`.
 
 _default:
     @just --list
 
-# Builds everything, debug.
+# Builds all targets in debug mode.
 build:
     cargo build --workspace --all-targets
 
-# The README's test command.
+# Runs the workspace's tests.
 test:
     cargo test --workspace --locked
 
-# Tests of one crate, for instance `just test-one storage`.
+# Tests one crate, for example `just test-one storage`.
 test-one CRATE *ARGS:
     cargo test -p timberline-{{CRATE}} {{ARGS}}
 
@@ -25,71 +25,71 @@ fmt:
 deny:
     cargo deny check
 
-# The crates' documentation, as strict as in CI.
+# Builds the API documentation and fails on warnings, as CI does.
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
 
-# Three brokers, a real file, two kills in the middle, all of it back.
+# Sends a file through three brokers, kills a broker twice, and verifies the data.
 demo:
     cargo run --bin timberline -- demo
 
-# A broker on loopback.
+# Runs a broker on loopback.
 server *ARGS:
     cargo run --release --bin timberline -- server {{ARGS}}
 
-# A failure rehearsed under load, for instance `just drill leader-kill --times 20`.
+# Injects a failure under load, for example `just drill leader-kill --times 20`.
 drill KIND *ARGS:
     cargo run --release --bin timberline -- drill {{KIND}} {{ARGS}}
 
-# What clusters must bear, at length: a GiB through kills, pauses and drains, growing and shrinking, 2 GiB rebuilt twice.
+# Runs long failure tests: 1 GiB during kills, pauses and drains; cluster resizing; two 2 GiB rebuilds.
 chaos:
     CHAOS_BYTES=1073741824 cargo test --release --locked -p timberline-cli --test product -- --nocapture a_file_comes_back
     cargo run --release --bin timberline -- drill resize --times 6 --partitions 12 --rate 1500
     cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 256MiB --rate 10MB
     cargo run --release --bin timberline -- drill rebuild --size 2GiB --trimmed 0 --rate 10MB --by new-broker
 
-# What clusters must bear while topics change and files are damaged, at length: about 40 minutes.
+# Runs long drills with topic changes and file corruption (about 40 minutes).
 strikes:
     cargo run --release --bin timberline -- drill metadata --times 200
     cargo run --release --bin timberline -- drill damage --times 300 --size 1GiB
     cargo run --release --bin timberline -- drill damage --times 100 --brokers 1
 
-# What a year of ordinary use leaves behind in a cluster: about an hour.
+# Runs the soak test, which checks for leaks over a simulated year of use (about an hour).
 weeks DAYS="365":
     cargo run --release --bin timberline -- drill weeks --days {{DAYS}}
 
-# A live stream into a database while members and brokers are killed: each record exactly once.
+# Checks exactly-once delivery to a database while consumers and brokers are killed.
 churn MIB="1024":
     cargo build --release --bin timberline
     cargo build --release -p timberline-client --example sink_sqlite
     bash tests/churn/run {{MIB}}
 
-# Flink, Kafka Streams, Spark and Connect while brokers and workers are killed, for instance `just engines flink s3`.
+# Tests Flink, Kafka Streams, Spark and Connect while brokers and workers are killed, for example `just engines flink s3`.
 engines *ARGS:
     cargo build --bin timberline
     bash tests/engines/run {{ARGS}}
 
-# One of the programs behind docs/benchmarks.md, for instance `just bench disk_sync`.
+# Runs a benchmark binary, for example `just bench disk_sync`.
 bench NAME *ARGS:
     cargo run --release -p timberline-benches --bin {{NAME}} -- {{ARGS}}
 
-# Crash points on the fault disk, by number of seeds; each planted bug must be found.
+# Runs the crash tests on a simulated disk with SEEDS seeds. Every injected bug must be detected.
 crash SEEDS="2000":
     CRASH_SEEDS={{SEEDS}} cargo test --release --locked -p timberline-tests --test crash -- --nocapture
 
-# Brokers, disks and network under one seed, by number of seeds, on both cores.
+# Runs the deterministic cluster simulation with SEEDS seeds.
 sim SEEDS="2000":
     SIM_SEEDS={{SEEDS}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture seeds
 
-# One history of the simulator, with its trace.
+# Simulates one seed and prints its trace.
 sim-seed SEED:
     SIM_SEED={{SEED}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture seeds
 
-# Planted mistakes, each of which the simulator must find; by name also the rare ones.
+# Checks that the simulator detects injected bugs. Rarely triggered bugs run only when named.
 sim-bugs BUG="":
     SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture planted
 
-# Rewrites the golden fixtures of the on-disk format: only together with docs/storage-format.md.
+# Regenerates the on-disk format fixtures. Update docs/storage-format.md in the same change.
 fixtures:
     UPDATE_FIXTURES=1 cargo test -p timberline-storage --test format
 
@@ -97,10 +97,10 @@ fixtures:
 docs:
     UPDATE_DOCS=1 cargo test -p timberline-tests --test docs
 
-# What must hold before a change goes in.
+# Runs the checks that a change must pass before merging.
 ci:
     bash .ci/run
 
-# Writes the code that the .proto files become.
+# Generates Rust code from the .proto files.
 proto:
     cargo run --manifest-path crates/proto/generate/Cargo.toml

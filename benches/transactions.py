@@ -1,9 +1,9 @@
-"""transactions.py latency BOOTSTRAP: from a commit until it is answered, and until a reader of committed records has the records;
-one acknowledged write beside it.
+"""transactions.py latency BOOTSTRAP: measures the time from a commit request to its response, and to delivery at a read_committed
+consumer. One acknowledged write is measured for comparison.
 
 transactions.py throughput BOOTSTRAP: four producers that commit every 100 ms, and the same without transactions.
 
-With librdkafka. The topic `written` is there, with 10 partitions. benches/kafka_transactions runs it.
+Uses librdkafka, and requires the topic `written` with 10 partitions. Called by benches/kafka_transactions.
 """
 
 import sys

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Other people's programs for tests: they are installed below TARGET, or the test is skipped. Read from the repository's root, with HERE set.
+# Installs third-party test dependencies in TARGET, or skips the test. Source this file from the repository root, with HERE set.
 
 readonly TARGET=${CARGO_TARGET_DIR:-$PWD/target}
 

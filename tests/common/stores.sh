@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# An S3 store (MinIO) and a small HDFS on loopback. Whoever reads this has read packages.sh, and has `within`, a directory WORK and
-# free ports from BASE on.
+# Runs an S3 store (MinIO) and a small HDFS on loopback. Source packages.sh first. Requires the function `within`, the directory WORK and
+# free ports starting at BASE.
 
 need_s3() {
     local home=$TARGET/common/minio said

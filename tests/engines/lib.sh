@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# What `run` and `by-hand` have in common: workers, a writer of numbers, and the comparison of outputs. Read from the repository's root
-# with ENGINE, PART and NAME set; topics begin with NAME. ENGINE/lib.sh adds:
+# Shared by `run` and `by-hand`: manages workers, produces numbers and compares outputs. Source this file from the repository root
+# with ENGINE, PART and NAME set. NAME is the topic prefix. ENGINE/lib.sh defines:
 #
-#   needs PART       installs              start WORKER     starts one, also again
-#   begin            starts all            reached          the highest number that has come through
-#   check            ends the writing, and compares each output with what was written
+#   needs PART       installs dependencies     start WORKER     starts or restarts a worker
+#   begin            starts all workers        reached          prints the highest number processed
+#   check            stops the producer and checks each output against the input
 
 readonly HERE=$PWD/tests/engines
 # shellcheck source=tests/common/packages.sh

@@ -1,6 +1,6 @@
-"""aio.py write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: numbers as records, with aiokafka.
+"""aio.py write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with aiokafka.
 
-It reads until nothing came for five seconds.
+`read` stops after five seconds without records.
 
 aio.py transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
 """

@@ -1,4 +1,4 @@
-"""Prints a base for a cluster's ports that nobody listens on."""
+"""Prints the first port of an unused port range for a cluster."""
 
 import random
 import socket

@@ -1,5 +1,5 @@
-// kafkajs.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: numbers as records, with kafkajs.
-// It reads until nothing came for fifteen seconds: a rebalance takes up to eight, of which a member waits five for a fetch that it has begun.
+// kafkajs.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with kafkajs.
+// `read` stops after 15 s without records, because a rebalance takes up to 8 s, including 5 s for an outstanding fetch.
 // kafkajs.mjs transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
 import kafkajs from "kafkajs";
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# kcat.sh write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: numbers as records, with kcat. It reads until nothing came for five seconds.
+# kcat.sh write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with kcat.
+# `read` stops after five seconds without records.
 set -euo pipefail
 case $1 in
     write)

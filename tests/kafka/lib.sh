@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What tests/kafka and tests/engines have in common: a cluster of three, brokers that go away, and counting.
-# Read from the repository's root, with TIMBERLINE set.
+# Shared by tests/kafka and tests/engines: starts three brokers, injects broker failures and counts records.
+# Source this file from the repository root, with TIMBERLINE set.
 
 readonly PAUSE_S=5              # how long a paused broker does not answer
 

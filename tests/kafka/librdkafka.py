@@ -1,6 +1,6 @@
-"""librdkafka.py write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: numbers as records, with librdkafka.
+"""librdkafka.py write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with librdkafka.
 
-It reads until nothing came for five seconds, by the new protocol of groups.
+`read` uses the KIP-848 group protocol, and stops after five seconds without records.
 
 librdkafka.py transact BOOTSTRAP TOPIC FROM TO: the same numbers in transactions, some of which are aborted first.
 

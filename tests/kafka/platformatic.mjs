@@ -1,5 +1,5 @@
-// platformatic.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: numbers as records, with @platformatic/kafka.
-// It reads until nothing came for five seconds.
+// platformatic.mjs write BOOTSTRAP TOPIC FROM TO | read BOOTSTRAP TOPIC GROUP: produces or consumes numbers with @platformatic/kafka.
+// `read` stops after five seconds without records.
 import { Consumer, Producer, stringDeserializers, stringSerializers } from "@platformatic/kafka";
 
 const [does, bootstrap, topic, third, last] = process.argv.slice(2);

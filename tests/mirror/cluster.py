@@ -1,4 +1,4 @@
-"""cluster.py make ADDRESS | fill ADDRESS MEGABYTES | compare THERE HERE: a Kafka cluster with odd things in it, and whether its copy is the same."""
+"""cluster.py make ADDRESS | fill ADDRESS MEGABYTES | compare THERE HERE: fills a Kafka cluster with edge cases, and verifies its copy."""
 
 import random
 import sys

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# A root of its own with the packages in it, in a mount namespace that `run` made. Sourced by scripts that are called with: KIND WORK
+# Creates an isolated root file system with the packages, in the mount namespace of `run`. Sourced by scripts that take: KIND WORK
 readonly KIND=$1 WORK=$2
 readonly ROOT=$WORK/$KIND/root
 fail() {

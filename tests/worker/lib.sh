@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What `run` and `measure` have in common: brokers on loopback, and the end of all that they started.
+# Shared by `run` and `measure`: starts brokers on loopback and cleans up the started processes.
 
 readonly HERE=$PWD/tests/worker
 # shellcheck source=tests/common/packages.sh

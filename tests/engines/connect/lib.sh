@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Kafka Connect, distributed: Debezium reads the changes of one PostgreSQL exactly once, and a JDBC sink writes them into another one.
-# Each transaction there inserts numbers, and adds them to the sums by their last digit.
+# Runs distributed Kafka Connect: Debezium captures changes from PostgreSQL exactly once, and a JDBC sink writes them to a second database.
+# Each source transaction inserts numbers and updates their sums, grouped by last digit.
 
 declare -rA DATABASES=([source]=$((BASE + 4)) [sink]=$((BASE + 5)))
 readonly EARLY=1000             # numbers that are there before Debezium, which has them from its snapshot

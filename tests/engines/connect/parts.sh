@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What happens to Kafka Connect.
+# Failure scenarios for Kafka Connect.
 
 part_postgres() {
     local worker

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# What happens to Flink. The two stores also differ in how the sink names its transactions, and so in how it finds those to abort.
+# Failure scenarios for Flink. `s3` and `hdfs` use different transaction naming strategies, which determine how the sink finds the
+# transactions to abort.
 
 part_s3() {
     start_flink s3

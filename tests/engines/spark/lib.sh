@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Spark Structured Streaming: a driver with the queries of Spark.java, and what their outputs must be.
+# Runs a Spark Structured Streaming driver with the queries in Spark.java, and checks their outputs.
 
 readonly BLOCK=500              # as in Spark.java
 readonly EARLY=6000             # numbers that are there before the time at which one query begins; more than may be late

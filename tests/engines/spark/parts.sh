@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What happens to Spark: three times its driver is killed together with a broker, and goes on from the checkpoints in the store.
+# Failure scenarios for Spark: the driver and a broker are killed together three times, and the driver resumes from its checkpoints.
 
 part_s3() { through_failures s3; }
 part_hdfs() { through_failures hdfs; }

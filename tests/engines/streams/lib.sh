@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Kafka Streams: instances of Streams.java, each with a state directory of its own, and what their outputs must be.
+# Runs Kafka Streams instances (Streams.java), each with its own state directory, and checks their outputs.
 
 readonly WINDOW=500             # as in Streams.java
 ORIGIN=$(date +%s)000

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What happens to Kafka Streams. An instance with a new name has an empty state directory, as on another machine.
+# Failure scenarios for Kafka Streams. An instance with a new name has an empty state directory, as on a new host.
 
 part_exactly_once() { through_failures 9; }
 part_at_least_once() {

@@ -1,6 +1,6 @@
-"""consoles.py JAVA…: what consoles ask a cluster, by Consoles.java that JAVA… starts, and whether `timberline` says the same.
+"""consoles.py JAVA…: sends the admin requests that Kafka consoles use, and compares the responses with `timberline` output.
 
-It needs TIMBERLINE with the program's path, TIMBERLINE_BOOTSTRAP and KAFKA with the brokers' addresses for Kafka's clients.
+JAVA… is the command that starts Consoles.java. Requires TIMBERLINE (the binary), TIMBERLINE_BOOTSTRAP and KAFKA (the Kafka listeners).
 """
 
 import base64

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What consoles such as Kafka UI, AKHQ and Redpanda Console ask a cluster: they are told the same as `timberline` says.
+# Checks that the admin requests of consoles such as Kafka UI, AKHQ and Redpanda Console return the same data as `timberline`.
 
 consoles() {
     local java=(java -Xmx256m -cp "$HOMES/consoles/lib/*:$HOMES/consoles/classes")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# MirrorMaker 2 copies a topic and a group's place in it from another cluster, at least once: a record may come again after a kill.
+# MirrorMaker 2 copies a topic and a group's offsets from another cluster. Delivery is at least once, so a kill may cause duplicates.
 
 mirrormaker() {
     local home=$WORK/mirrormaker old pid again java=(java -Xmx300m -cp "$HOMES/mirrormaker/lib/*:$HOMES/mirrormaker/classes")

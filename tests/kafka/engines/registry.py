@@ -1,6 +1,6 @@
 """registry.py write BOOTSTRAP REGISTRY FROM TO | read BOOTSTRAP REGISTRY: numbers as Avro records in the topic `avro`.
 
-The schema gets another field every 200 records. It reads until nothing came for five seconds.
+The schema gains a field every 200 records. `read` stops after five seconds without records.
 """
 
 import json

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Apicurio Registry, whose only store are topics: librdkafka's clients write and read Avro with its schemas, which get a new version now and
-# then. The leader of its topic is killed meanwhile; then it is killed itself, and knows all schemas again from its compacted topic.
+# Tests Apicurio Registry with topics as its only storage. librdkafka clients produce and consume Avro with evolving schemas while the
+# leader of the registry's topic is killed. The registry is then killed and must restore all schemas from its compacted topic.
 
 registry() {
     local pid python=$HOMES/registry/bin/python url=http://127.0.0.1:$ENGINE_PORT/apis/ccompat/v7

@@ -1,6 +1,6 @@
 """upgrade.py BOOTSTRAP TOPIC GROUP STRATEGY: members are replaced one by one, from the classic protocol to the newer one and back.
 
-Numbers are written meanwhile. What members read is printed; who has which partitions goes to standard error.
+Numbers are produced throughout. Consumed records go to standard output, and partition assignments to standard error.
 """
 
 import sys

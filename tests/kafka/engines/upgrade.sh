@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A group changes its protocol while it reads: librdkafka's members are replaced one by one.
+# Migrates an active consumer group to another group protocol by replacing its librdkafka members one at a time.
 
 upgrade() {
     local strategy topic
