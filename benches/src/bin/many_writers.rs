@@ -28,8 +28,8 @@ fn main() -> anyhow::Result<()> {
         "1,000 writers, one 1 KiB append in flight each",
         "appends/s",
         3,
-        ("all to one partition", || run(1)),
-        ("each to its own", || run(WRITERS)),
+        ("one shared partition", || run(1)),
+        ("one partition per writer", || run(WRITERS)),
     )?;
     Ok(())
 }

@@ -86,7 +86,7 @@ impl Broker {
         })?);
         let own_host = OwnHost::find(&config).await?;
         if let Some(host) = own_host.ip() {
-            tracing::info!(%host, "the address by which this host reaches the seeds is told to others");
+            tracing::info!(%host, "advertising the local address that routes to the seeds");
         }
         let descriptors = Descriptors::of_process();
         let tls = certificate::load(&config, own_host)?;

@@ -78,13 +78,14 @@ pub(crate) async fn keep_reading(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>)
         let reader = Arc::clone(&tls);
         match tokio::task::spawn_blocking(move || reader.reload()).await {
             Ok(Ok(true)) => {
-                tracing::info!("new certificates are used");
+                tracing::info!("reloaded the TLS files; the new certificates are used from now on");
                 warnings.set(WarningSubject::CertificateFiles, None);
             }
             Ok(Ok(false)) => {}
             Ok(Err(error)) => {
-                let text =
-                    format!("the new certificates can't be used; those before still are: {error}");
+                let text = format!(
+                    "the new certificates cannot be used; the previous ones stay in effect: {error}"
+                );
                 warnings.set(WarningSubject::CertificateFiles, Some(text));
             }
             Err(_) => return,

@@ -16,11 +16,11 @@ const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
 pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
     let Some(memory) = memory_limit() else { return };
     for (key, value) in config.fit_into(memory) {
-        tracing::info!(key, %value, memory = %ByteSize(memory), "lowered, to fit into the memory of this container");
+        tracing::info!(key, %value, memory = %ByteSize(memory), "lowered a setting to fit into the memory of this container");
     }
     let text = (memory < MEMORY_MIN).then(|| {
         let (memory, least) = (ByteSize(memory), ByteSize(MEMORY_MIN));
-        format!("this container has less memory than a broker is made for, {memory} instead of {least}: under load it may be killed")
+        format!("this container has less memory than a broker needs, {memory} instead of {least}: the broker may be killed under load")
     });
     warnings.set(WarningSubject::Memory, text);
 }
@@ -52,7 +52,7 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
 
 /// Warns while work for the blocking pool waits for a thread. Its jobs also make the pool start one when there is room again.
 pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
-    const SHORT: &str = "retention and reads from the disk wait for a thread; look at the limit of pids (TasksMax=, ulimit -u)";
+    const SHORT: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {
         let job = tokio::task::spawn_blocking(|| ());
         tokio::time::sleep(LOOK_FOR_THREADS_EVERY).await;

@@ -37,7 +37,7 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
     let mode = session.config().access.mode;
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         return match session.must_log_in() {
-            true => Err(session.refuse_login("log in first")),
+            true => Err(session.refuse_login("authentication is required")),
             false => {
                 session.note_caller();
                 Ok(())
@@ -53,7 +53,7 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
         (Some((user, password)), _) => session.log_in(&user, &password, must).await,
         (None, Some(token)) => session.log_in_by_token(token, must).await.map(drop),
         _ => Err(session.refuse_login(
-            "`authorization` is `Basic` with user and password, or `Bearer` with a token",
+            "`authorization` must be `Basic` with user and password, or `Bearer` with a token",
         )),
     };
     match must {

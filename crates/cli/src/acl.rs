@@ -10,17 +10,9 @@ use crate::output::{columns, print};
 
 /// What users may do. Where `access.mode` is `enforce`, nothing is allowed that no rule allows.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline acl add alice read topic:orders group:billing
-  timberline acl add alice read,write 'topic:logs-*'      every topic that begins with logs-
-  timberline acl add '*' describe 'topic:*'               everybody, every topic
-  timberline acl add bob write topic:audit --deny         whatever else allows it
-  timberline acl explain alice write topic:orders
-  timberline acl remove alice read topic:orders
-
-A resource is topic:NAME, group:NAME, transactional-id:NAME or cluster. Operations: read, write, create, delete, alter,
-describe, describe-configs, alter-configs, idempotent-write, all. Who may read, write, delete or alter may describe.")]
+#[command(
+    after_help = "Examples:\n  timberline acl add alice read topic:orders group:billing\n  timberline acl add alice read,write 'topic:logs-*'      every topic that begins with logs-\n  timberline acl add '*' describe 'topic:*'               all users, all topics\n  timberline acl add bob write topic:audit --deny         overrides any allow ACL\n  timberline acl explain alice write topic:orders\n  timberline acl remove alice read topic:orders\n\nA resource is topic:NAME, group:NAME, transactional-id:NAME or cluster. Operations: read, write, create, delete, alter,\ndescribe, describe-configs, alter-configs, idempotent-write, all. Read, write, delete and alter each imply describe."
+)]
 pub(crate) struct AclArgs {
     #[command(subcommand)]
     command: AclCommand,
@@ -130,7 +122,7 @@ fn parse_resource(text: &str) -> Result<Named, String> {
     let stem = name.strip_suffix('*').filter(|stem| !stem.is_empty());
     if stem.unwrap_or(name).contains('*') && name != "*" {
         return Err(
-            "`*` stands at the end only: for all names that begin with what is before it"
+            "`*` is allowed only at the end, where it matches all names with that prefix"
                 .to_owned(),
         );
     }
@@ -232,8 +224,8 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<(), Failure> {
                     missing.operation.as_str(),
                     named(missing)
                 );
-                return Err(Failure::failed(format!("there is no such rule: {what}"))
-                    .next("See them with `timberline acl list`."));
+                return Err(Failure::failed(format!("no such ACL: {what}"))
+                    .next("List ACLs with `timberline acl list`."));
             }
             (&[], &acls)
         }

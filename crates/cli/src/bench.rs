@@ -127,11 +127,9 @@ struct ProduceArgs {
 ///
 /// The latency is how long each batch was waited for.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline bench consume load --records 4000000
-  timberline bench consume load -o json           all that is there now
-  timberline bench consume load --group readers   as members of a group, which begins where it stands")]
+#[command(
+    after_help = "Examples:\n  timberline bench consume load --records 4000000\n  timberline bench consume load -o json           all existing records\n  timberline bench consume load --group readers   from the group's committed offsets"
+)]
 struct ConsumeArgs {
     #[command(flatten)]
     common: Common,
@@ -257,7 +255,7 @@ async fn until_left(
 async fn run_end_to_end(args: EndToEndArgs) -> Result<(), Failure> {
     if args.size < SIZE_MIN {
         return Err(Failure::usage(format!(
-            "--size {} is less than {SIZE_MIN} bytes: each value carries its number and due time",
+            "--size {} is less than {SIZE_MIN} bytes: each value must hold a sequence number and its scheduled send time",
             args.size
         )));
     }
@@ -306,7 +304,10 @@ fn show(format: Format, latency: &str, report: &BenchReport) -> Result<(), Failu
         return Ok(());
     }
     if let Some(error) = &report.first_error {
-        let what = format!("{} records done, {} not", report.records, report.errors);
+        let what = format!(
+            "{} records succeeded, {} failed",
+            report.records, report.errors
+        );
         return Err(Failure::from(error.clone()).while_doing(&what));
     }
     Err(Failure::failed(format!("{} records failed", report.errors))

@@ -17,15 +17,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Take brokers out of service and back.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-A planned stop:
-  timberline broker can-stop 2 && timberline broker drain 2 --wait
-  …restart it…
-  timberline broker undrain 2
-
-For good:
-  timberline broker decommission 2 --wait          move its replicas to others
-  timberline broker decommission 2 --remove        then take it out of the cluster, and stop it")]
+#[command(
+    after_help = "Planned restart:\n  timberline broker can-stop 2 && timberline broker drain 2 --wait\n  …restart the broker…\n  timberline broker undrain 2\n\nPermanent removal:\n  timberline broker decommission 2 --wait          move its replicas to other brokers\n  timberline broker decommission 2 --remove        remove the broker; then stop it"
+)]
 pub(crate) struct BrokerArgs {
     #[command(subcommand)]
     command: BrokerCommand,
@@ -140,10 +134,10 @@ impl Waiting {
         while self.wait && operation.state == OperationState::Running {
             if begun.elapsed() > self.wait_timeout {
                 return Err(Failure::timed_out(format!(
-                    "{} of {} are done after {:?}; it goes on",
+                    "{} of {} are done after {:?}; the operation is still running",
                     operation.done, operation.total, self.wait_timeout
                 ))
-                .next("See it with `timberline broker operations`."));
+                .next("Check its progress with `timberline broker operations`."));
             }
             tokio::time::sleep(LOOK_EVERY).await;
             operation = admin.operation(&operation.operation_id).await?;
@@ -209,7 +203,7 @@ pub(crate) async fn show_operation(
 ) -> Result<(), Failure> {
     let Some(begun) = begun else {
         return print(output, &json!({"operation": null}), || {
-            "it can be done; nothing was changed\n".to_owned()
+            "validation succeeded; nothing was changed\n".to_owned()
         });
     };
     let operation = waiting.wait(admin, begun).await?;
@@ -299,7 +293,7 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         "without broker {} there is no majority in sync for {what}",
         args.broker
     ))
-    .next("Wait until all brokers are there and in sync: `timberline cluster brokers`, `timberline partition list --troubled`."))
+    .next("Wait until all brokers are online and in sync: `timberline cluster brokers`, `timberline partition list --unhealthy`."))
 }
 
 async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
@@ -308,7 +302,10 @@ async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
         admin.remove_broker(args.broker).await?;
         let value = json!({"id": args.broker, "removed": true});
         return print(args.common.output, &value, || {
-            format!("broker {} is out of the cluster; stop it\n", args.broker)
+            format!(
+                "broker {} was removed from the cluster; stop its process\n",
+                args.broker
+            )
         });
     }
     let begun = admin.decommission_broker(args.broker, args.dry_run).await?;

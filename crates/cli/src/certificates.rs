@@ -119,7 +119,9 @@ impl Wanted<'_> {
         let mut names: Vec<&str> = self.clients.iter().map(String::as_str).collect();
         for name in &names {
             if [CA, BROKER].contains(name) || name.is_empty() || name.contains(['/', '\\']) {
-                return Err(Failure::usage(format!("`{name}` is no name for a client")));
+                return Err(Failure::usage(format!(
+                    "`{name}` is not a valid client name"
+                )));
             }
         }
         let for_brokers = match (names.is_empty(), self.hosts.is_empty()) {
@@ -171,7 +173,10 @@ impl Wanted<'_> {
             return Ok(());
         }
         if theirs.exists() && self.existing != Existing::Replaced {
-            let why = format!("{} is another CA; nothing was written", theirs.display());
+            let why = format!(
+                "{} belongs to a different CA; nothing was written",
+                theirs.display()
+            );
             return Err(failed(why).next("Choose another --output, or replace it with --force."));
         }
         let written = fs::write(&theirs, read(&mine)?);
@@ -194,18 +199,18 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
     let mut said = String::new();
     let names = wanted.names()?;
     if let Some(host) = wanted.hosts.iter().find(|host| !is_host(host)) {
-        let why = format!("`{host}` is no name or address of a host; a port does not belong to it");
+        let why = format!("`{host}` is not a valid host name or address; do not include a port");
         return Err(Failure::usage(why));
     }
     let refused = |name: &&&str| wanted.has(name) && wanted.existing != Existing::Replaced;
     if let Some(name) = names.iter().find(refused) {
         let what = dir.join(name);
         return Err(failed(format!(
-            "{}.key is there; nothing was written",
+            "{}.key already exists; nothing was written",
             what.display()
         ))
         .next(
-            "Choose another directory, or replace the certificates with --force; the CA stays.",
+            "Choose another directory, or replace the certificates with --force, which keeps the CA.",
         ));
     }
     wanted.part(&mut said)?;
@@ -216,8 +221,9 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
             "the key of the CA is not in {}; nothing was written",
             of_ca.display()
         );
-        return Err(failed(why)
-            .next("Name the directory that has ca.key with --ca, or choose another --output."));
+        return Err(failed(why).next(
+            "Specify the directory containing ca.key with --ca, or choose another --output.",
+        ));
     }
     let issuer = wanted.issuer(&mut said)?;
     wanted.part(&mut said)?;
@@ -230,7 +236,7 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
         let hosts = if name == BROKER { hosts } else { &[] };
         let mut params = params(name, YEARS);
         let names = CertificateParams::new(hosts)
-            .map_err(|error| Failure::usage(format!("not names or addresses of hosts: {error}")))?;
+            .map_err(|error| Failure::usage(format!("invalid host names or addresses: {error}")))?;
         params.subject_alt_names = names.subject_alt_names;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -100,7 +100,7 @@ pub(crate) fn refuse_what_is_not_built(
     match found {
         None => Ok(()),
         Some(path) => Err(Failure::not_built(format!(
-            "`timberline {}` is not built yet",
+            "`timberline {}` is not implemented",
             path.join(" ")
         ))),
     }

@@ -82,10 +82,10 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
     match sick.first() {
         None => Ok(()),
         Some(broker) => Err(Failure::unhealthy(format!(
-            "broker {} refuses writes until a restart",
+            "broker {} rejects writes until a restart",
             broker.broker.broker_id
         ))
-        .next("Look into its log for the failed sync, check the disk, then restart it.")
+        .next("Find the failed sync in the broker's log, check the disk, then restart the broker.")
         .reason(timberline_client::Reason::StoragePoisoned.as_str())),
     }
 }

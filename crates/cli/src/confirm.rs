@@ -17,12 +17,12 @@ pub(crate) fn confirm(noun: &str, name: &str, what: &str) -> Result<(), Failure>
     }
     match read {
         Ok(0) | Err(_) => Err(Failure::usage(format!(
-            "nobody typed the {noun}; nothing was changed"
+            "the {noun} was not entered; nothing was changed"
         ))
         .next("Run it on a terminal, or with --yes.")),
         Ok(_) if line.trim_end_matches(['\r', '\n']) == name => Ok(()),
         Ok(_) => Err(Failure::failed(format!(
-            "that is not the {noun}; nothing was changed"
+            "the input does not match the {noun}; nothing was changed"
         ))),
     }
 }

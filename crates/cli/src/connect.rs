@@ -87,14 +87,14 @@ impl LoginArgs {
                 match first_line(&text) {
                     "" => {
                         let why = format!("there is no password in {}", file.display());
-                        return Err(Failure::usage(why).next("It belongs into the first line."));
+                        return Err(Failure::usage(why).next("Put the password on the first line."));
                     }
                     password => password.to_owned(),
                 }
             }
             None => variable(PASSWORD).ok_or_else(|| {
                 Failure::usage(format!("there is no password for user {user}"))
-                    .next("Set TIMBERLINE_PASSWORD, or name a file with --password-file.")
+                    .next("Set TIMBERLINE_PASSWORD, or specify --password-file.")
             })?,
         };
         Ok(Some(Login::new(user, password)))
@@ -145,8 +145,8 @@ impl TlsArgs {
                     .map_err(|error| Failure::usage(error.to_string()))
             }
             false if certificate.is_some() => {
-                let why = "a certificate is shown over TLS only";
-                Err(Failure::usage(why).next("Name the brokers' CA with --tls-ca."))
+                let why = "a client certificate requires TLS";
+                Err(Failure::usage(why).next("Specify the brokers' CA with --tls-ca."))
             }
             false => Ok(None),
         }
@@ -230,7 +230,7 @@ impl ClientArgs {
         }
         let _ = writeln!(
             io::stderr(),
-            "waiting: no broker answers at {}",
+            "waiting: no broker responds at {}",
             self.bootstrap
         );
         Ok(connecting.await?)

@@ -48,7 +48,7 @@ pub(crate) struct DemoArgs {
 
 pub(crate) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let program = std::env::current_exe()
-        .map_err(|error| Failure::failed(format!("finding this program: {error}")))?;
+        .map_err(|error| Failure::failed(format!("locating the current executable: {error}")))?;
     let options = DemoOptions {
         file: args.file.unwrap_or_else(|| program.clone()),
         program,
@@ -83,11 +83,7 @@ fn tell(quiet: bool, text: &str) -> Result<(), Failure> {
     print_text(text)
 }
 
-const INTRODUCTION: &str = "\
-Timberline is a replicated log broker: programs append records to partitions, others read them in order.
-It acknowledges a record only when most of its replicas have it on disk. So let's kill brokers in the middle of the work.
-
-";
+const INTRODUCTION: &str = "Timberline is a replicated log broker: producers append records to partitions, consumers read them in order.\nIt acknowledges a record only when a majority of replicas have it on disk. This demo kills brokers under load.\n\n";
 
 fn told(event: &DemoEvent) -> String {
     match event {

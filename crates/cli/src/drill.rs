@@ -33,29 +33,9 @@ use crate::values::{parse_duration, parse_size};
 /// failure is repeated. Then all is read back and compared with what was acknowledged. Exit code 1 when anything is lost,
 /// duplicated or failed.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline drill leader-kill --times 20
-  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json
-  timberline drill leader-kill --times 20 --client 'python3 client.py'
-  timberline drill handoff --times 6
-  timberline drill transfer --times 6 --kill
-  timberline drill roll --times 3 --gap-max 300ms
-  timberline drill roll --times 1 --from ./timberline-old
-  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c
-  timberline drill disk-loss --times 20
-  timberline drill resize --times 4 --partitions 12
-  timberline drill rebuild --size 2GiB --rate 10MB
-  timberline drill force-recover --of cluster
-  timberline drill metadata --times 20
-  timberline drill damage --times 20
-  timberline drill slow-link --mbit 300 --round-trip 30ms
-  timberline drill weeks --days 365
-  timberline drill transactions --times 20
-  timberline drill group-join --consumers 10 --partitions 900
-
-A gap is the longest time between two acknowledgements that one partition saw within a repetition. With R records a second
-over P partitions, gaps below P/R seconds can't be told from none.")]
+#[command(
+    after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill rebuild --size 2GiB --rate 10MB\n  timberline drill force-recover --of cluster\n  timberline drill metadata --times 20\n  timberline drill damage --times 20\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill soak --days 365\n  timberline drill transactions --times 20\n  timberline drill group-join --consumers 10 --partitions 900\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
+)]
 pub(crate) struct DrillArgs {
     #[command(subcommand)]
     command: DrillCommand,
@@ -223,8 +203,9 @@ impl PlaceArgs {
     fn cluster(self, dir: &Path) -> Result<ClusterOptions, Failure> {
         let program = match self.program {
             Some(program) => program,
-            None => std::env::current_exe()
-                .map_err(|error| Failure::failed(format!("finding this program: {error}")))?,
+            None => std::env::current_exe().map_err(|error| {
+                Failure::failed(format!("locating the current executable: {error}"))
+            })?,
         };
         let mut racks = self.racks;
         racks.truncate(self.brokers);
@@ -394,14 +375,14 @@ impl DrillDir {
                 .prefix("timberline-drill-")
                 .tempdir();
             return dir.map(DrillDir::Temporary).map_err(|error| {
-                Failure::failed(format!("making a temporary directory: {error}"))
+                Failure::failed(format!("creating a temporary directory: {error}"))
             });
         };
         let failed = |error: io::Error| Failure::failed(format!("{}: {error}", dir.display()));
         std::fs::create_dir_all(&dir).map_err(failed)?;
         if std::fs::read_dir(&dir).map_err(failed)?.next().is_some() {
             return Err(Failure::usage(format!("{} is not empty", dir.display()))
-                .next("A drill begins with nothing: name another --dir, or leave it out."));
+                .next("A drill needs an empty directory: choose another --dir, or omit it."));
         }
         let dir = std::path::absolute(&dir).map_err(failed)?;
         Ok(DrillDir::Given(dir))
@@ -444,7 +425,7 @@ fn told(kind: DrillKind, event: &DrillEvent) -> String {
             controller,
         } => {
             format!(
-                "{round:>4}  struck {}{}",
+                "{round:>4}  stopped {}{}",
                 listed(brokers),
                 role(*controller)
             )
@@ -481,7 +462,10 @@ fn told(kind: DrillKind, event: &DrillEvent) -> String {
             let RolledBroker { round, broker, .. } = rolled;
             let gate = match rolled.gate_refusals {
                 0 => String::new(),
-                no => format!("after {no} times no in {:.0} ms, ", rolled.gate_waited_ms),
+                no => format!(
+                    "after {no} can-stop rejections in {:.0} ms, ",
+                    rolled.gate_waited_ms
+                ),
             };
             format!(
                 "{round:>4}  restarted {broker}{}: {gate}stopped in {:.0} ms, served after {:.0}, in sync after {:.0}; gap {:.0} (partition {}), any {:.0}, {} failed\n",
@@ -509,7 +493,7 @@ fn told(kind: DrillKind, event: &DrillEvent) -> String {
         } => {
             let what = match kind {
                 DrillKind::DiskLoss => "acknowledged again after",
-                _ => "all led by others after",
+                _ => "failover completed after",
             };
             let led = last_leader.map_or(String::new(), |took| format!(", {what} {:.0}", ms(took)));
             format!(
@@ -534,7 +518,7 @@ fn listed(brokers: &[i32]) -> String {
 
 fn role(controller: bool) -> &'static str {
     match controller {
-        true => " (leads the metadata)",
+        true => " (controller)",
         false => "",
     }
 }
@@ -555,7 +539,7 @@ fn told_of_rebuild(event: &RebuildEvent) -> String {
         ),
         RebuildEvent::Begun { broker, before } => {
             format!(
-                "before: {}\nbroker {broker} builds its replica\n",
+                "before: {}\nbroker {broker} is rebuilding its replica\n",
                 latencies(before)
             )
         }
@@ -564,7 +548,7 @@ fn told_of_rebuild(event: &RebuildEvent) -> String {
             latencies(during),
             took.as_secs_f64()
         ),
-        RebuildEvent::Reading { broker } => format!("reading it back from broker {broker}\n"),
+        RebuildEvent::Reading { broker } => format!("reading the log back from broker {broker}\n"),
         _ => String::new(),
     }
 }

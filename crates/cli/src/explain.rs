@@ -35,7 +35,7 @@ pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
                     "`{name}` is neither a reason code nor a configuration key nor an alert{}",
                     near.unwrap_or_default()
                 ))
-                .next("`timberline explain` lists all."))
+                .next("Run `timberline explain` to list all names."))
             }
         },
     }
@@ -58,7 +58,7 @@ fn explain(name: &str) -> Option<String> {
         let retry = if reason.is_retriable() {
             "yes: the same call may succeed later"
         } else {
-            "no: the same call fails again"
+            "no: the same call will fail again"
         };
         return Some(format!(
             "{reason}\n  {}\n  {}\n\n  gRPC code    {:?}\n  retriable    {retry}\n",
@@ -69,7 +69,7 @@ fn explain(name: &str) -> Option<String> {
     }
     if let Some((name, what, next)) = LOCAL_REASONS.iter().find(|(name, ..)| *name == upper) {
         return Some(format!(
-            "{name}\n  {what}.\n  {next}\n\n  given by     this program, not by a broker\n"
+            "{name}\n  {what}.\n  {next}\n\n  given by     the timberline command, not a broker\n"
         ));
     }
     config::explain(name)

@@ -19,29 +19,29 @@ pub(crate) const TIMED_OUT: u8 = 4;
 pub(crate) const REMOVED: u8 = timberline_workload::REMOVED_EXIT_CODE;
 
 /// What to do where only TLS is taken.
-pub(crate) const USE_TLS: &str = "Name the CA of the brokers with --tls-ca FILE (TIMBERLINE_TLS_CA), or trust those of this system with --tls.";
+pub(crate) const USE_TLS: &str = "Specify the brokers' CA with --tls-ca FILE (TIMBERLINE_TLS_CA), or trust the system CAs with --tls.";
 
 /// Reasons that the client side gives, beside those of brokers ([`Reason`]), for `explain`.
 pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         UNREACHABLE,
-        "no broker answers at the address",
-        "Start one with `timberline server`, or name another with --bootstrap HOST:PORT (TIMBERLINE_BOOTSTRAP).",
+        "no broker responds at the address",
+        "Start a broker with `timberline server`, or specify another address with --bootstrap HOST:PORT (TIMBERLINE_BOOTSTRAP).",
     ),
     (
         TLS_REFUSED,
-        "client and broker can't agree on TLS",
-        "Compare the CA of --tls-ca (TIMBERLINE_TLS_CA), the certificate of --tls-certificate and the host of --bootstrap with those of the brokers, and renew what has expired; see docs/security.md.",
+        "the TLS handshake between client and broker failed",
+        "Check that --tls-ca (TIMBERLINE_TLS_CA), --tls-certificate and the --bootstrap host match the brokers' TLS configuration, and renew any expired certificates; see docs/security.md.",
     ),
     (
         NO_ANSWER,
-        "no answer in the time given; whether a change was made is unknown",
-        "See `timberline cluster info`; then try again, or give it longer with --request-timeout.",
+        "no response before the timeout; the change may or may not have been applied",
+        "See `timberline cluster info`; then try again, or increase --request-timeout.",
     ),
     (
         BAD_INPUT,
-        "the input can't be turned into records",
-        "Correct the input; the message names the line.",
+        "the input cannot be parsed into records",
+        "Correct the input at the line given in the error message.",
     ),
     (
         OUTCOME_UNKNOWN,
@@ -55,33 +55,33 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     ),
     (
         DATA_DIR_DAMAGED,
-        "a part of the data directory without which it can't be opened is damaged",
-        "In a cluster, keep the directory aside and start the broker with an empty --data-dir: the others fill it. `timberline verify log --data-dir DIR` shows what is left in the damaged one; nothing was changed.",
+        "the data directory cannot be opened because an essential file is damaged",
+        "In a cluster, move the directory aside and start the broker with an empty --data-dir to restore it from its peers. `timberline verify log --data-dir DIR` shows the contents of the damaged directory; nothing was changed.",
     ),
     (
         DATA_DIR_UNUSABLE,
-        "the data directory can't be made, read or written",
-        "The message names the file, and what the system says of it: correct that, or choose another --data-dir.",
+        "the data directory cannot be created, read or written",
+        "Correct the file system error shown in the message, or choose another --data-dir.",
     ),
     (
         CONFIG_INVALID,
-        "a key or value of the broker's configuration is wrong",
+        "the broker configuration contains an invalid key or value",
         "See `timberline explain SECTION.KEY`, or docs/configuration.md.",
     ),
     (
         ADDRESS_IN_USE,
-        "somebody listens on the address already",
-        "Stop who listens there, or choose another with --grpc-listen, --kafka-listen, --peer-listen or --http-listen.",
+        "the address is already in use",
+        "Stop the process using that port, or choose another with --grpc-listen, --kafka-listen, --peer-listen or --http-listen.",
     ),
     (
         ADDRESS_UNUSABLE,
-        "this host does not have the address, or the broker may not listen there",
-        "Choose one that `ip address` shows, with --grpc-listen, --http-listen, --kafka-listen and --peer-listen: without IPv4, such as [::1]:7071.",
+        "the address does not belong to this host, or the broker lacks permission to bind it",
+        "Set --grpc-listen, --http-listen, --kafka-listen and --peer-listen to an address that `ip address` shows, such as [::1]:7071 on a host without IPv4.",
     ),
     (
         NOT_BUILT,
-        "this part of the product is not built yet",
-        "`timberline --help` lists what is.",
+        "this feature is not available in this binary",
+        "`timberline --help` lists the available commands.",
     ),
 ];
 
@@ -152,7 +152,7 @@ impl Failure {
     /// A broker was removed from its cluster.
     pub(crate) fn removed(cause: impl Into<String>) -> Failure {
         Failure::new(REMOVED, cause).next(
-            "Its data directory belongs to no cluster any more: start anew with an empty one, or do not start it.",
+            "The data directory no longer belongs to a cluster. To use this broker again, start it with an empty one.",
         )
     }
 
@@ -243,13 +243,13 @@ impl From<ClientError> for Failure {
                 })
             }
             ClientError::Timeout { what, after } => {
-                Failure::timed_out(format!("{what} got no answer within {after:?}"))
+                Failure::timed_out(format!("{what} got no response within {after:?}"))
             }
             ClientError::DeliveryTimeout {
                 outcome_unknown, ..
             } => {
                 let failure = Failure::timed_out(error.to_string()).next(
-                    "See `timberline cluster health` and `timberline partition list --troubled`; then try again, or give it longer with --timeout.",
+                    "See `timberline cluster health` and `timberline partition list --unhealthy`; then try again, or increase --timeout.",
                 );
                 if *outcome_unknown {
                     failure.reason(OUTCOME_UNKNOWN)
@@ -266,12 +266,12 @@ impl From<ClientError> for Failure {
                 Failure::failed(format!(
                     "offset {offset} of {topic}/{partition} is out of range, there are offsets {log_start} to {high_watermark}"
                 ))
-                .next("Start --from beginning, --from end, or from an offset in the range.")
+                .next("Use --from beginning, --from end, or an offset within the range.")
                 .reason(Reason::OffsetOutOfRange.as_str())
             }
             ClientError::DataDamaged { .. } | ClientError::CorruptBatch { .. } => {
                 Failure::failed(error.to_string())
-                    .next("Read on behind the damage with `--skip-damaged`; `timberline verify log` lists all of it.")
+                    .next("Skip damaged records with `--skip-damaged`; `timberline verify log` lists all damage.")
                     .reason(Reason::DataDamaged.as_str())
             }
             _ => Failure::failed(error.to_string()),
@@ -285,7 +285,7 @@ impl From<WorkloadError> for Failure {
             WorkloadError::Client(error) => error.into(),
             WorkloadError::Invalid(what) => Failure::usage(what),
             WorkloadError::Starved { .. } => Failure::timed_out(error.to_string()).next(
-                "Ask for fewer --records, or produce more: `timberline bench produce TOPIC --records N`.",
+                "Reduce --records, or produce more: `timberline bench produce TOPIC --records N`.",
             ),
             _ => Failure::failed(error.to_string()),
         }

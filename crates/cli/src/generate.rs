@@ -162,14 +162,16 @@ pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
     if let What::Manual = args.what {
         let dir = args.output.as_ref();
         let dir = dir.ok_or_else(|| {
-            Failure::usage("each command has a page").next("Name a directory with --output.")
+            Failure::usage("the manual consists of several files")
+                .next("Specify a directory with --output.")
         })?;
         return print_text(&manual(dir)?);
     }
     if let What::Certificates = args.what {
         let dir = args.output.as_ref();
         let dir = dir.ok_or_else(|| {
-            Failure::usage("these are six files").next("Name a directory with --output.")
+            Failure::usage("certificates consist of several files")
+                .next("Specify a directory with --output.")
         })?;
         return print_text(&certificates::generate(&Wanted {
             dir,
@@ -184,8 +186,11 @@ pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
     match (&args.output, files.as_slice()) {
         (Some(dir), files) => print_text(&write(dir, files, args.force)?),
         (None, [(_, text)]) => print_text(text),
-        (None, files) => Err(Failure::usage(format!("these are {} files", files.len()))
-            .next("Name a directory with --output.")),
+        (None, files) => Err(Failure::usage(format!(
+            "the output consists of {} files",
+            files.len()
+        ))
+        .next("Specify a directory with --output.")),
     }
 }
 
@@ -213,10 +218,10 @@ fn write(dir: &Path, files: &[(&str, String)], force: bool) -> Result<String, Fa
         };
         if there != text.as_bytes() && !force {
             return Err(Failure::failed(format!(
-                "{} is there and differs; nothing was written",
+                "{} already exists and differs; nothing was written",
                 path.display()
             ))
-            .next("Choose another directory, or write over it with --force."));
+            .next("Choose another directory, or overwrite the file with --force."));
         }
     }
     let mut said = String::new();

@@ -100,14 +100,9 @@ struct LagArgs {
 /// Move where a group goes on. It must have no members; one that is not there yet begins so.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("where").required(true).args(["to", "by"]))]
-#[command(after_help = "\
-Examples:
-  timberline group seek billing --to beginning --dry-run
-  timberline group seek billing --topic orders --to -1h
-  timberline group seek billing --topic orders --partition 3 --to 150000
-  timberline group seek billing --by -100
-
-TO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a span ago such as -15m.")]
+#[command(
+    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m."
+)]
 struct SeekArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
     group: String,
@@ -197,7 +192,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     match listed.errors.into_iter().next() {
         None => Ok(()),
         Some(error) => Err(Failure::from(timberline_client::Error::from(error))
-            .while_doing("not all coordinators answered, groups may be missing")),
+            .while_doing("not all coordinators responded, so groups may be missing")),
     }
 }
 
@@ -409,11 +404,11 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         && !group.partitions.iter().any(|one| one.topic == *topic)
     {
         let why = format!(
-            "group {} neither reads {topic} nor has committed in it",
+            "group {} neither reads {topic} nor has committed offsets for it",
             args.group
         );
         return Err(Failure::failed(why).next(format!(
-            "See what it reads with `timberline group lag {}`.",
+            "List the group's topics with `timberline group lag {}`.",
             args.group
         )));
     }
@@ -443,7 +438,7 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
         (Some(From::Offset(offset)), _) => ResetTo::Offset(offset),
         (Some(From::Time(ms)), _) => ResetTo::Timestamp(ms),
         (None, Some(by)) => ResetTo::ShiftBy(by),
-        (None, None) => return Err(Failure::usage("say --to where, or --by how much")),
+        (None, None) => return Err(Failure::usage("specify --to or --by")),
     };
     let targets = targets(&admin, &args, to).await?;
     let outcomes = admin
@@ -518,10 +513,10 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
     }
     if topics.is_empty() {
         return Err(Failure::failed(format!(
-            "group {} has committed nothing, so nothing says which topics are meant",
+            "group {} has committed nothing, so its topics are unknown",
             args.group
         ))
-        .next("Name them with --topic."));
+        .next("Specify the topics with --topic."));
     }
     let target = |(topic, partitions)| ResetTarget {
         topic,
@@ -548,7 +543,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     }
     if !args.dry_run {
         if !args.yes {
-            confirm("group's id", &args.group, "delete it and where it stands")?;
+            confirm("group ID", &args.group, "delete the group and its offsets")?;
         }
         admin.delete_group(&args.group).await?;
     }
@@ -577,9 +572,9 @@ async fn delete_offsets(
     if !args.dry_run {
         if !args.yes {
             confirm(
-                "group's id",
+                "group ID",
                 &args.group,
-                &format!("forget where it stands in {topic}"),
+                &format!("delete its offsets for {topic}"),
             )?;
         }
         let selection = [TopicSelection::all(topic)];

@@ -73,7 +73,7 @@ impl Unread {
             .map(|line| line.len() + 1);
         if let Some(bad) = good.filter(|&bad| bad < before.sum()) {
             why = format!(
-                "it is not UTF-8 text, byte {:#04x} is in it; convert the input first, say with `iconv -f WINDOWS-1252 -t UTF-8`",
+                "the input is not UTF-8 text: it contains byte {:#04x}; convert it first, for example with `iconv -f WINDOWS-1252 -t UTF-8`",
                 text[bad]
             );
         }
@@ -143,7 +143,7 @@ impl RecordJson {
     pub(crate) fn parse(text: &[u8]) -> Result<(RecordJson, usize), Unread> {
         // A list of fields without names would be taken too.
         if !text.starts_with(b"{") {
-            let why = "a record is a JSON object, {\"value\": …}".to_owned();
+            let why = "a record must be a JSON object, {\"value\": …}".to_owned();
             return Err(Unread::Wrong { line: 1, why });
         }
         let mut records = serde_json::Deserializer::from_slice(text).into_iter();

@@ -24,11 +24,9 @@ use crate::values::{count, show_size};
 /// Asks every broker that is alive for what it has, says which replica would be taken and what may be lost, and wants a name
 /// typed. Records that were acknowledged and that the replica does not have are lost then. See docs/last-resort.md.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline partition force-recover orders 3 --dry-run            what is left, and what would be done
-  timberline partition force-recover orders 3 --lost 2,3           brokers 2 and 3 are gone for good
-  timberline partition force-recover --all --lost 2,3              every partition without a leader")]
+#[command(
+    after_help = "Examples:\n  timberline partition force-recover orders 3 --dry-run            show the recovery plan\n  timberline partition force-recover orders 3 --lost 2,3           brokers 2 and 3 are lost\n  timberline partition force-recover --all --lost 2,3              every partition without a leader"
+)]
 pub(crate) struct PartitionArgs {
     #[arg(required_unless_present = "all", add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
@@ -132,10 +130,10 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
             ([only], false) => ("partition's name", only.name()),
             _ => {
                 let status = admin.cluster_info().await?;
-                ("cluster's id", status.cluster.cluster_id)
+                ("cluster ID", status.cluster.cluster_id)
             }
         };
-        confirm(noun, &name, "go on without what is lost")?;
+        confirm(noun, &name, "accept possible data loss")?;
     }
     for one in &mut planned {
         let Ok(plan) = &one.result else { continue };
@@ -173,10 +171,11 @@ fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure>
     let failed = outcomes.iter().filter(|one| one.result.is_err()).count();
     match failed {
         0 => Ok(()),
-        _ => Err(
-            Failure::unhealthy(format!("{} can't be recovered", count(failed, "partition")))
-                .next("Each one's error says why; see docs/last-resort.md."),
-        ),
+        _ => Err(Failure::unhealthy(format!(
+            "{} cannot be recovered",
+            count(failed, "partition")
+        ))
+        .next("See each partition's error and docs/unclean-recovery.md.")),
     }
 }
 
@@ -288,17 +287,21 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         "FATE",
     ];
     let table = columns(&headers, &headers[..8], rows.collect());
-    let goes_on = if done { "goes on" } else { "would go on" };
+    let goes_on = if done {
+        "was recovered"
+    } else {
+        "would be recovered"
+    };
     let mut lost: Vec<String> = recovery.lost.iter().map(i32::to_string).collect();
     if lost.is_empty() {
         lost.push("none".to_owned());
     }
     let may_be_lost = match recovery.was_in_sync {
         true => {
-            "nothing that was acknowledged before the last leader was lost, for all that was heard of it: it counted this replica as in sync"
+            "no acknowledged records, according to the last leader's latest report, which listed this replica as in sync"
         }
         false => {
-            "what was acknowledged beyond the end; the last leader did not count this replica as in sync, or nobody heard"
+            "acknowledged records after the end offset; this replica was not in sync, or its state is unknown"
         }
     };
     let facts = facts(&[
@@ -307,13 +310,11 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         ("known committed", format!("up to offset {known_committed}")),
         (
             "end",
-            format!(
-                "offset {end_offset}; higher ones, if there were any, are given to other records"
-            ),
+            format!("offset {end_offset}; any higher offsets will be reused for new records"),
         ),
         ("may be lost", may_be_lost.to_owned()),
     ]);
-    format!("{name} {goes_on} with what broker {taken} has\n\n{table}\n{facts}")
+    format!("{name} {goes_on} from broker {taken}\n\n{table}\n{facts}")
 }
 
 pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
@@ -321,9 +322,7 @@ pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
         return list(args);
     }
     let [dir] = &args.data_dir[..] else {
-        return Err(Failure::usage(
-            "one --data-dir goes on; several are for --list",
-        ));
+        return Err(Failure::usage("specify one --data-dir unless using --list"));
     };
     let recover = |dry_run: bool| {
         let disk = Arc::new(RealDisk::new());
@@ -338,7 +337,7 @@ pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
     if !args.yes {
         eprint!("{}", recovered_text(&planned, false));
         let id = &planned.before.cluster_id;
-        confirm("cluster's id", id, "go on without what is lost")?;
+        confirm("cluster ID", id, "accept possible data loss")?;
     }
     let done = recover(false)?;
     print(args.output, &recovered_value(&done, true), || {
@@ -352,10 +351,10 @@ fn failure(error: timberline_broker::Error) -> Failure {
     let failure = Failure::failed(error.to_string());
     match error {
         Error::Storage(StorageError::Locked { .. }) => failure
-            .next("Stop the broker first: this is for a directory at rest.")
+            .next("Stop the broker first: recovery requires exclusive access to the directory.")
             .reason(DATA_DIR_IN_USE),
         Error::Storage(StorageError::Corrupt { .. }) => failure.reason(DATA_DIR_DAMAGED),
-        Error::Refused(_) => failure.next("Nothing was changed; see docs/last-resort.md."),
+        Error::Refused(_) => failure.next("Nothing was changed; see docs/unclean-recovery.md."),
         _ => failure,
     }
 }
@@ -460,8 +459,8 @@ fn recovered_text(done: &Recovered, written: bool) -> String {
     let before = &done.before;
     let me = before.broker_id.unwrap_or(0);
     let mut text = match written {
-        true => format!("the metadata go on with what broker {me} has\n\n"),
-        false => format!("the metadata would go on with what broker {me} has\n\n"),
+        true => format!("the metadata was recovered from broker {me}\n\n"),
+        false => format!("the metadata would be recovered from broker {me}\n\n"),
     };
     text += &facts(&[
         ("cluster", before.cluster_id.clone()),
@@ -476,13 +475,13 @@ fn recovered_text(done: &Recovered, written: bool) -> String {
         (
             "partitions",
             format!(
-                "{}, of which {} have no majority and {} nothing left",
+                "{}, of which {} have no majority and {} have no surviving replica",
                 before.partitions, done.partitions_without_majority, done.partitions_gone
             ),
         ),
         (
             "may be lost",
-            "changes of the metadata that were made and that this broker does not have".to_owned(),
+            "metadata changes that were not replicated to this broker".to_owned(),
         ),
     ]);
     if written {

@@ -21,12 +21,9 @@ use crate::values::count;
 /// A line says how far it is whenever that changes. Started again, it goes on where it was, and copies nothing twice. To move over: stop
 /// the producers there, wait for "0 behind", stop the consumers, press Ctrl-C, and start both here.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline mirror --from kafka1:9092,kafka2:9092 --dry-run         what will be different here
-  timberline mirror --from kafka1:9092,kafka2:9092
-  timberline mirror --from kafka1:9092 --topic orders --topic 'payments-*' --until-end
-  timberline mirror --from kafka1:9093 --from-tls-ca ca.pem --from-user alice --exclude 'tmp-*'")]
+#[command(
+    after_help = "Examples:\n  timberline mirror --from kafka1:9092,kafka2:9092 --dry-run         show how the copy will differ\n  timberline mirror --from kafka1:9092,kafka2:9092\n  timberline mirror --from kafka1:9092 --topic orders --topic 'payments-*' --until-end\n  timberline mirror --from kafka1:9093 --from-tls-ca ca.pem --from-user alice --exclude 'tmp-*'"
+)]
 pub(crate) struct MirrorArgs {
     #[command(flatten)]
     from: from::FromArgs,
@@ -116,7 +113,7 @@ fn plan_text(plan: &Plan) -> String {
         count(plan.groups, "group"),
     );
     if plan.differences.is_empty() {
-        text += "nothing will be different here\n";
+        text += "the target will not differ from the source\n";
     }
     for one in &plan.differences {
         text += &format!("  {one}\n");
@@ -144,10 +141,10 @@ fn line(progress: &Progress) -> String {
         count(progress.groups, "group"),
     );
     if progress.missed > 0 {
-        line += &format!("; {} were deleted before", progress.missed);
+        line += &format!("; {} were deleted before being copied", progress.missed);
     }
     if progress.left_out > 0 {
-        line += &format!("; {} can't be copied", progress.left_out);
+        line += &format!("; {} cannot be copied", progress.left_out);
     }
     line
 }
@@ -170,17 +167,17 @@ impl From<Error> for Failure {
         let next = match &error {
             Error::Here(error) => return error.clone().into(),
             Error::Unreachable { .. } | Error::Unreadable { .. } => {
-                "Check --from: it takes the addresses for Kafka's clients, usually port 9092. Brokers that take TLS only need --from-tls-ca; those that ask for a login, --from-user."
+                "Check --from: it takes Kafka listener addresses, usually port 9092. Use --from-tls-ca if the source requires TLS, and --from-user if it requires authentication."
             }
             Error::Login(_) => {
                 "Check --from-user and TIMBERLINE_FROM_PASSWORD, or TIMBERLINE_FROM_TOKEN."
             }
-            Error::Itself => "Name another cluster with --from, or with --bootstrap.",
+            Error::Itself => "Specify a different cluster with --from or --bootstrap.",
             Error::NoTopic { .. } => "Check --topic; without it all topics are copied.",
             Error::Incomplete(_) => {
-                "All else is copied. Leave out with --exclude what is not wanted, or correct what is said of it and run it again."
+                "Everything else was copied. Skip unwanted topics with --exclude, or fix the reported problems and run the mirror again."
             }
-            _ => "Run it again: it goes on where it was.",
+            _ => "Run the mirror again to resume.",
         };
         Failure::failed(error.to_string()).next(next)
     }

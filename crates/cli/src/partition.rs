@@ -47,10 +47,9 @@ struct ListArgs {
 ///
 /// The preferred leader, which is the first replica, takes it back after a few seconds. `partition move` changes which one that is.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline partition transfer-leader orders 3 --to 2
-  timberline partition transfer-leader orders 3              to the preferred one")]
+#[command(
+    after_help = "Examples:\n  timberline partition transfer-leader orders 3 --to 2\n  timberline partition transfer-leader orders 3              to the preferred leader"
+)]
 struct TransferArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
@@ -83,11 +82,9 @@ struct MoveArgs {
 
 /// Level replicas over brokers, or only leaders, with as few moves as that needs.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline partition balance --dry-run
-  timberline partition balance --wait
-  timberline partition balance --leaders          only hand leaderships back to preferred leaders")]
+#[command(
+    after_help = "Examples:\n  timberline partition balance --dry-run\n  timberline partition balance --wait\n  timberline partition balance --leaders          only transfer leadership to preferred leaders"
+)]
 struct BalanceArgs {
     /// Move no replicas: hand leaderships back to preferred leaders.
     #[arg(long)]
@@ -204,7 +201,7 @@ async fn move_replicas(args: MoveArgs) -> Result<(), Failure> {
         .await
         .map_err(|error| match error.reason() {
             Some(Reason::InvalidReplicationFactor) => {
-                Failure::from(error).next("Name more brokers with --to.")
+                Failure::from(error).next("Specify more brokers with --to.")
             }
             _ => error.into(),
         })?;
@@ -230,7 +227,7 @@ async fn balance(args: BalanceArgs) -> Result<(), Failure> {
     });
     print(args.common.output, &value, || {
         if moves.is_empty() {
-            return "everything is level\n".to_owned();
+            return "replicas are already balanced\n".to_owned();
         }
         let row = |moved: &timberline_client::ReplicaMove| {
             vec![
@@ -258,7 +255,7 @@ async fn balance_leaders(admin: &Admin, args: &BalanceArgs) -> Result<(), Failur
     });
     print(args.common.output, &value.collect(), || {
         if moves.is_empty() {
-            return "preferred leaders lead\n".to_owned();
+            return "all partitions have their preferred leader\n".to_owned();
         }
         let row = |moved: &timberline_client::LeaderMove| {
             vec![

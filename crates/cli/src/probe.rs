@@ -71,9 +71,9 @@ impl Probe {
 
 pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
     let unreachable = |why: &str| {
-        Failure::failed(format!("no answer from {}: {why}", args.http))
+        Failure::failed(format!("no response from {}: {why}", args.http))
             .reason(UNREACHABLE)
-            .next("Start the broker, or name its HTTP listener with --http HOST:PORT.")
+            .next("Start the broker, or specify its HTTP listener with --http HOST:PORT.")
     };
     let tls = args.tls.load()?;
     let until = Instant::now() + args.timeout;
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
         .http
         .to_socket_addrs()
         .map_err(|error| unreachable(&error.to_string()))?;
-    let mut why = "the name has no address".to_owned();
+    let mut why = "the hostname does not resolve to an address".to_owned();
     for address in addresses {
         match ask(
             address,

@@ -13,13 +13,9 @@ use crate::values::{parse_duration, parse_size};
 
 /// How much users and clients may take of each broker in a second. Who takes more is made to wait.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline quota set --of-user alice --produce 10MiB --consume 50MiB     bytes a second
-  timberline quota set --of-user '*' --produce 1MiB                        each user without a limit of its own
-  timberline quota set --of-client batch --consume 20MiB                   a client id of Kafka's protocol
-  timberline quota set --of-user bob --requests 200ms                      of a thread in each second
-  timberline quota remove --of-user alice")]
+#[command(
+    after_help = "Examples:\n  timberline quota set --of-user alice --produce 10MiB --consume 50MiB     bytes per second\n  timberline quota set --of-user '*' --produce 1MiB                        default for each user\n  timberline quota set --of-client batch --consume 20MiB                   a Kafka client ID\n  timberline quota set --of-user bob --requests 200ms                      thread time per second\n  timberline quota remove --of-user alice"
+)]
 pub(crate) struct QuotaArgs {
     #[command(subcommand)]
     command: QuotaCommand,

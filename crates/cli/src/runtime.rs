@@ -24,8 +24,8 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     free_memory::return_by(|| mimalloc::collect(false));
     let mut trimmer = Trimmer::before_threads();
     let no_thread = |error| {
-        Failure::failed(format!("no thread can be started: {error}"))
-            .next("Raise the limits of processes (`ulimit -u`, a container's pids) or of memory.")
+        Failure::failed(format!("cannot start a thread: {error}"))
+            .next("Raise the process limits (`ulimit -u`, or the container's pids limit) or the memory limit.")
     };
     // Tokio panics when it gets none.
     let _ = std::thread::Builder::new()

@@ -22,10 +22,10 @@ use crate::values::parse_pair;
 
 /// What to do when a start finds no space.
 const NO_SPACE: &str =
-    "Free a few MiB on its disk and start the broker again; then topics can be deleted.";
+    "Free a few MiB on the data disk and restart the broker; you can then delete topics.";
 
 /// What to do when a start gets no thread.
-const NO_THREADS: &str = "Raise the limit of pids (TasksMax=, ulimit -u, or that of the container); the data directory is in order.";
+const NO_THREADS: &str = "Raise the process limit (TasksMax=, ulimit -u, or the container's pids limit); the data directory is intact.";
 
 /// Run a broker in the foreground.
 ///
@@ -116,7 +116,7 @@ enum LogFormatArg {
 /// An empty rack is not meant: a variable that should have named it was not set.
 fn parse_rack(text: &str) -> Result<String, String> {
     match text {
-        "" => Err("the rack is empty; leave the flag out for a broker without one".to_owned()),
+        "" => Err("the rack is empty; omit the flag if the broker has no rack".to_owned()),
         rack => Ok(rack.to_owned()),
     }
 }
@@ -180,7 +180,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
     }
     telemetry::start_logging(&config)?;
     for (name, meant) in misspelt_variables(environment.into_iter().map(|(name, _)| name)) {
-        tracing::warn!("the environment variable {name} has no effect; {meant} is a key's");
+        tracing::warn!("the environment variable {name} has no effect; did you mean {meant}?");
     }
     let outcome = crate::runtime::run(Box::pin(serve(config)));
     telemetry::finish_logging();
@@ -210,15 +210,15 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
         started = Box::pin(Broker::start(config.clone())) => started.map_err(start_failure)?,
         name = signals.next() => {
             // What recovery did is found again by the next start.
-            return Err(Failure::failed(format!("{name} before the broker served")));
+            return Err(Failure::failed(format!("received {name} before the broker was ready")));
         }
     };
     announce(config, &broker);
     tokio::select! {
-        name = signals.next() => tracing::info!(signal = name, "stopping; a second signal ends at once"),
-        () = broker.wait() => tracing::warn!("the broker stopped by itself"),
+        name = signals.next() => tracing::info!(signal = name, "stopping; a second signal exits immediately"),
+        () = broker.wait() => tracing::warn!("the broker stopped unexpectedly"),
         address = broker.host_address_changed() => {
-            tracing::warn!(%address, "this host has another address: the broker stops and starts again");
+            tracing::warn!(%address, "this host has another address now; restarting the broker");
             shut_down(&broker).await?;
             return Ok(match signals.next().now_or_never() {
                 Some(_) => Stopped::ForGood,
@@ -229,7 +229,7 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
     tokio::select! {
         stopped = shut_down(&broker) => stopped.map(|()| Stopped::ForGood),
         name = signals.again() => {
-            tracing::warn!(signal = name, "ending at once; the next start recovers");
+            tracing::warn!(signal = name, "exiting immediately; the next start will recover");
             telemetry::finish_logging();
             std::process::exit(1)
         }
@@ -299,10 +299,10 @@ fn start_failure(error: Error) -> Failure {
         }
         Error::Storage(StorageError::Io { source, .. }) => match source.kind() {
             io::ErrorKind::ReadOnlyFilesystem => failure.next(
-                "If the file system turned read-only after an error (see dmesg), repair it and mount it again; keep the directory. At a first start, name one that can be written: `--data-dir`.",
+                "If the file system turned read-only after an error (see dmesg), repair and remount it; keep the directory. For a new broker, specify a writable directory with `--data-dir`.",
             ),
             io::ErrorKind::PermissionDenied => failure.next(
-                "Give the broker's user the data directory and all that is in it (chown -R), or name one that it may write to: `--data-dir`.",
+                "Make the broker's user the owner of the data directory and its contents (chown -R), or specify a writable directory with `--data-dir`.",
             ),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failure.next(NO_SPACE),
             _ => failure,

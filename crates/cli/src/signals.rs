@@ -61,7 +61,7 @@ pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
         tokio::time::sleep(END_WITHIN).await;
         let _ = writeln!(
             io::stderr(),
-            "error: interrupted by {name}, and nobody reads the output"
+            "error: interrupted by {name} while the output was blocked"
         );
         std::process::exit(FAILED.into());
     });
@@ -76,7 +76,7 @@ pub(crate) fn outlive_hangup() -> Result<(), Failure> {
         tokio::spawn(async move {
             while hangup.recv().await.is_some() {
                 tracing::info!(
-                    "SIGHUP changes nothing: certificates are read when they change, the configuration at a start"
+                    "SIGHUP changes nothing: certificates reload automatically, and configuration changes require a restart"
                 );
             }
         });

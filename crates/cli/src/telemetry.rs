@@ -24,10 +24,10 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
     let filter =
         EnvFilter::try_new(with_todays_targets(&config.logging.filter)).map_err(|error| {
             Failure::usage(format!("log filter `{}`: {error}", config.logging.filter))
-                .next("Write it as `info` or `info,timberline=debug`.")
+                .next("Use a filter such as `info` or `info,timberline=debug`.")
         })?;
     for (directive, level) in misspelt_levels(&config.logging.filter) {
-        let what = format!("log filter: `{directive}` is no level; did you mean `{level}`?");
+        let what = format!("log filter: `{directive}` is not a log level; did you mean `{level}`?");
         let _ = writeln!(io::stderr(), "warning: {what}");
     }
     // Whoever reads the log may stall or go away: the broker does neither. Lines that nobody takes are dropped.
@@ -90,9 +90,9 @@ impl Spans {
         match config.telemetry.otlp_endpoint.as_str() {
             "" => Ok(Spans {}),
             _ => Err(Failure::not_built(
-                "telemetry.otlp_endpoint: this program was built without spans",
+                "telemetry.otlp_endpoint: this binary was built without OTLP support",
             )
-            .next("Build it with `cargo build --release --bin timberline --features otlp`, or leave the key empty.")),
+            .next("Rebuild with `cargo build --release --bin timberline --features otlp`, or leave the key empty.")),
         }
     }
 
@@ -137,7 +137,7 @@ impl Spans {
         tracing::info!(
             endpoint,
             sample_ratio = config.telemetry.sample_ratio,
-            "spans are sent"
+            "exporting trace spans"
         );
         Ok(Spans {
             provider: Some(provider),
@@ -152,7 +152,7 @@ impl Spans {
         let stopped =
             tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(SEND_WITHIN));
         if let Ok(Err(error)) = stopped.await {
-            tracing::warn!(%error, "the last spans are lost");
+            tracing::warn!(%error, "failed to export the remaining trace spans");
         }
     }
 }

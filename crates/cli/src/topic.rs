@@ -380,7 +380,7 @@ fn description_table(
     let leaders: BTreeSet<i32> = untold.filter_map(|(_, info)| info.leader_id).collect();
     for id in leaders {
         text.push_str(&format!(
-            "\nBroker {id} did not answer for its partitions; `timberline cluster health` says why.\n"
+            "\nBroker {id} did not respond for its partitions; see `timberline cluster health`.\n"
         ));
     }
     let set = topic
@@ -501,7 +501,11 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
             .collect();
     }
     if !args.dry_run && !args.yes {
-        confirm("topic's name", &args.topic, "delete these records for good")?;
+        confirm(
+            "topic's name",
+            &args.topic,
+            "permanently delete these records",
+        )?;
     }
     let targets: Vec<_> = partitions
         .into_iter()

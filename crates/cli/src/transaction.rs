@@ -138,13 +138,13 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         columns(&headers, &headers[2..], rows)
     })?;
     if listed.left_out > 0 {
-        let hint = "name some with --prefix or --older-than";
+        let hint = "filter with --prefix or --older-than";
         let _ = writeln!(io::stderr(), "{} more: {hint}", listed.left_out);
     }
     match listed.errors.into_iter().next() {
         None => Ok(()),
         Some(error) => Err(Failure::from(timberline_client::Error::from(error))
-            .while_doing("not all coordinators answered, transactions may be missing")),
+            .while_doing("not all coordinators responded, so transactions may be missing")),
     }
 }
 
@@ -209,7 +209,7 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
             age(one.age),
             count(partitions(&one), "partition")
         );
-        confirm("transactional id", &args.id, &what)?;
+        confirm("transactional ID", &args.id, &what)?;
     }
     admin.abort_transaction(&args.id).await?;
     let value = json!({ "transactional_id": args.id, "aborted": true });

@@ -17,13 +17,9 @@ const PASSWORD_CHARS: usize = 24;
 
 /// Users who log in with a password.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline user create alice                    makes a password up and prints it
-  pass show alice | timberline user create alice --password-stdin
-  timberline user list
-
-What they may do is in `timberline acl`.")]
+#[command(
+    after_help = "Examples:\n  timberline user create alice                    generates and prints a password\n  pass show alice | timberline user create alice --password-stdin\n  timberline user list\n\nManage permissions with `timberline acl`."
+)]
 pub(crate) struct UserArgs {
     #[command(subcommand)]
     command: UserCommand,

@@ -68,7 +68,7 @@ pub(crate) fn parse_escaped(text: &str) -> Result<Vec<u8>, String> {
             }
             _ => {
                 return Err(format!(
-                    "unknown escape in `{text}`; known are \\n \\r \\t \\0 \\\\ \\xNN"
+                    "unknown escape in `{text}`; supported escapes are \\n \\r \\t \\0 \\\\ \\xNN"
                 ));
             }
         });
@@ -80,7 +80,7 @@ pub(crate) fn parse_escaped(text: &str) -> Result<Vec<u8>, String> {
 pub(crate) fn parse_separator(text: &str) -> Result<Separator, String> {
     let bytes = parse_escaped(text)?;
     if bytes.is_empty() {
-        return Err("a separator has at least one character".to_owned());
+        return Err("a separator must have at least one character".to_owned());
     }
     Ok(Separator(bytes))
 }
@@ -120,17 +120,16 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
     if let Some(ms) = text.strip_prefix('@') {
         return ms
             .parse()
-            .map_err(|_| format!("`{text}`: @ is followed by milliseconds since 1970"));
+            .map_err(|_| format!("`{text}`: @ must be followed by milliseconds since 1970"));
     }
     if let Some(ago) = text.strip_prefix('-') {
         let ago = humantime::parse_duration(ago)
-            .map_err(|error| format!("`{text}`: expected a span ago such as -15m: {error}"))?;
+            .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
         return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
     }
     parse_rfc3339(text).ok_or_else(|| {
         format!(
-            "`{text}` is not beginning, end, an offset, or a time: RFC 3339 with a zone \
-             (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_MS, or a span ago (-15m)"
+            "`{text}` is not beginning, end, an offset, or a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_MS, or a relative time (-15m)"
         )
     })
 }

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), Failure> {
         let failure = Failure::failed(error.to_string());
         match error {
             Error::Locked { .. } => failure
-                .next("Stop the broker first: the check is of a directory at rest.")
+                .next("Stop the broker first: a directory in use cannot be verified.")
                 .reason(DATA_DIR_IN_USE),
             Error::Corrupt { .. } => failure.reason(DATA_DIR_DAMAGED),
             _ => failure,
@@ -64,7 +64,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), Failure> {
     if report.damage.is_empty() {
         return Ok(());
     }
-    Err(Failure::unhealthy(format!("{} damaged places", report.damage.len()))
+    Err(Failure::unhealthy(format!("{} damaged ranges", report.damage.len()))
         .next("A broker quarantines these offsets and serves the rest; a replica or a backup has the records.")
         .reason(timberline_client::Reason::DataDamaged.as_str()))
 }
@@ -140,7 +140,7 @@ fn table(report: &VerifyReport, wide: bool) -> String {
             if report.damage.is_empty() {
                 "none".to_owned()
             } else {
-                format!("{} places", report.damage.len())
+                format!("{} ranges", report.damage.len())
             },
         ),
     ]);

@@ -78,7 +78,7 @@ pub(crate) async fn leaderless(
     let known = timeout(ANSWER_WITHIN, client.metadata(topic)).await;
     let known = known.unwrap_or_else(|_| {
         Err(Error::Timeout {
-            what: format!("a look at {topic}"),
+            what: format!("a metadata request for {topic}"),
             after: ANSWER_WITHIN,
         })
     })?;

@@ -12,7 +12,7 @@
 //!
 //! **Does not hold.** Groups know nothing of each other: there is no order between what `billing` and what `audit` see. A group that
 //! is away for longer than the retention misses records, and goes on at the first one there is.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::Duration;
 

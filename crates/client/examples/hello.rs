@@ -10,7 +10,7 @@
 //!
 //! **Does not hold.** Run it twice and there are six records: a producer's retries never store a record twice, a program that sends
 //! it again does. There is no order between different keys.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
 

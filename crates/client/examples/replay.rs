@@ -12,7 +12,7 @@
 //!
 //! **Does not hold.** Timestamps are the producers' and need not rise with the offset: behind the beginning there may be records with
 //! an earlier one, which are read as well. Partitions are read side by side; there is no order between them.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -37,7 +37,7 @@ async fn main() -> anyhow::Result<()> {
     let since = SystemTime::now()
         .checked_sub(Duration::from_secs(args.seconds))
         .and_then(|since| since.duration_since(UNIX_EPOCH).ok())
-        .context("that is before 1970")?;
+        .context("the start time is before 1970")?;
     let from = Position::Timestamp(i64::try_from(since.as_millis())?);
 
     let client = Client::connect(ClientOptions::default().bootstrap([&args.bootstrap])).await?;

@@ -15,7 +15,7 @@
 //! **Does not hold.** Effects outside of the transaction are at least once. With `synchronous_commit = off` Postgres may forget a
 //! transaction: its records and its position together, so they are written again. The rules know the topic by its name: before a
 //! topic is deleted and made again, remove its rows from `positions`.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
 use timberline_client::{

@@ -16,7 +16,7 @@
 //!
 //! **Does not hold.** Effects outside of the transaction, a mail say, are at least once. The rules know the topic by its name: before
 //! a topic is deleted and made again, remove its rows from `positions`. All members must use the same database file.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
 use std::sync::Arc;

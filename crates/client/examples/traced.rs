@@ -12,7 +12,7 @@
 //!
 //! **Does not hold.** A batch has one place in one trace on the broker: that of its first record. A consumer that makes one
 //! thing of many records has many parents; which one goes on, or whether the rest are links, is for it to say.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
 use timberline_client::{
@@ -62,7 +62,7 @@ async fn main() -> anyhow::Result<()> {
         .await?;
     let order = consumer.recv().await?;
     let Some(parent) = order.traceparent() else {
-        anyhow::bail!("the order came without its trace");
+        anyhow::bail!("the order has no trace context");
     };
     let billing = TraceParent {
         span_id: rand::random(),

@@ -17,7 +17,7 @@
 //! files locked, and others that are given its partitions end after half a minute. Windows are never closed or removed: a
 //! service would drop old ones in the same transaction, and would send a window's result on at least once. Counting the same
 //! topic anew takes an empty directory.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

@@ -13,7 +13,7 @@
 //!
 //! **Does not hold.** After a `kill -9`, or a cut longer than the session, some records are handled twice, a second's worth at most:
 //! that is how often positions are committed. Make the handler idempotent, or keep the offset with its results as `sink_sqlite` does.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
 use timberline_client::{Client, ClientOptions, ConsumedRecord, GroupOptions};

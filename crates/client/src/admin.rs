@@ -219,7 +219,7 @@ impl Admin {
         if answer.results.len() != targets.len() {
             let (told, asked) = (answer.results.len(), targets.len());
             return Err(Error::Protocol {
-                message: format!("{told} outcomes of {asked} trims"),
+                message: format!("received {told} results for {asked} trim targets"),
             });
         }
         let outcome = |result: v1::TrimResult| TrimOutcome {
@@ -388,7 +388,7 @@ impl Admin {
                     false => self.client.ask_broker(&one.address, make).await,
                 };
                 let answer = answer.inspect_err(|error| {
-                    tracing::debug!(broker = one.broker_id, %error, "a broker told nothing");
+                    tracing::debug!(broker = one.broker_id, %error, "request to broker failed");
                 });
                 (one.broker_id, answer)
             }

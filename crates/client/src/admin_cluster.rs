@@ -27,7 +27,7 @@ macro_rules! call {
 
 fn operation(told: Option<v1::Operation>) -> Result<Operation> {
     told.map(Operation::from).ok_or_else(|| Error::Protocol {
-        message: "an operation was begun and not named".to_owned(),
+        message: "the response does not identify the operation".to_owned(),
     })
 }
 

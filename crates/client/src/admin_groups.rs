@@ -532,7 +532,7 @@ fn all_told(told: usize, asked: usize) -> Result<()> {
         return Ok(());
     }
     Err(Error::Protocol {
-        message: format!("{told} outcomes of {asked} items"),
+        message: format!("received {told} results for {asked} items"),
     })
 }
 

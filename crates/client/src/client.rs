@@ -59,7 +59,7 @@ const NEXT_AFTER: Duration = Duration::from_millis(300);
 const SHUN_FOR: Duration = Duration::from_secs(5);
 /// Why a connection is of no use that leads to another listener.
 const NOT_FOR_CLIENTS: &str =
-    "who listens there does not talk to clients; is it the address of listen.grpc?";
+    "this listener does not serve clients; is it the address of listen.grpc?";
 /// Addresses and connections remembered; beyond, all are forgotten.
 const ADDRESSES_MAX: usize = 1024;
 
@@ -447,7 +447,7 @@ impl Client {
         };
         match tokio::time::timeout(patience, asked).await {
             Ok(answer) => answer,
-            Err(_) => Err(timed_out("asking a broker", patience)),
+            Err(_) => Err(timed_out("a request to a broker", patience)),
         }
     }
 

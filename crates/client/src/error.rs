@@ -18,7 +18,7 @@ pub enum Error {
 
     /// No connection, or it broke. The outcome of a call that changes something is unknown.
     #[error(
-        "cannot reach {address}: {message}. Check that the broker runs and that the address is right"
+        "cannot reach {address}: {message}. Check that the broker is running and that the address is correct"
     )]
     Transport {
         /// Address or addresses tried, HOST:PORT.
@@ -29,7 +29,7 @@ pub enum Error {
 
     /// No answer in time. The outcome of a call that changes something is unknown; it may be repeated.
     #[error(
-        "{what} got no answer within {after:?}. Check the broker's health, or raise the timeout"
+        "{what} got no response within {after:?}. Check the broker's health, or raise the timeout"
     )]
     Timeout {
         /// The operation.
@@ -39,7 +39,7 @@ pub enum Error {
     },
 
     /// The producer or consumer was closed.
-    #[error("closed: no more operations are possible on this handle; make a new one")]
+    #[error("closed: no more operations are possible on this handle; create a new one")]
     Closed,
 
     /// The producer's buffer is full. Only from [`crate::Producer::try_send`]; `send` waits instead.
@@ -79,7 +79,7 @@ pub enum Error {
 
     /// The record's transaction was aborted, or can't be committed any more: who reads committed records does not get it.
     #[error(
-        "the transaction was aborted: it took too long, an administrator ended it, or another record of it failed. Begin another one and send its records again"
+        "the transaction was aborted: it timed out, an administrator aborted it, or one of its records failed. Resend the records in a new transaction"
     )]
     TransactionAborted,
 
@@ -101,7 +101,7 @@ pub enum Error {
 
     /// A fetched batch fails its checksum or its structure is wrong. Seek to `to` to read on behind it.
     #[error(
-        "damaged batch in {topic}/{partition}, offsets [{from}, {to}): {message}. Seek to {to} to read on behind it"
+        "damaged batch in {topic}/{partition}, offsets [{from}, {to}): {message}. Seek to {to} to skip it"
     )]
     CorruptBatch {
         /// The topic.
@@ -118,7 +118,7 @@ pub enum Error {
 
     /// The broker has a damaged range here and no other copy of it. Seek to `to` to read on behind it.
     #[error(
-        "{topic}/{partition} is damaged in offsets [{from}, {to}): {message}. Seek to {to} to read on behind it"
+        "{topic}/{partition} is damaged in offsets [{from}, {to}): {message}. Seek to {to} to skip it"
     )]
     DataDamaged {
         /// The topic.
@@ -135,7 +135,7 @@ pub enum Error {
 
     /// The position is outside of the log and the consumer's policy is to say so.
     #[error(
-        "offset {offset} of {topic}/{partition} is out of range, valid is [{log_start}, {high_watermark}]. Seek to earliest, to latest or into this range"
+        "offset {offset} of {topic}/{partition} is out of range; the valid range is [{log_start}, {high_watermark}]. Seek to earliest, to latest or into this range"
     )]
     OffsetOutOfRange {
         /// The topic.
@@ -179,7 +179,7 @@ pub enum Error {
     },
 
     /// Too many commits wait for their answers.
-    #[error("{limit} commits wait for an answer: await some of them, or commit less often")]
+    #[error("{limit} commits are pending: await some of them, or commit less often")]
     TooManyCommits {
         /// How many may wait.
         limit: usize,

@@ -182,7 +182,7 @@ impl MetadataCache {
     ) -> Result<(), ApiError> {
         let Some(told) = answer.topics.iter().find(|topic| topic.name == name) else {
             if answer.denied.contains(&by_name(name)) {
-                let message = format!("no rule lets this user see topic {name}");
+                let message = format!("no ACL allows this user to describe topic {name}");
                 return Err(ApiError::new(Reason::PermissionDenied, message));
             }
             let message = format!("topic {name} does not exist");
@@ -197,7 +197,7 @@ impl MetadataCache {
         match is_behind {
             true => Err(ApiError::new(
                 Reason::NoLeader,
-                format!("a broker knows an older state of topic {name}"),
+                format!("a broker has stale metadata for topic {name}"),
             )),
             false if count < partitions => {
                 let wanted = i32::try_from(partitions - 1).unwrap_or(i32::MAX);

@@ -170,7 +170,7 @@ impl ClientOptions {
         ensure(
             !self.bootstrap.is_empty(),
             "bootstrap",
-            "name at least one HOST:PORT",
+            "specify at least one HOST:PORT",
         )?;
         for address in &self.bootstrap {
             check_address(address)?;
@@ -329,7 +329,7 @@ impl ProducerOptions {
         ensure(
             buffer.contains(&self.buffer_bytes),
             "buffer_bytes",
-            "must be batch_bytes to 2 GiB",
+            "must be between batch_bytes and 2 GiB",
         )?;
         ensure(
             self.delivery_timeout > self.linger,

@@ -146,7 +146,7 @@ fn granted(producer: Option<v1::ProducerIdentity>) -> Result<Epoch> {
     let epoch = i16::try_from(producer.epoch).ok();
     let epoch = epoch.filter(|epoch| *epoch >= 0 && producer.id > 0);
     let epoch = epoch.ok_or_else(|| Error::Protocol {
-        message: "a producer was granted that can't write".to_owned(),
+        message: "the broker assigned an invalid producer ID or epoch".to_owned(),
     })?;
     Ok(Epoch {
         producer_id: producer.id,
@@ -231,7 +231,7 @@ impl Drop for Transaction<'_> {
             let epoch = producer.epoch;
             runtime.spawn(async move {
                 if let Err(error) = end(&client, &id, epoch, false).await {
-                    tracing::debug!(%error, id = &*id, "a transaction that was dropped is not aborted yet");
+                    tracing::debug!(%error, id = &*id, "could not abort a dropped transaction");
                 }
             });
         }
@@ -374,7 +374,7 @@ impl Transaction<'_> {
         ended.map_err(
             |error| match error.outcome_unknown() || error.is_retriable() {
                 true => Error::OutcomeUnknown {
-                    message: format!("no broker told how the transaction ended: {error}"),
+                    message: format!("no broker reported the transaction's outcome: {error}"),
                 },
                 false => error,
             },

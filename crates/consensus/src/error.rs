@@ -17,10 +17,10 @@ pub enum Refused {
         leader: Option<NodeId>,
     },
     /// It leads and hands over just now.
-    #[error("the group is being handed over")]
+    #[error("a leadership transfer is in progress")]
     HandingOver,
     /// Another change of the membership is under way, or this one does not fit.
-    #[error("the membership can't be changed now: {0}")]
+    #[error("the membership cannot be changed now: {0}")]
     Membership(String),
     /// The log could not take it.
     #[error(transparent)]
@@ -34,7 +34,7 @@ pub enum Refused {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A configuration entry of the log is not one.
-    #[error("the log's membership: {0}")]
+    #[error("invalid membership in the log: {0}")]
     Membership(#[from] Malformed),
     /// The Raft library refuses the state.
     #[error("raft: {0}")]

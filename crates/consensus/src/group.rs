@@ -538,9 +538,8 @@ impl<S: LogStore> Group<S> {
                 why,
                 "{}",
                 match self.lost_end {
-                    true =>
-                        "a group stops; its replica takes part again when it has from the others what it lost",
-                    false => "a group stops; its replica takes no part until a restart",
+                    true => "Raft replica stopped until it is repaired from its peers",
+                    false => "Raft replica stopped until the broker restarts",
                 }
             );
         }

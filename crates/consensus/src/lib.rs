@@ -13,7 +13,7 @@
 #![forbid(unsafe_code)]
 #![allow(
     clippy::field_reassign_with_default,
-    reason = "the library's messages are generated: a few fields are set, the rest is none of ours"
+    reason = "the library's messages are generated, and only a few of their fields are set"
 )]
 
 mod alive;

@@ -190,7 +190,7 @@ impl ConfigEntry {
             learners_next: reader.members()?,
         };
         if !reader.0.is_empty() {
-            return Err(Malformed("bytes behind a configuration entry"));
+            return Err(Malformed("trailing bytes after a configuration entry"));
         }
         Ok(ConfigEntry {
             revision,

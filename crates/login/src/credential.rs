@@ -71,7 +71,7 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
     // It fails where the system has no source of randomness at all: then nothing here can be trusted.
     assert!(
         SystemRandom::new().fill(&mut bytes).is_ok(),
-        "the system gives no random numbers"
+        "the system's random number generator failed"
     );
     bytes
 }

@@ -13,7 +13,7 @@ pub(crate) const NONCE_BYTES: usize = 18;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// The message is none of this protocol.
-    #[error("the login is malformed: {0}")]
+    #[error("malformed authentication message: {0}")]
     Malformed(&'static str),
     /// It proves nothing.
     #[error("unknown user or wrong password")]
@@ -58,7 +58,7 @@ fn unescape(name: &str) -> Result<String, Refused> {
         let (character, rest) = match part.split_at_checked(2) {
             Some(("2C", rest)) => (',', rest),
             Some(("3D", rest)) => ('=', rest),
-            _ => return Err(Refused::Malformed("an escape in the name")),
+            _ => return Err(Refused::Malformed("invalid escape in the name")),
         };
         whole.push(character);
         whole.push_str(rest);
@@ -70,7 +70,7 @@ pub(crate) fn text(message: &[u8]) -> Result<&str, Refused> {
     if message.len() > MESSAGE_BYTES_MAX {
         return Err(Refused::Malformed("the message is too long"));
     }
-    std::str::from_utf8(message).map_err(|_| Refused::Malformed("the message is no text"))
+    std::str::from_utf8(message).map_err(|_| Refused::Malformed("the message is not UTF-8"))
 }
 
 impl First {
@@ -86,20 +86,22 @@ impl First {
             .next()
             .ok_or(Refused::Malformed("the header is missing"))?;
         if !matches!(binding, Some("n" | "y")) {
-            return Err(Refused::Malformed("channels are not bound"));
+            return Err(Refused::Malformed("channel binding is not supported"));
         }
         let mut fields = bare.split(',');
         let user = unescape(attribute(fields.next(), "n")?)?;
         let nonce = attribute(fields.next(), "r")?;
         let on_behalf = on_behalf.unwrap_or_default();
         if !on_behalf.is_empty() && unescape(attribute(Some(on_behalf), "a")?)? != user {
-            return Err(Refused::Malformed("nobody logs in for somebody else"));
+            return Err(Refused::Malformed(
+                "authenticating on behalf of another user is not supported",
+            ));
         }
         if user.is_empty() || nonce.is_empty() || !nonce.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(Refused::Malformed("the name or the nonce"));
+            return Err(Refused::Malformed("invalid name or nonce"));
         }
         if fields.next().is_some_and(|more| more.starts_with("m=")) {
-            return Err(Refused::Malformed("an extension that is not known"));
+            return Err(Refused::Malformed("unknown extension"));
         }
         Ok(First {
             user,
@@ -152,7 +154,9 @@ impl Challenge {
         let mut fields = before.split(',');
         let header = attribute(fields.next(), "c")?;
         if STANDARD.decode(header).ok().as_deref() != Some(self.header.as_bytes()) {
-            return Err(Refused::Malformed("the header is another one"));
+            return Err(Refused::Malformed(
+                "the header differs from the first message",
+            ));
         }
         // librdkafka before 2.6.1 sends its own part twice. All of it is signed.
         let nonce = attribute(fields.next(), "r")?;
@@ -273,12 +277,15 @@ mod tests {
         for (message, why) in [
             ("", "the header is missing"),
             ("n,,", "an attribute is missing"),
-            ("p=tls-unique,,n=a,r=b", "channels are not bound"),
-            ("n,a=b,n=a,r=b", "nobody logs in for somebody else"),
-            ("n,,n=a=2c,r=b", "an escape in the name"),
-            ("n,,n=a=,r=b", "an escape in the name"),
-            ("n,,n=,r=b", "the name or the nonce"),
-            ("n,,n=a,r=", "the name or the nonce"),
+            ("p=tls-unique,,n=a,r=b", "channel binding is not supported"),
+            (
+                "n,a=b,n=a,r=b",
+                "authenticating on behalf of another user is not supported",
+            ),
+            ("n,,n=a=2c,r=b", "invalid escape in the name"),
+            ("n,,n=a=,r=b", "invalid escape in the name"),
+            ("n,,n=,r=b", "invalid name or nonce"),
+            ("n,,n=a,r=", "invalid name or nonce"),
             ("n,,m=x,n=a,r=b", "an attribute is missing"),
         ] {
             assert_eq!(

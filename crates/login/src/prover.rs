@@ -56,9 +56,10 @@ impl Prover {
         let salt = salt.map_err(|_| Refused::Malformed("the salt is not base64"))?;
         let iterations = attribute(fields.next(), "i")?.parse().ok();
         let iterations = iterations.filter(|count| (1..=8 * ITERATIONS_MAX).contains(count));
-        let iterations = iterations.ok_or(Refused::Malformed("the number of iterations"))?;
+        let iterations =
+            iterations.ok_or(Refused::Malformed("the number of iterations is invalid"))?;
         if !nonce.starts_with(&self.nonce) || nonce == self.nonce {
-            return Err(Refused::Malformed("the nonce is another one"));
+            return Err(Refused::Malformed("the nonce does not match"));
         }
         let mechanism = self.mechanism;
         let salted = salt_password(mechanism, &self.password, &salt, iterations);

@@ -19,7 +19,7 @@ pub enum BadToken {
     #[error("the token is malformed")]
     Malformed,
     /// No key that is known has signed it.
-    #[error("the token is signed with a key or in a way that is not known here")]
+    #[error("the token is signed with an unknown key or algorithm")]
     UnknownKey,
     /// The signature is of something else.
     #[error("the token's signature is wrong")]
@@ -165,7 +165,7 @@ impl TokenKeys {
         let set: JwkSet = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let keys: Vec<Key> = set.keys.into_iter().filter_map(Jwk::read).collect();
         match keys.is_empty() {
-            true => Err("there is no key for RS256 or ES256 in it".to_owned()),
+            true => Err("no RS256 or ES256 key found".to_owned()),
             false => Ok(TokenKeys(keys)),
         }
     }

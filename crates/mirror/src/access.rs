@@ -31,9 +31,9 @@ impl Mirror {
         let admin = self.client.admin();
         let mut notes = Vec::new();
         let mut named = BTreeSet::new();
-        let acls = told("rules", self.source.acls().await, &mut notes)?;
+        let acls = told("ACLs", self.source.acls().await, &mut notes)?;
         copy_acls(&admin, acls, writes, &mut named, &mut notes).await?;
-        let limits = told("limits", self.source.limits().await, &mut notes)?;
+        let limits = told("quotas", self.source.limits().await, &mut notes)?;
         copy_limits(&admin, limits, writes, &mut named, &mut notes).await?;
         let users = told("users", self.source.users().await, &mut notes)?;
         let known = admin.list_users().await?;
@@ -60,14 +60,14 @@ impl Mirror {
         named.retain(|user| user != EACH && !known.contains(user));
         if !new.is_empty() {
             notes.push(format!(
-                "users who need a new password here (`timberline user create USER`): {}",
+                "users who need a new password in the target cluster (`timberline user create USER`): {}",
                 new.join(", ")
             ));
         }
         if !named.is_empty() {
             let named: Vec<_> = named.into_iter().collect();
             notes.push(format!(
-                "users that rules or limits name, and who have no password that the other cluster tells of: {}. Give them one, a certificate or a token",
+                "users named in ACLs or quotas who have no password listed in the source cluster: {}. Give them a password, a certificate or a token",
                 named.join(", ")
             ));
         }
@@ -112,12 +112,12 @@ async fn copy_acls(
             let acl = match read_acl(&about, one) {
                 Ok(acl) => acl,
                 Err(why) => {
-                    notes.push(format!("a rule is not copied (operation {shown}): {why}"));
+                    notes.push(format!("an ACL is not copied (operation {shown}): {why}"));
                     continue;
                 }
             };
             if one.principal.strip_prefix(USER) != Some(acl.user.as_str()) {
-                let note = format!("{} is user {} here", one.principal, acl.user);
+                let note = format!("{} becomes user {}", one.principal, acl.user);
                 if !notes.contains(&note) {
                     notes.push(note);
                 }
@@ -131,7 +131,7 @@ async fn copy_acls(
                     Err(error) if error.is_retriable() => return Err(error.into()),
                     Err(error) => {
                         let why = Error::from(error).cause();
-                        notes.push(format!("a rule is not copied (operation {shown}): {why}"));
+                        notes.push(format!("an ACL is not copied (operation {shown}): {why}"));
                         continue;
                     }
                     Ok(()) => {}
@@ -141,7 +141,7 @@ async fn copy_acls(
         }
     }
     if count > 0 {
-        notes.push(format!("rules that are new here: {count}"));
+        notes.push(format!("new ACLs: {count}"));
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ fn read_acl(
         3 => AclResource::Group,
         4 => AclResource::Cluster,
         5 => AclResource::TransactionalId,
-        _ => return Err("there are no such things here"),
+        _ => return Err("the resource type is not supported"),
     };
     let operation = match one.operation {
         2 => AclOperation::All,
@@ -169,7 +169,7 @@ fn read_acl(
         10 => AclOperation::DescribeConfigs,
         11 => AclOperation::AlterConfigs,
         12 => AclOperation::IdempotentWrite,
-        _ => return Err("there is no such operation here"),
+        _ => return Err("the operation is not supported"),
     };
     let user = one.principal.strip_prefix(USER);
     Ok(Acl {
@@ -179,7 +179,7 @@ fn read_acl(
             _ => about.resource_name.clone(),
         },
         prefix: about.pattern_type == PREFIXED,
-        user: common_name(user.ok_or("only users are known here")?)?,
+        user: common_name(user.ok_or("only User principals are supported")?)?,
         host: one.host.clone(),
         operation,
         deny: one.permission_type == DENY,
@@ -209,7 +209,7 @@ async fn copy_limits(
         let (limits, others) = read_limits(&entry);
         if !others.is_empty() {
             notes.push(format!(
-                "limits that there are not here: {} of {}",
+                "unsupported quotas: {} of {}",
                 others.join(", "),
                 shown(&entry)
             ));
@@ -219,7 +219,10 @@ async fn copy_limits(
         match known.iter().find(|one| one.is_of(&limits.quota)) {
             Some(here) if *here == limits => continue,
             Some(_) => {
-                notes.push(format!("limits of {} are others here", shown(&entry)));
+                notes.push(format!(
+                    "quotas of {} differ in the target cluster",
+                    shown(&entry)
+                ));
                 continue;
             }
             None => {}
@@ -229,7 +232,7 @@ async fn copy_limits(
                 Err(error) if error.is_retriable() => return Err(error.into()),
                 Err(error) => {
                     let why = Error::from(error).cause();
-                    notes.push(format!("limits of {} are not copied: {why}", shown(&entry)));
+                    notes.push(format!("quotas of {} are not copied: {why}", shown(&entry)));
                     continue;
                 }
                 Ok(()) => {}
@@ -238,9 +241,7 @@ async fn copy_limits(
         count += 1;
     }
     if count > 0 {
-        notes.push(format!(
-            "users and clients whose limits are new here: {count}"
-        ));
+        notes.push(format!("users and clients with new quotas: {count}"));
     }
     Ok(())
 }

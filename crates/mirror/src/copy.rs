@@ -122,10 +122,10 @@ pub(crate) async fn make_sure(
                     match refused {
                         None => partition.set_stored(std::mem::take(text)),
                         Some(error) if error.reason.is_none_or(|one| one.is_retriable()) => {
-                            tracing::warn!(%error, "how far the copy is was not stored");
+                            tracing::warn!(%error, "could not store a checkpoint");
                         }
                         Some(error) => {
-                            let why = format!("how far it is can't be stored: {error}");
+                            let why = format!("its checkpoint cannot be stored: {error}");
                             partition.halted = Some(Halt::ForGood(why));
                         }
                     }
@@ -133,7 +133,7 @@ pub(crate) async fn make_sure(
             }
             // What is written behind a checkpoint is found again, whenever that was.
             Err(error) if error.is_retriable() => {
-                tracing::warn!(%error, "how far the copy is was not stored");
+                tracing::warn!(%error, "could not store checkpoints");
             }
             Err(error) => return Err(error.into()),
         }
@@ -164,7 +164,7 @@ async fn commit_each(
     let told = timeout(STORE_WITHIN, stored).await;
     let told = told.unwrap_or_else(|_| {
         Err(timberline_client::Error::Timeout {
-            what: format!("storing positions of group {group}"),
+            what: format!("committing offsets of group {group}"),
             after: STORE_WITHIN,
         })
     })?;

@@ -7,7 +7,7 @@ use timberline_kafka::Code;
 #[non_exhaustive]
 pub enum Error {
     /// No broker of the other cluster answers.
-    #[error("no broker answers at {address}: {cause}")]
+    #[error("no broker responds at {address}: {cause}")]
     Unreachable {
         /// Where one was looked for.
         address: String,
@@ -15,7 +15,7 @@ pub enum Error {
         cause: String,
     },
     /// The other cluster refuses.
-    #[error("the other cluster refuses {what}: {}", .code.map_or_else(|| "an unknown error".to_owned(), |code| format!("{code:?}")))]
+    #[error("the source cluster rejected {what}: {}", .code.map_or_else(|| "an unknown error".to_owned(), |code| format!("{code:?}")))]
     Refused {
         /// The question.
         what: &'static str,
@@ -23,10 +23,10 @@ pub enum Error {
         code: Option<Code>,
     },
     /// The other cluster does not let this user in.
-    #[error("the other cluster refuses the login: {0}")]
+    #[error("authentication with the source cluster failed: {0}")]
     Login(String),
     /// What came is no answer.
-    #[error("{address} sends what can't be read: {cause}")]
+    #[error("{address} sent an invalid response: {cause}")]
     Unreadable {
         /// Who.
         address: String,
@@ -37,7 +37,7 @@ pub enum Error {
     #[error(transparent)]
     Here(#[from] timberline_client::Error),
     /// A broker of the other cluster is too old or too new.
-    #[error("{address} does not speak {call} as Kafka does from 2.1 on")]
+    #[error("{address} supports no compatible version of {call}; Kafka 2.1 or later is required")]
     NotSpoken {
         /// Who.
         address: String,
@@ -48,10 +48,10 @@ pub enum Error {
     #[error("{}", listed(.0))]
     Incomplete(Vec<String>),
     /// Both are one.
-    #[error("the cluster that is copied is the one that is copied to")]
+    #[error("the source and the target are the same cluster")]
     Itself,
     /// A named topic is not there.
-    #[error("the other cluster has no topic {topic}")]
+    #[error("the source cluster has no topic {topic}")]
     NoTopic {
         /// The topic.
         topic: String,

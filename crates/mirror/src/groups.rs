@@ -75,7 +75,8 @@ impl Groups {
             let offsets = match source.offsets(&group).await {
                 // One group without a coordinator keeps the others from nothing.
                 Err(error) if error.passes() => {
-                    let trouble = format!("{}: where it is was not told: {error}", shown(&group));
+                    let trouble =
+                        format!("{}: could not fetch its offsets: {error}", shown(&group));
                     followed.troubles.insert(trouble);
                     continue;
                 }
@@ -115,7 +116,7 @@ impl Groups {
                 // It has moved over.
                 Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => Vec::new(),
                 Err(error) if error.is_retriable() => {
-                    let trouble = format!("{name}: its positions were not stored: {error}");
+                    let trouble = format!("{name}: could not commit its offsets: {error}");
                     followed.troubles.insert(trouble);
                     continue;
                 }
@@ -201,7 +202,7 @@ pub(crate) fn is_checkpoints(group: &str, offsets: &[Committed]) -> bool {
 /// Kafka's groups whose members share partitions keep no positions.
 pub(crate) fn not_shared(group: &str) -> String {
     format!(
-        "{} is not copied: there are no share groups here",
+        "{} is not copied: share groups are not supported",
         shown(group)
     )
 }
@@ -211,11 +212,11 @@ fn of_position(name: &str, error: &timberline_client::ApiError) -> String {
     match error.reason {
         Some(Reason::CommitBehind) => {
             format!(
-                "{name} is further here than there and is left as it is: {}",
+                "{name} is further ahead in the target cluster and is left unchanged: {}",
                 error.message
             )
         }
-        _ => format!("{name}: a position is not copied: {}", error.message),
+        _ => format!("{name}: an offset is not copied: {}", error.message),
     }
 }
 

@@ -216,7 +216,7 @@ impl Mirror {
                     }
                 }
                 Err(error) if error.passes() && failures < FAILURES_MAX && !stopped => {
-                    tracing::warn!(%error, "the other cluster is asked again");
+                    tracing::warn!(%error, "mirror pass failed; retrying");
                     failures += 1;
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -268,7 +268,9 @@ impl Mirror {
             match ended {
                 Ok(connection) => self.source.give_back(connection),
                 // What that broker leads is asked for again in the next round: the others go on.
-                Err(error) if error.passes() => tracing::warn!(%error, "a broker gave no records"),
+                Err(error) if error.passes() => {
+                    tracing::warn!(%error, "could not fetch from a source broker")
+                }
                 Err(error) => failed = Some(error),
             }
         }
@@ -305,7 +307,7 @@ impl Mirror {
         for (key, one) in &mut self.partitions {
             self.notes.extend(one.take_notes());
             if let Some(Halt::ForGood(why)) = &one.halted {
-                let why = format!("{}/{} is not copied further: {why}", key.0, key.1);
+                let why = format!("{}/{} is no longer being copied: {why}", key.0, key.1);
                 ended.push((key.clone(), why));
             }
         }
@@ -322,15 +324,17 @@ impl Mirror {
     fn note_refusals(&mut self, view: &View, mut refused: BTreeSet<String>) {
         for one in self.partitions.values() {
             let why = match (view.leader(&one.topic, one.number), one.refused) {
-                (..0, _) => "has no leader there".to_owned(),
-                (_, Some(code)) => Error::refused("its records", code).to_string(),
-                _ if one.is_late => "has no leader here".to_owned(),
+                (..0, _) => "has no leader in the source cluster".to_owned(),
+                (_, Some(code)) => Error::refused("the fetch request", code).to_string(),
+                _ if one.is_late => "has no leader in the target cluster".to_owned(),
                 _ => continue,
             };
             refused.insert(format!("{}/{} {why}", one.topic, one.number));
         }
         for (topic, number) in &self.absent {
-            refused.insert(format!("{topic}/{number} has no leader here"));
+            refused.insert(format!(
+                "{topic}/{number} has no leader in the target cluster"
+            ));
         }
         // A leader that has just changed is no news.
         let lasting = refused.intersection(&self.refused);

@@ -180,7 +180,8 @@ impl Partition {
         let more = std::mem::take(&mut self.notes_more);
         if more > 0 {
             let place = format!("{}/{}", self.topic, self.number);
-            self.notes.push(format!("{place}: {more} more of these"));
+            self.notes
+                .push(format!("{place}: {more} more notes omitted"));
         }
         std::mem::take(&mut self.notes)
     }
@@ -225,7 +226,10 @@ impl Partition {
                 Err(_) if next <= self.positions.source => continue,
                 Err(why) => {
                     let from = self.positions.source.max(part.first_offset);
-                    let why = format!("offsets {from} to {} can't be read there: {why}", next - 1);
+                    let why = format!(
+                        "offsets {from} to {} cannot be read in the source: {why}",
+                        next - 1
+                    );
                     if !self
                         .leave_out(next, (next - from) as u64, &why, target)
                         .await?
@@ -271,7 +275,7 @@ impl Partition {
                 .any(|one| str::from_utf8(&one.key).is_err())
             {
                 self.note(&format!(
-                    "a header of the record at offset {source} there has a name that is no UTF-8, and another one here"
+                    "the record at source offset {source} has a header name that is not UTF-8; the invalid bytes are replaced"
                 ));
             }
             let size = size_of(&record);
@@ -330,7 +334,7 @@ impl Partition {
             return Ok(false);
         }
         if let Some(why) = self.make_room_for(&record, target).await? {
-            let why = format!("the record at offset {source} there is not copied: {why}");
+            let why = format!("the record at source offset {source} is not copied: {why}");
             return self.leave_out(source + 1, 1, &why, target).await;
         }
         for _ in 0..RESEND_MAX {
@@ -377,7 +381,7 @@ impl Partition {
         };
         let possible = self.raise(record.offset, packed, target).await?;
         Ok((possible < packed).then(|| {
-            format!("it takes {packed} bytes, and {MESSAGE_BYTES} is at most {possible} here (limits.message_bytes_max of the brokers)")
+            format!("its size is {packed} bytes, but the target limits {MESSAGE_BYTES} to {possible} (limits.message_bytes_max of the brokers)")
         }))
     }
 
@@ -403,7 +407,7 @@ impl Partition {
             target.admin.alter_config(&topic, &[change], false).await?;
             self.bytes_max = size;
             self.note(&format!(
-                "{MESSAGE_BYTES} of the topic is raised from {now} to {size}, for the record at offset {source} there"
+                "{MESSAGE_BYTES} of the topic is raised from {now} to {size}, for the record at source offset {source}"
             ));
         }
         Ok(possible)
@@ -419,7 +423,7 @@ impl Partition {
         match error {
             ClientError::Closed => Err(error.into()),
             ClientError::InvalidRecord { message } => {
-                let why = format!("the record at offset {source} there is not copied: {message}");
+                let why = format!("the record at source offset {source} is not copied: {message}");
                 self.leave_out(source + 1, 1, &why, target).await
             }
             _ => {
@@ -522,7 +526,9 @@ impl Partition {
                 self.halt(Halt::Again(error.to_string()))
             }
             Err(error) if error.reason().is_some_and(|one| !one.is_retriable()) => {
-                self.halt(Halt::ForGood(format!("records are refused here: {error}")));
+                self.halt(Halt::ForGood(format!(
+                    "the target cluster rejects its records: {error}"
+                )));
             }
             Err(error) => self.halt(Halt::Again(error.to_string())),
         }
@@ -556,7 +562,7 @@ impl Partition {
         let deleted = log_start - next;
         if deleted <= 0 && self.positions.topic_id == 0 {
             // Its records tell whether it is another topic.
-            self.halt(Halt::Again("its offsets begin anew there".to_owned()));
+            self.halt(Halt::Again("the source offsets have restarted".to_owned()));
             return;
         }
         if deleted <= 0 {
@@ -567,7 +573,7 @@ impl Partition {
             self.missed += deleted as u64;
             let last = log_start - 1;
             self.note(&format!(
-                "offsets {next} to {last} were deleted there before they were copied"
+                "offsets {next} to {last} were deleted in the source before they were copied"
             ));
         } else if self.positions.keeps_offsets {
             let copied_from = self.written.as_ref().and_then(Written::next_record);
@@ -580,12 +586,13 @@ impl Partition {
 /// Said of a partition that was copied up to `next`.
 pub(crate) fn shorter(next: i64) -> String {
     format!(
-        "it lost records there, and ends before offset {next}, up to which it was copied. Delete the topic here to copy it anew"
+        "the source lost records and ends before offset {next}, up to which it was copied. Delete the target topic to copy it again"
     )
 }
 
 /// Said of a topic that others write to.
-pub(crate) const NOT_A_COPY: &str = "it has records that this mirror did not copy: a topic is copied only where there is none of its name";
+pub(crate) const NOT_A_COPY: &str =
+    "the target has records that this mirror did not copy: the target topic must be new or empty";
 
 /// Bytes of a batch with this record alone, as it is sent.
 fn packed_len(record: &Record) -> Result<usize, timberline_record::Error> {

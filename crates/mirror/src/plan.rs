@@ -12,7 +12,7 @@ use crate::source::{Topic, View};
 use crate::{Error, Mirror};
 
 /// For whoever keeps offsets elsewhere.
-const ADVICE: &str = "Consumer groups are converted. Jobs that keep offsets themselves (in checkpoints of Flink or Spark, or in a database) must begin anew at a time, or at the position of a group: records keep their timestamps. From feature level 5 on, new copies keep their offsets: see `timberline cluster level`";
+const ADVICE: &str = "Consumer group offsets are translated. Jobs that keep offsets themselves (in Flink or Spark checkpoints, or in a database) must restart from a timestamp or from a group's offsets; records keep their timestamps. From feature level 5, new copies keep their offsets: see `timberline cluster level`";
 /// Partitions whose first offsets are named, of each topic.
 const NAMED_MAX: usize = 5;
 /// Kafka has it as soon as somebody has used transactions.
@@ -81,10 +81,10 @@ impl Mirror {
                     let number = state.partition;
                     match known {
                         None => {
-                            found.push(format!("partition {number} can't be copied: {NOT_A_COPY}"))
+                            found.push(format!("partition {number} cannot be copied: {NOT_A_COPY}"))
                         }
                         Some(one) if ![0, topic.id].contains(&one.topic_id) && topic.id != 0 => {
-                            found.push(format!("partition {number} was made again there: its new records will follow those of the old one"));
+                            found.push(format!("partition {number} was recreated in the source: its new records will be appended after the old ones"));
                         }
                         Some(_) => {}
                     }
@@ -96,7 +96,7 @@ impl Mirror {
                     Ok((_, notes)) => notes,
                     Err(error) if error.is_retriable() => return Err(error.into()),
                     Err(error) => vec![format!(
-                        "it can't be copied: {}",
+                        "the topic cannot be copied: {}",
                         Error::from(error).cause()
                     )],
                 }
@@ -124,7 +124,7 @@ impl Mirror {
             let offsets = match self.source.offsets(&group).await {
                 Err(error) if error.passes() => {
                     differences.push(format!(
-                        "{}: where it is was not told: {error}",
+                        "{}: could not fetch its offsets: {error}",
                         shown(&group)
                     ));
                     continue;
@@ -141,7 +141,7 @@ impl Mirror {
             match admin.group_offsets(&group, &[]).await {
                 Err(error) if error.reason() == Some(Reason::InvalidArgument) => {
                     let why = Error::from(error).cause();
-                    differences.push(format!("{} can't be copied: {why}", shown(&group)));
+                    differences.push(format!("{} cannot be copied: {why}", shown(&group)));
                 }
                 _ => count += 1,
             }
@@ -162,8 +162,8 @@ impl Mirror {
             return;
         }
         let named = moved.iter().take(NAMED_MAX);
-        let named =
-            named.map(|(number, first)| format!("partition {number} begins with {first} there"));
+        let named = named
+            .map(|(number, first)| format!("partition {number} begins with {first} in the source"));
         let named: Vec<_> = named.collect();
         let more = match moved.len() > NAMED_MAX {
             true => format!(", and {} more", moved.len() - NAMED_MAX),
@@ -171,7 +171,7 @@ impl Mirror {
         };
         self.has_moved = true;
         let found = format!(
-            "offsets differ: {}{more}, and with 0 here",
+            "offsets differ: {}{more}; target partitions begin with 0",
             named.join(", ")
         );
         self.differences.add(name, vec![found]);
@@ -182,7 +182,7 @@ impl Mirror {
         let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.keeps_offsets;
         let why = match (self.has_moved, has_gaps) {
             (false, false) => return None,
-            (_, true) => "offsets are lower here behind records of transactions and other gaps. ",
+            (_, true) => "target offsets are lower after transactions and other gaps. ",
             (true, false) => "",
         };
         (!std::mem::replace(&mut self.is_advised, true)).then(|| format!("{why}{ADVICE}"))
@@ -193,9 +193,9 @@ fn other_count(here: usize, there: i32) -> Option<String> {
     let there = there as usize;
     match here.cmp(&there) {
         std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Less => Some(format!("it gets {} partitions more", there - here)),
+        std::cmp::Ordering::Less => Some(format!("partitions to be added: {}", there - here)),
         std::cmp::Ordering::Greater => Some(format!(
-            "it has {here} partitions here and {there} there: new records of a key may go to another one"
+            "the topic has {here} partitions in the target and {there} in the source: new records with the same key may go to a different partition"
         )),
     }
 }

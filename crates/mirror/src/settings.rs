@@ -89,7 +89,7 @@ impl Differences {
 }
 
 const HARMFUL: &str =
-    "records keep the timestamps that they have. Set it when the producers have moved over";
+    "copied records keep their original timestamps. Set it after the producers have migrated";
 
 /// A topic as it can be made here, and what can't be kept, and why. Nothing is made.
 ///
@@ -127,7 +127,7 @@ pub(crate) async fn plan(
                 let most = largest(wanted, accepts).await?;
                 topic = topic.config(MESSAGE_BYTES, most.to_string());
                 notes.push(one.refused(&format!(
-                    "brokers take {most} at most here (limits.message_bytes_max); larger records can't be copied"
+                    "the target brokers accept at most {most} bytes (limits.message_bytes_max); larger records cannot be copied"
                 )));
             }
             Err(error) => notes.push(one.refused(&told(&error))),
@@ -207,7 +207,7 @@ pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
         .iter()
         .find(|one| one.key == CLEANUP && one.value.contains(COMPACT))?;
     Some(format!(
-        "{key}={value}: nothing is compacted here yet, see `timberline cluster level`"
+        "{key}={value}: compaction is not enabled in the target yet, see `timberline cluster level`"
     ))
 }
 
@@ -218,8 +218,13 @@ pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String
         let Setting { key, value, .. } = one;
         match entry {
             Some(entry) if one.is_same(&entry.value) => None,
-            Some(entry) => Some(format!("{key} is {value} there and {} here", entry.value)),
-            None => Some(format!("{key} is {value} there and not set here")),
+            Some(entry) => Some(format!(
+                "{key} is {value} in the source and {} in the target",
+                entry.value
+            )),
+            None => Some(format!(
+                "{key} is {value} in the source and not set in the target"
+            )),
         }
     };
     let counting = there.iter().filter(|one| one.counts());
@@ -305,10 +310,10 @@ mod tests {
             entry("segment.bytes", "7"),
             entry("segment.ms", "5"),
         ];
-        let insync = "min.insync.replicas is 2 there and not set here".to_owned();
+        let insync = "min.insync.replicas is 2 in the source and not set in the target".to_owned();
         assert_eq!(differences(&there, &here), std::slice::from_ref(&insync));
         here[0].value = "604800000".to_owned();
-        let retention = "retention.ms is -1 there and 604800000 here".to_owned();
+        let retention = "retention.ms is -1 in the source and 604800000 in the target".to_owned();
         assert_eq!(differences(&there, &here), [retention, insync]);
     }
 }

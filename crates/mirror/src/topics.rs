@@ -57,7 +57,7 @@ impl Mirror {
                 match self.adopt(name, topic).await {
                     // What is copied already goes on.
                     Err(error) if error.passes() => {
-                        tracing::warn!(%name, %error, "a topic is not taken up yet");
+                        tracing::warn!(%name, %error, "could not start copying a topic; will retry");
                         is_away = true;
                     }
                     Err(error) => {
@@ -118,7 +118,7 @@ impl Mirror {
         for pattern in &self.options.exclude {
             let mut names = view.topics.keys();
             if !names.any(|name| crate::options::fits(pattern, name)) {
-                let note = format!("there is no topic {pattern} that could be left out");
+                let note = format!("there is no topic {pattern} to exclude");
                 self.notes.push(note);
             }
         }
@@ -140,7 +140,7 @@ impl Mirror {
         for one in self.partitions.values_mut() {
             let id = view.topics.get(&one.topic).map_or(0, |topic| topic.id);
             if id != 0 && id != one.positions.topic_id {
-                one.halted = Some(Halt::Again("the topic was made again".to_owned()));
+                one.halted = Some(Halt::Again("the topic was recreated".to_owned()));
             }
         }
         let (mut gone, mut unsure) = (Vec::new(), BTreeSet::new());
@@ -151,14 +151,14 @@ impl Mirror {
                     gone.push(key.clone());
                     let place = format!("{}/{}", key.0, key.1);
                     self.notes.push(format!(
-                        "{place} was deleted there; what was copied of it stays"
+                        "{place} was deleted in the source; its copy is kept"
                     ));
                 }
                 continue;
             }
             self.missing.remove(&key.0);
             if let (Some(Halt::Again(why)), true) = (&one.halted, one.has_outcome()) {
-                tracing::warn!(topic = %key.0, partition = key.1, why, "it is taken up again");
+                tracing::warn!(topic = %key.0, partition = key.1, why, "restarting the copy of a partition");
                 gone.push(key.clone());
                 unsure.insert(key.0.to_string());
             }
@@ -264,8 +264,10 @@ impl Mirror {
                     Comparison::Other => is_other = true,
                     Comparison::Shorter => {
                         let why = shorter(positions.source);
-                        let why =
-                            format!("{name}/{} is not copied further: {why}", state.partition);
+                        let why = format!(
+                            "{name}/{} is no longer being copied: {why}",
+                            state.partition
+                        );
                         self.notes.push(why.clone());
                         self.left.insert(key, why);
                         continue;
@@ -274,7 +276,7 @@ impl Mirror {
             }
             if is_other {
                 self.notes.push(format!(
-                    "{name}/{} was made again there: its new records follow those of the old one here, from offset {end} on",
+                    "{name}/{} was recreated in the source: its new records are appended after the old ones, starting at offset {end}",
                     state.partition
                 ));
                 positions = Positions::begin(topic_id, end);

@@ -90,7 +90,7 @@ impl OwnHost {
             None => Err(ConfigError::Conflict {
                 key,
                 message: format!(
-                    "others can't connect to {address}, and nothing tells by which address they reach this host: it has no route to a seed, or can't look one up. Start when its network is up, or name the address"
+                    "{address} cannot be advertised, and this host's address could not be detected: it has no route to a seed or cannot resolve one. Start the broker after the network is up, or configure the address"
                 ),
             }),
         }
@@ -109,7 +109,7 @@ impl OwnHost {
             tokio::time::sleep(LOOK_EVERY).await;
             let has_it = !is_lost(own);
             if std::mem::replace(&mut had_it, has_it) && !has_it {
-                tracing::warn!(address = %own, "this host has lost the address that others are told");
+                tracing::warn!(address = %own, "this host has lost the address that it advertises");
             }
             let works = has_it && !is_unreached();
             if works && looked_up.elapsed() < LOOK_UP_EVERY {

@@ -146,7 +146,7 @@ impl Core {
         if !(has_others && self.damage.is_hopeful(partition.replica)) {
             return error;
         }
-        let why = "the record is damaged in the leader's replica, and is fetched from another one";
+        let why = "the record is damaged in the leader's replica and is being fetched from another replica";
         ApiError::new(Reason::NoLeader, why).with_retry_after(RETRY_DAMAGED)
     }
 
@@ -214,7 +214,7 @@ impl Core {
         let missed = self.cluster.without_controller_for();
         let missed = missed.filter(|span| *span >= CONTROLLER_GRACE)?;
         Some(format!(
-            "no controller is known for {} s: the metadata has no majority, or this broker does not reach it",
+            "no controller is known for {} s: the metadata group has no majority, or this broker cannot reach it",
             missed.as_secs()
         ))
     }

@@ -91,7 +91,7 @@ impl Damage {
         let mut here = self.here.lock();
         let met = here.entry(replica).or_insert_with(Met::new);
         met.hopeless = true;
-        tracing::warn!(%replica, why, again_in = ?met.pause, "a damaged replica can't be mended now");
+        tracing::warn!(%replica, why, again_in = ?met.pause, "a damaged replica cannot be repaired now");
         met.try_at = Instant::now() + met.pause;
         met.pause = (met.pause * 2).min(TRY_AGAIN_MAX);
     }

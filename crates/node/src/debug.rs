@@ -87,7 +87,7 @@ pub(crate) async fn replicas(core: &Core) -> String {
         let _ = write!(text, " {:?} {:?}", log.durability(), partition.lead());
         let _ = match view(core, replica).await {
             Some(view) => writeln!(text, " {view:?}"),
-            None => writeln!(text, " takes no part"),
+            None => writeln!(text, " is not participating"),
         };
     }
     text

@@ -30,7 +30,7 @@ pub enum Error {
     Metadata(String),
     /// The data directory belongs to another broker.
     #[error(
-        "the data directory belongs to broker {found}, this is broker {configured}: choose another --data-dir. Only where broker {found} runs nowhere else, start it with --broker-id {found}"
+        "the data directory belongs to broker {found}, this is broker {configured}: choose another --data-dir. Alternatively, only if broker {found} is not running elsewhere, start it with --broker-id {found}"
     )]
     WrongBroker {
         /// Who wrote it.
@@ -40,7 +40,7 @@ pub enum Error {
     },
     /// The data directory is of a cluster that this broker was removed from.
     #[error(
-        "broker {broker} was removed from the cluster that its data directory belongs to; it can come in again with an empty one"
+        "broker {broker} was removed from the cluster that its data directory belongs to; it can rejoin with an empty directory"
     )]
     Removed {
         /// Who is starting.

@@ -155,7 +155,7 @@ impl Opened {
         // Opening makes a directory of what is none.
         if entries.iter().all(|entry| entry.name != IDENTITY) {
             return Err(Error::Metadata(format!(
-                "{} is no data directory",
+                "{} is not a data directory",
                 dir.display()
             )));
         }
@@ -163,7 +163,8 @@ impl Opened {
         let opened = Store::open(disk, dir, options)?;
         let log = opened.store.log(METADATA_REPLICA);
         let log = log.filter(|log| log.last_index() > 0);
-        let log = log.ok_or_else(|| Error::Metadata("the directory is of no cluster".into()))?;
+        let log =
+            log.ok_or_else(|| Error::Metadata("the directory belongs to no cluster".into()))?;
         log.set_config(metadata_log_config());
         let commit_index = log.commit_index();
         // What may have been committed is: nobody else is left who could say.
@@ -221,14 +222,18 @@ impl Opened {
         let before = self.describe();
         if let Some(why) = &before.unproven {
             return Err(refused(format!(
-                "the metadata log can't prove what it has: {why}"
+                "the metadata log cannot be verified: {why}"
             )));
         }
         let Some(me) = before.broker_id else {
-            return Err(refused("the metadata do not know this data directory"));
+            return Err(refused(
+                "this data directory is not registered in the metadata",
+            ));
         };
         if self.table.generation().gave_up(before.directory) {
-            return Err(refused("this data directory was given up before"));
+            return Err(refused(
+                "this data directory was abandoned in an earlier recovery",
+            ));
         }
         let lost: BTreeSet<i32> = lost.iter().copied().collect();
         let brokers = self.table.brokers();
@@ -237,7 +242,7 @@ impl Opened {
         }
         if lost.contains(&me) {
             return Err(refused(format!(
-                "broker {me} is the one whose metadata go on"
+                "broker {me} cannot be listed as lost: its metadata is being recovered"
             )));
         }
         let gave_up = |id: &i32| {
@@ -246,7 +251,7 @@ impl Opened {
         };
         if !lost.is_empty() && lost.iter().all(gave_up) {
             return Err(refused(format!(
-                "this was done before, and these brokers take no part any more: start broker {me}"
+                "this recovery was done before, and these brokers are already abandoned: start broker {me}"
             )));
         }
         let groups = [&self.membership.voters, &self.membership.outgoing];
@@ -257,12 +262,13 @@ impl Opened {
         };
         if groups.all(has_majority) {
             return Err(refused(
-                "a majority of the metadata's voters is not among the lost: start those brokers, they need no force",
+                "a majority of the metadata voters remains: start those brokers instead of forcing a recovery",
             ));
         }
         let generation = before.generation + 1;
         let term = next_term(before.term).filter(|_| generation <= GENERATIONS_MAX);
-        let term = term.ok_or_else(|| refused("the metadata were recovered too often"))?;
+        let term = term
+            .ok_or_else(|| refused("the maximum number of metadata recoveries has been reached"))?;
         let (without, gone) = self.partitions_hit(&lost);
         let directory = |id: &i32| {
             brokers.get(id).map(|broker| pb::LostDirectory {
@@ -330,7 +336,7 @@ impl Opened {
             }
             if Instant::now() >= deadline {
                 return Err(refused(
-                    "the directory was not synced in time; look before trying again",
+                    "the directory was not synced in time; inspect it before trying again",
                 ));
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -339,7 +345,7 @@ impl Opened {
         tracing::warn!(
             generation = plan.told.generation,
             epoch = leader_epoch(term),
-            "the metadata go on with what this directory had"
+            "the metadata was recovered from this directory"
         );
         Ok(())
     }

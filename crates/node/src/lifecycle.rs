@@ -123,8 +123,10 @@ impl Lifecycle {
     /// Says which loops do not turn; `None`: all do.
     pub(crate) fn set_stalled(&self, now: Option<String>) {
         match (self.stalled.send_replace(now.clone()), now) {
-            (None, Some(what)) => tracing::error!("{what}: does the data directory's disk hang?"),
-            (Some(_), None) => tracing::info!("all threads turn again"),
+            (None, Some(what)) => {
+                tracing::error!("{what}: the data directory's disk may be unresponsive")
+            }
+            (Some(_), None) => tracing::info!("no thread is stalled any more"),
             _ => {}
         }
     }
@@ -142,7 +144,7 @@ impl Lifecycle {
             first
         });
         if first {
-            tracing::error!(why, "the broker gives up");
+            tracing::error!(why, "the broker is stopping because of a fatal error");
             if self.phase() < Phase::Draining {
                 self.enter(Phase::Draining);
             }

@@ -101,7 +101,7 @@ impl Listener {
         let is_every_address = bound.is_ipv6() && bound.ip().is_unspecified();
         if is_every_address && SockRef::from(&socket).only_v6().unwrap_or(false) {
             tracing::warn!(
-                "{key} = {bound} takes no connections by IPv4, because this host has net.ipv6.bindv6only = 1; for those, listen on 0.0.0.0"
+                "{key} = {bound} accepts no IPv4 connections because this host has net.ipv6.bindv6only = 1; listen on 0.0.0.0 for IPv4"
             );
         }
         let listener = Listener {
@@ -140,7 +140,7 @@ impl Listener {
         if number < self.descriptors_below {
             return;
         }
-        let why = "connections wait: the process has opened almost as many files as it may (LimitNOFILE=, --ulimit nofile=)";
+        let why = "new connections wait because the process is near its limit of open files (LimitNOFILE=, --ulimit nofile=)";
         let of_process = (Ipv4Addr::UNSPECIFIED.into(), why.to_owned());
         if let Some(left_out) = self.failures.due(of_process) {
             tracing::warn!(left_out, "{why}");
@@ -201,7 +201,7 @@ impl Listener {
                     self.leave_descriptors(&stream).await;
                     let address = peer.ip().to_canonical();
                     let Some(of_address) = self.slot_of(address) else {
-                        let why = "the address has as many connections as it may";
+                        let why = "the address has reached its connection limit";
                         if let Some(left_out) = self.failures.due((address, why.to_owned())) {
                             tracing::warn!(%peer, listener = self.key, why, left_out, "a connection was refused");
                         }
@@ -213,7 +213,7 @@ impl Listener {
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut told, true) {
-                        tracing::warn!(%error, "no connection can be accepted; it is tried again until one can");
+                        tracing::warn!(%error, "cannot accept connections; retrying");
                     }
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
@@ -354,7 +354,7 @@ impl Connection {
             .stalled
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         if stalled.as_mut().poll(context).is_ready() {
-            tracing::debug!(peer = %self.peer, "takes nothing");
+            tracing::debug!(peer = %self.peer, "write timed out");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Poll::Pending
@@ -389,7 +389,7 @@ impl AsyncRead for Connection {
             if this.first_bytes == 0 {
                 this.deadline = None;
             } else if result.is_pending() && deadline.as_mut().poll(context).is_ready() {
-                tracing::debug!(peer = %this.peer, "no handshake in time");
+                tracing::debug!(peer = %this.peer, "handshake timed out");
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }

@@ -57,7 +57,7 @@ fn in_one_line(stuck: impl Iterator<Item = String>) -> Option<String> {
 }
 
 fn not_turned(name: &str, span: Duration) -> String {
-    format!("{name} has not turned for {:.1} s", span.as_secs_f64())
+    format!("{name} has been stalled for {:.1} s", span.as_secs_f64())
 }
 
 #[derive(Clone, Copy)]

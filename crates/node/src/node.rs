@@ -14,7 +14,7 @@ use crate::pages::{Pages, Which};
 use crate::transactions::Transactions;
 
 /// What `/readyz` and the log say then.
-pub const DISK_IS_FULL: &str = "the disk is full: new records are refused until there is space; reading goes on, and topics can be deleted";
+pub const DISK_IS_FULL: &str = "the disk is full: new records are rejected until there is space; consuming and deleting topics still work";
 
 /// See the module.
 pub struct Node {

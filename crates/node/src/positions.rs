@@ -108,9 +108,8 @@ async fn ask_leader(
         answer(core, request).await?
     } else {
         let peers = core.cluster.peers();
-        let peers = peers.ok_or_else(|| {
-            ApiError::new(Reason::UnknownBroker, "there are no other brokers here")
-        })?;
+        let peers = peers
+            .ok_or_else(|| ApiError::new(Reason::UnknownBroker, "this broker has no peers"))?;
         let request = question(POSITIONS, request.encode_to_vec().into());
         let payload = peers.ask_within(leader, request, ANSWER_WAIT).await?;
         pb::PositionsResponse::decode(payload)

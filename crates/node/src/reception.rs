@@ -235,7 +235,7 @@ impl PeerHandler for Reception {
         }
         // Only the first release does not say which start it is.
         if hello.boot_id == 0 && self.outdates_first_release() {
-            let why = "this cluster keeps what brokers of the first release would delete: start a newer version";
+            let why = "this cluster stores data that brokers of the first release would delete: start a newer version";
             return Err(ApiError::new(Reason::UnsupportedVersion, why));
         }
         let brokers = self.cluster.brokers();
@@ -378,7 +378,7 @@ impl PeerHandler for Reception {
             && let Ok(node) = self.node()
         {
             let lifecycle = &node.core.lifecycle;
-            lifecycle.give_up(&format!("broker {broker} refuses this one: {error}"));
+            lifecycle.give_up(&format!("broker {broker} rejected this broker: {error}"));
         }
     }
 
@@ -434,9 +434,9 @@ impl PeerHandler for Reception {
     async fn join(&self, request: pb::JoinRequest) -> Result<pb::JoinResponse, ApiError> {
         let node = self.node()?;
         let core = &node.core;
-        let identity = request
-            .broker
-            .ok_or_else(|| ApiError::invalid("broker", "who joins?"))?;
+        let identity = request.broker.ok_or_else(|| {
+            ApiError::invalid("broker", "the joining broker's identity is required")
+        })?;
         core.register_anywhere(&identity).await?;
         let found = self.identity.found();
         let peers = self.cluster.brokers();
@@ -464,8 +464,9 @@ impl PeerHandler for Reception {
         };
         let spec = |log: &Arc<Log>| chain_seed(log.spec().topic, log.spec().partition);
         let log = log.filter(|log| spec(log) == request.group);
-        let log = log
-            .ok_or_else(|| ApiError::new(Reason::NotLeader, "the replica is not here any more"))?;
+        let log = log.ok_or_else(|| {
+            ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")
+        })?;
         let (group, replica, to) = (request.group, log.spec().replica, request.to);
         let answer = core.sends.answer(log, request).await?;
         if core.sends.is_to_be_told(group, to) {

@@ -49,7 +49,7 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
 }
 
 /// Why a system forbids a write.
-pub(crate) const WHY_FORBIDDEN: &str = "whether the broker's user owns what is in its data directory, and whether that is immutable (lsattr) or read-only";
+pub(crate) const WHY_FORBIDDEN: &str = "whether the broker's user owns the files in the data directory, and whether they are immutable (lsattr) or read-only";
 
 /// The answer where this broker's disk has failed, and another broker may succeed.
 pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
@@ -68,13 +68,16 @@ fn is_forbidden(error: &timberline_storage::Error) -> bool {
 
 /// The answer while a leader hands over: the next one leads in a moment, and the client asks who that is.
 pub(crate) fn handing_over() -> ApiError {
-    ApiError::new(Reason::NoLeader, "the partition is being handed over")
-        .with_retry_after(RETRY_HANDING_OVER)
+    ApiError::new(
+        Reason::NoLeader,
+        "the partition's leadership is being transferred",
+    )
+    .with_retry_after(RETRY_HANDING_OVER)
 }
 
 /// The answer to what was sent behind a batch that is to come again. One that was not refused here comes when its client has found this broker.
 pub(crate) fn early(refused_here: bool) -> ApiError {
-    let message = "a batch before this one was refused, or is on its way: both are to be sent again, in order";
+    let message = "an earlier batch was rejected or is still in flight: resend both in order";
     ApiError::new(Reason::NoLeader, message).with_retry_after(match refused_here {
         true => RETRY_HANDING_OVER,
         false => RETRY_MISSING,
@@ -115,7 +118,7 @@ pub(crate) fn gone() -> ApiError {
 pub(crate) fn end_unknown() -> ApiError {
     ApiError::new(
         Reason::OffsetNotAvailable,
-        "the partition's leader does not know its end yet",
+        "the partition's leader has not confirmed its end offset yet",
     )
     .with_retry_after(RETRY_HANDING_OVER)
 }

@@ -52,21 +52,21 @@ macro_rules! reasons {
 
 reasons! {
     /// This broker does not lead the partition; the metadata names the one that does.
-    NotLeader = "NOT_LEADER", Unavailable, true, "Clients follow the new leader by themselves; see `timberline topic describe`.";
+    NotLeader = "NOT_LEADER", Unavailable, true, "Clients switch to the new leader automatically; see `timberline topic describe`.";
     /// No broker leads the partition now.
-    NoLeader = "NO_LEADER", Unavailable, true, "Wait for an election; if it lasts, see `timberline cluster info`.";
+    NoLeader = "NO_LEADER", Unavailable, true, "Wait for an election. If the error persists, check `timberline cluster info`.";
     /// The broker can't start without other brokers, which the message names.
-    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing: a cluster is founded when all of cluster.seeds reach each other, and one that exists needs a majority of its brokers. If they run, their logs say why they do not.";
+    NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing. A new cluster needs all of cluster.seeds to reach each other, and an existing one needs a majority of its brokers. If they are running, check their logs.";
     /// The broker is starting, draining or stopping.
     Draining = "DRAINING", Unavailable, true, "Retry on another broker, or once this one is back.";
     /// A queue or byte bound is full.
-    Overloaded = "OVERLOADED", ResourceExhausted, true, "Wait as long as the error says, then retry.";
+    Overloaded = "OVERLOADED", ResourceExhausted, true, "Retry after the delay given in the error.";
     /// No space is left to reserve: writes are refused, reads are served.
-    StorageFull = "STORAGE_FULL", ResourceExhausted, true, "Free space on the data directory or shorten retention; writes go on by themselves then.";
+    StorageFull = "STORAGE_FULL", ResourceExhausted, true, "Free space on the data directory's disk or shorten retention. Writes then resume automatically.";
     /// The disk has refused a write. After a failed sync the directory is read-only until a restart.
-    StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` says so; reads are served meanwhile.";
+    StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` recommends it. Reads are still served.";
     /// The range asked for is damaged on this replica and has no other copy.
-    DataDamaged = "DATA_DAMAGED", DataLoss, false, "Read on behind the damaged range, which the metadata names; `timberline verify log` lists all damage.";
+    DataDamaged = "DATA_DAMAGED", DataLoss, false, "Resume reading after the damaged range given in the error metadata. `timberline verify log` lists all damage.";
     /// No topic of this name or id.
     UnknownTopic = "UNKNOWN_TOPIC", NotFound, false, "List topics with `timberline topic list`, or create it with `timberline topic create`.";
     /// The topic has no such partition.
@@ -76,7 +76,7 @@ reasons! {
     /// The caller has to say who it is, or what it showed proves nothing.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, false, "Log in: `timberline` takes --user with the password in TIMBERLINE_PASSWORD, or a certificate; see docs/security.md.";
     /// No rule lets the caller do this, or one forbids it.
-    PermissionDenied = "PERMISSION_DENIED", PermissionDenied, false, "Whoever runs the cluster can allow it with `timberline acl add`; `timberline acl explain` says what decides.";
+    PermissionDenied = "PERMISSION_DENIED", PermissionDenied, false, "An administrator can grant access with `timberline acl add`. `timberline acl explain` shows which ACL applies.";
     /// An argument is malformed or out of range; `BadRequest` names the field.
     InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, false, "Correct the named field.";
     /// The topic's name is not allowed.
@@ -84,77 +84,77 @@ reasons! {
     /// An unknown configuration key, one not served yet, or a value out of range.
     InvalidConfig = "INVALID_CONFIG", InvalidArgument, false, "See the keys with `timberline explain`.";
     /// More replicas asked for than there are brokers.
-    InvalidReplicationFactor = "INVALID_REPLICATION_FACTOR", InvalidArgument, false, "Ask for at most as many replicas as there are brokers.";
+    InvalidReplicationFactor = "INVALID_REPLICATION_FACTOR", InvalidArgument, false, "Use a replication factor no larger than the number of brokers.";
     /// No broker of this id is registered.
     UnknownBroker = "UNKNOWN_BROKER", NotFound, false, "See the brokers with `timberline cluster brokers`.";
     /// Another broker with this id lives.
-    BrokerIdInUse = "BROKER_ID_IN_USE", FailedPrecondition, false, "Give each broker an id of its own, or stop the other one first.";
+    BrokerIdInUse = "BROKER_ID_IN_USE", FailedPrecondition, false, "Give each broker a unique ID, or stop the other broker first.";
     /// The broker is draining, being decommissioned, or in another state that the call does not fit.
     BrokerState = "BROKER_STATE", FailedPrecondition, false, "See the brokers' states with `timberline cluster brokers`; `timberline broker undrain` makes one active again.";
     /// Too few other brokers are active to take the replicas.
     NotEnoughBrokers = "NOT_ENOUGH_BROKERS", FailedPrecondition, false, "Add a broker first, or undrain one.";
     /// The partition's replicas are being moved already.
-    ReassignmentInProgress = "REASSIGNMENT_IN_PROGRESS", FailedPrecondition, false, "Wait for the move to end, or cancel it.";
+    ReassignmentInProgress = "REASSIGNMENT_IN_PROGRESS", FailedPrecondition, false, "Wait for the reassignment to finish, or cancel it.";
     /// A majority of the partition's replicas is alive: nothing has to be given up.
-    MajorityAlive = "MAJORITY_ALIVE", FailedPrecondition, false, "Wait for an election, or restart the broker that holds it up; see docs/last-resort.md.";
+    MajorityAlive = "MAJORITY_ALIVE", FailedPrecondition, false, "Wait for an election, or restart the broker that is blocking it; see docs/unclean-recovery.md.";
     /// No replica is left that could go on.
-    NoSurvivor = "NO_SURVIVOR", FailedPrecondition, false, "Bring a broker back that has a replica; otherwise delete the topic and create it anew.";
+    NoSurvivor = "NO_SURVIVOR", FailedPrecondition, false, "Restore a broker that has a replica, or delete and recreate the topic.";
     /// Replicas that are left have different histories, or the one that should go on lacks what another knows to be committed.
-    SurvivorsDiverge = "SURVIVORS_DIVERGE", FailedPrecondition, false, "Compare the replicas with `timberline verify log`, and name the one to be taken with --take.";
+    SurvivorsDiverge = "SURVIVORS_DIVERGE", FailedPrecondition, false, "Compare the replicas with `timberline verify log`, and choose one with --take.";
     /// The data directory was given up when the cluster was recovered by force.
-    DirectoryGivenUp = "DIRECTORY_GIVEN_UP", FailedPrecondition, false, "Keep the directory for what it may hold, and start this broker with an empty one; see docs/last-resort.md.";
+    DirectoryGivenUp = "DIRECTORY_GIVEN_UP", FailedPrecondition, false, "Keep the directory in case you need its data, and start this broker with an empty one; see docs/unclean-recovery.md.";
     /// The data directory went back to an older copy of itself.
-    DirectoryIsOlder = "DIRECTORY_IS_OLDER", FailedPrecondition, true, "Nothing: its replicas take part again when the other brokers have told what they lost.";
+    DirectoryIsOlder = "DIRECTORY_IS_OLDER", FailedPrecondition, true, "No action is needed. The broker's replicas rejoin once they have been repaired from other brokers.";
     /// The replica has not caught up, or its broker is not connected: it can't lead.
     NotInSync = "NOT_IN_SYNC", FailedPrecondition, true, "Wait until the replica is in sync; see `timberline topic describe`.";
     /// No operation of this id is known.
-    UnknownOperation = "UNKNOWN_OPERATION", NotFound, false, "The last hundred that ended are remembered; list them with `timberline broker operations`.";
+    UnknownOperation = "UNKNOWN_OPERATION", NotFound, false, "Only the last 100 finished operations are retained; list them with `timberline broker operations`.";
     /// The batch or record is larger than the topic's `max.message.bytes`.
     RecordTooLarge = "RECORD_TOO_LARGE", InvalidArgument, false, "Send smaller records, or raise the topic's max.message.bytes.";
     /// A call is larger than this broker receives.
-    MessageTooLarge = "MESSAGE_TOO_LARGE", ResourceExhausted, false, "Send less in one call, or raise limits.message_bytes_max.";
+    MessageTooLarge = "MESSAGE_TOO_LARGE", ResourceExhausted, false, "Send smaller requests, or raise limits.message_bytes_max.";
     /// The batch fails its checksum or its structure is wrong.
     CorruptBatch = "CORRUPT_BATCH", InvalidArgument, false, "The client or the network damaged the batch; send it again from intact data.";
     /// The producer's sequence leaves a gap, or an earlier batch of it was refused.
-    OutOfOrderSequence = "OUT_OF_ORDER_SEQUENCE", FailedPrecondition, false, "Resend from the missing batch, or take a new epoch with InitProducer.";
+    OutOfOrderSequence = "OUT_OF_ORDER_SEQUENCE", FailedPrecondition, false, "Resend from the missing batch, or get a new epoch with InitProducer.";
     /// The batch is a duplicate of one older than the last five.
-    DuplicateSequence = "DUPLICATE_SEQUENCE", FailedPrecondition, false, "It was written before; its offset is not remembered any more.";
+    DuplicateSequence = "DUPLICATE_SEQUENCE", FailedPrecondition, false, "The batch was already written, but its offset is no longer known.";
     /// A newer epoch of this producer exists.
-    ProducerFenced = "PRODUCER_FENCED", FailedPrecondition, false, "Another instance took over this producer id; stop this one.";
+    ProducerFenced = "PRODUCER_FENCED", FailedPrecondition, false, "Another instance has taken over this producer ID; stop this instance.";
     /// The broker does not know this producer id.
-    UnknownProducer = "UNKNOWN_PRODUCER", FailedPrecondition, false, "Take a new id with InitProducer.";
+    UnknownProducer = "UNKNOWN_PRODUCER", FailedPrecondition, false, "Get a new producer ID with InitProducer.";
     /// The partition is not part of the producer's transaction, or that one has ended.
-    NotInTransaction = "NOT_IN_TRANSACTION", FailedPrecondition, true, "Send the batch again; if that is refused, abort the transaction and begin another.";
+    NotInTransaction = "NOT_IN_TRANSACTION", FailedPrecondition, true, "Resend the batch. If that fails, abort the transaction and begin another.";
 
     /// The transaction is not in a state in which this can be done.
     InvalidTransactionState = "INVALID_TRANSACTION_STATE", FailedPrecondition, false, "Abort the transaction and begin another.";
 
     /// The last transaction of this transactional id is still being ended.
-    ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Unavailable, true, "Retry shortly; if it lasts, a partition of that transaction has no leader.";
+    ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Unavailable, true, "Retry shortly. If the error persists, one of that transaction's partitions has no leader.";
 
     /// No producer has this transactional id.
-    UnknownTransactionalId = "UNKNOWN_TRANSACTIONAL_ID", NotFound, false, "Begin with a new producer of this transactional id.";
+    UnknownTransactionalId = "UNKNOWN_TRANSACTIONAL_ID", NotFound, false, "Start a new producer with this transactional ID.";
 
     /// The offset is below the log start or behind the end; the metadata has the valid range.
     OffsetOutOfRange = "OFFSET_OUT_OF_RANGE", OutOfRange, false, "Start from `earliest` or `latest`, or from an offset in the valid range.";
     /// The leader can't tell yet whether the offset is valid.
     OffsetNotAvailable = "OFFSET_NOT_AVAILABLE", Unavailable, true, "Retry shortly.";
     /// This broker does not coordinate the group; the metadata names the one that does.
-    NotCoordinator = "NOT_COORDINATOR", Unavailable, true, "Clients go to the coordinator by themselves; see `timberline group describe`.";
+    NotCoordinator = "NOT_COORDINATOR", Unavailable, true, "Clients find the coordinator automatically; see `timberline group describe`.";
     /// The group has no coordinator now, or its coordinator still reads the group's log.
-    NoCoordinator = "NO_COORDINATOR", Unavailable, true, "Wait for an election; if it lasts, see `timberline cluster info`.";
+    NoCoordinator = "NO_COORDINATOR", Unavailable, true, "Wait for an election. If the error persists, check `timberline cluster info`.";
     /// No group of this id has members or committed offsets.
-    UnknownGroup = "UNKNOWN_GROUP", NotFound, false, "List groups with `timberline group list`; a group begins with its first member or commit.";
+    UnknownGroup = "UNKNOWN_GROUP", NotFound, false, "List groups with `timberline group list`. A group is created by its first member or commit.";
     /// The caller is not a member of the group any more, or a newer epoch of it exists.
-    MemberFenced = "MEMBER_FENCED", FailedPrecondition, false, "Stop what was assigned and join again as a new member; the message says why it was put out.";
+    MemberFenced = "MEMBER_FENCED", FailedPrecondition, false, "Stop consuming the assigned partitions and rejoin as a new member. The message explains why the member was removed.";
     /// Another consumer joined with the same instance id.
-    InstanceFenced = "INSTANCE_FENCED", FailedPrecondition, false, "Give each static member an instance id of its own, or stop this one.";
+    InstanceFenced = "INSTANCE_FENCED", FailedPrecondition, false, "Give each static member a unique instance ID, or stop this consumer.";
     /// The application did not ask for records within its maximum poll interval.
     PollTimeout = "POLL_TIMEOUT", FailedPrecondition, false, "Poll more often, handle fewer records at a time, or raise max_poll_interval_ms; then join again.";
     /// The member does not hold this partition.
-    NotAssigned = "NOT_ASSIGNED", FailedPrecondition, false, "Commit only what is assigned, with the epoch of the assignment; the partition may have moved to another member.";
+    NotAssigned = "NOT_ASSIGNED", FailedPrecondition, false, "Commit only assigned partitions, with the assignment's epoch. The partition may have moved to another member.";
     /// The offset is lower than the one committed, and nobody asked for that.
-    CommitBehind = "COMMIT_BEHIND", FailedPrecondition, false, "An older commit came late and can be dropped; to go back on purpose, set rewind or use `timberline group seek`.";
+    CommitBehind = "COMMIT_BEHIND", FailedPrecondition, false, "A delayed older commit can be ignored. To move back deliberately, set rewind or use `timberline group seek`.";
     /// The group has members.
     GroupNotEmpty = "GROUP_NOT_EMPTY", FailedPrecondition, false, "Stop the group's consumers first; `timberline group describe` lists them.";
     /// The group has as many members as it may, or the coordinator as many groups.
@@ -162,33 +162,33 @@ reasons! {
     /// The group's members use another assignor.
     InconsistentAssignor = "INCONSISTENT_ASSIGNOR", FailedPrecondition, false, "Use the assignor that the group has, or stop its members first.";
     /// The caller takes part in a round of the group that is over, or that never was.
-    IllegalGeneration = "ILLEGAL_GENERATION", FailedPrecondition, false, "Join the group again; clients do so by themselves.";
+    IllegalGeneration = "ILLEGAL_GENERATION", FailedPrecondition, false, "Rejoin the group. Clients do this automatically.";
     /// The group's members gather for the next round.
-    RebalanceInProgress = "REBALANCE_IN_PROGRESS", FailedPrecondition, true, "Join the group again; clients do so by themselves.";
+    RebalanceInProgress = "REBALANCE_IN_PROGRESS", FailedPrecondition, true, "Rejoin the group. Clients do this automatically.";
     /// A subscription's pattern is not a regular expression, or one that would cost too much.
     InvalidPattern = "INVALID_PATTERN", InvalidArgument, false, "Use a shorter or simpler regular expression; syntax is that of the Rust `regex` crate.";
     /// The stream's first message was not a hello, or a later one was.
-    HandshakeRequired = "HANDSHAKE_REQUIRED", FailedPrecondition, false, "Send a hello first, once.";
+    HandshakeRequired = "HANDSHAKE_REQUIRED", FailedPrecondition, false, "Send exactly one hello, as the first message.";
     /// The peer's protocol version is not supported.
     UnsupportedVersion = "UNSUPPORTED_VERSION", FailedPrecondition, false, "Upgrade the older side.";
     /// A broker of another cluster.
-    WrongCluster = "WRONG_CLUSTER", FailedPrecondition, false, "Point the seeds at brokers of this cluster; a data directory never changes its cluster. If the address of a broker that is down went to another cluster, start that broker at a new one.";
+    WrongCluster = "WRONG_CLUSTER", FailedPrecondition, false, "Point the seeds at brokers of this cluster; a data directory cannot change clusters. If another cluster now uses a stopped broker's address, start that broker at a new address.";
     /// Another data directory is registered, or connected, under this broker id.
-    DuplicateBroker = "DUPLICATE_BROKER", AlreadyExists, false, "Give each broker an id and a data directory of its own.";
+    DuplicateBroker = "DUPLICATE_BROKER", AlreadyExists, false, "Give each broker its own ID and data directory.";
     /// The broker that was dialed is not the one that was meant.
-    WrongReceiver = "WRONG_RECEIVER", FailedPrecondition, true, "Check listen.peer_advertise of the broker that was meant: its address leads elsewhere.";
+    WrongReceiver = "WRONG_RECEIVER", FailedPrecondition, true, "Check the intended broker's listen.peer_advertise: that address leads to another broker.";
     /// A message between brokers breaks its format.
-    MalformedMessage = "MALFORMED_MESSAGE", InvalidArgument, false, "The network or the sender damaged it; look into the sender's log.";
+    MalformedMessage = "MALFORMED_MESSAGE", InvalidArgument, false, "The network or the sender corrupted the message; check the sender's log.";
     /// Another broker can't be reached.
-    PeerUnreachable = "PEER_UNREACHABLE", Unavailable, true, "See whether it runs and its peer listener can be reached; `timberline cluster brokers` shows both.";
+    PeerUnreachable = "PEER_UNREACHABLE", Unavailable, true, "Check that the broker is running and its peer listener is reachable; `timberline cluster brokers` shows both.";
     /// This part is not built yet.
-    NotSupported = "NOT_SUPPORTED", Unimplemented, false, "See the limits in the README.";
+    NotSupported = "NOT_SUPPORTED", Unimplemented, false, "If the message names a version or feature level, upgrade all brokers and check `timberline cluster level`. Otherwise, see the limits in the README.";
     /// The call took too long; its outcome is unknown.
-    Timeout = "TIMEOUT", DeadlineExceeded, true, "Retry; changes carry a request id and are applied once.";
+    Timeout = "TIMEOUT", DeadlineExceeded, true, "Retry. Changes carry a request ID and are applied only once.";
     /// A defect of the broker.
-    Internal = "INTERNAL", Internal, false, "Look into the broker's log and report it.";
+    Internal = "INTERNAL", Internal, false, "Check the broker's log and report the bug.";
     /// A copied batch does not begin at the end of the log; the metadata has that end.
-    OffsetMismatch = "OFFSET_MISMATCH", FailedPrecondition, false, "Compare what the partition has with the source, and go on at its end.";
+    OffsetMismatch = "OFFSET_MISMATCH", FailedPrecondition, false, "Compare the partition with its source, and resume copying at its end offset.";
 }
 
 impl fmt::Display for Reason {

@@ -13,7 +13,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// Fewer bytes than the batch needs. In a concatenation this is its cut-off tail. `needed` is the
     /// sender's claim, up to 2 GiB: bound it before waiting or allocating for so much.
-    #[error("batch is cut off: {needed} bytes needed, {available} present")]
+    #[error("batch is truncated: {needed} bytes needed, {available} present")]
     Truncated {
         /// Bytes needed, as far as is known.
         needed: usize,
@@ -27,7 +27,7 @@ pub enum Error {
         extra: usize,
     },
     /// Not format v2.
-    #[error("batch has magic {magic}, only 2 is served")]
+    #[error("batch has magic {magic}, only 2 is supported")]
     UnsupportedMagic {
         /// The magic byte found.
         magic: i8,
@@ -189,7 +189,7 @@ impl Error {
 #[non_exhaustive]
 pub enum RecordFlaw {
     /// The bytes end inside the record.
-    #[error("bytes end inside it")]
+    #[error("the record is truncated")]
     CutOff,
     /// A varint longer than its type.
     #[error("a varint overflows")]
@@ -198,13 +198,13 @@ pub enum RecordFlaw {
     #[error("a length is negative")]
     NegativeLength,
     /// A key, value or header reaches past the record's end.
-    #[error("a field reaches past its end")]
+    #[error("a field extends past the end of the record")]
     FieldTooLong,
     /// The record's length does not match its fields.
     #[error("its length does not match its fields")]
     LengthMismatch,
     /// The header count can't fit into the record.
-    #[error("its header count can't fit")]
+    #[error("the header count is too large for the record")]
     ImpossibleHeaderCount,
     /// Its offset does not follow from its place in the batch.
     #[error("its offset is out of order")]

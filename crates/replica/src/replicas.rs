@@ -467,7 +467,7 @@ impl<O: Outside> Replicas<O> {
         if silent.is_empty() {
             return;
         }
-        tracing::debug!(brokers = ?silent, "shards fell silent");
+        tracing::debug!(brokers = ?silent, "shard heartbeats timed out");
         for (id, replica) in &mut self.all {
             if !replica.ticking && replica.needs_ticks() && replica.has_member_on(&silent) {
                 replica.ticking = true;

@@ -14,7 +14,7 @@
 #![forbid(unsafe_code)]
 #![allow(
     missing_docs,
-    reason = "used by one other crate; what a name does not say has a comment"
+    reason = "used by one other crate; items are documented unless their names are self-explanatory"
 )]
 
 pub mod access;

@@ -276,7 +276,7 @@ impl Store {
                 && let Err(error) = shared.disk.remove_file(&path)
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                tracing::warn!(file = %path.display(), %error, "a dead segment could not be deleted");
+                tracing::warn!(file = %path.display(), %error, "could not delete an obsolete segment");
             }
             if let Some(dir) = path.parent() {
                 shared.dirs.changed(dir);
@@ -352,7 +352,7 @@ impl std::fmt::Display for Checkpoint {
 pub(crate) fn no_table(dir: &std::path::Path) -> Error {
     Error::corrupt(
         format!("{}", dir.display()),
-        "neither checkpoint table is whole, and the identity is lost as well; nothing was changed",
+        "both checkpoint tables are damaged, and the identity is lost as well; nothing was changed",
     )
 }
 

@@ -97,7 +97,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn count(&mut self, item_len: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
         if count.saturating_mul(item_len) > self.rest.len() {
-            return Err(Malformed("counts more items than there are bytes"));
+            return Err(Malformed("item count exceeds the remaining bytes"));
         }
         Ok(count)
     }

@@ -80,7 +80,7 @@ impl Shared {
                 other => return other,
             };
             let until = *until.get_or_insert_with(|| {
-                tracing::warn!(%error, "segments are closed to go on; raise the limit of open files");
+                tracing::warn!(%error, "out of file descriptors, closing segments; raise the limit of open files");
                 Instant::now() + patience
             });
             if Instant::now() >= until {

@@ -20,7 +20,7 @@ pub enum Error {
     },
     /// The directory was written by a newer version. Nothing in it was touched.
     #[error(
-        "{what} has format version {found}, this program knows up to {known}; run the newer version"
+        "{what} has format version {found}, but this binary supports up to {known}; run the newer version"
     )]
     NewerFormat {
         /// Which file.
@@ -53,7 +53,7 @@ pub enum Error {
         high_watermark: i64,
     },
     /// This replica has still to compact what all replicas once had compacted (INV-13); ask later, or another one.
-    #[error("offsets below {below} are not served by this replica before it has compacted them")]
+    #[error("this replica cannot serve offsets below {below} until it has compacted them")]
     Uncleaned {
         /// First offset that is served.
         below: i64,
@@ -92,7 +92,7 @@ pub enum Error {
     },
     /// The frame does not continue the log's last entry: it belongs to another history (INV-4).
     #[error(
-        "entry {index} belongs to another history: its chain is {found:#018x}, here it would be {expected:#018x}"
+        "entry {index} belongs to another history: its chain hash is {found:#018x}, expected {expected:#018x}"
     )]
     Diverged {
         /// Index of the frame.
@@ -103,7 +103,7 @@ pub enum Error {
         found: u64,
     },
     /// A frame from elsewhere is not whole: header and payload don't belong together, or no leader writes them so.
-    #[error("entry {index} is not a whole frame: {fault}")]
+    #[error("entry {index} is not a valid frame: {fault}")]
     InvalidFrame {
         /// Index of the frame.
         index: u64,
@@ -117,7 +117,7 @@ pub enum Error {
         what: String,
     },
     /// Files of a snapshot are gone: it held more than the bound, or the replica was removed or replaced.
-    #[error("{what} is no part of the snapshot any more")]
+    #[error("{what} is no longer part of the snapshot")]
     Released {
         /// Which file.
         what: String,

@@ -79,7 +79,7 @@ pub enum FrameFault {
     #[error("header checksum does not match")]
     Header,
     /// A newer version wrote it.
-    #[error("format version {0} is newer than this program's")]
+    #[error("format version {0} is newer than this binary supports")]
     Version(u8),
     /// The kind is unknown: a newer version wrote it. It must never be skipped.
     #[error("unknown entry kind {0}")]

@@ -108,7 +108,9 @@ impl Log {
     pub fn begin_install(self: &Arc<Self>, manifest: SnapshotManifest) -> Result<Install> {
         let committed = self.check_useful(&manifest)?;
         if self.staging.swap(true, Ordering::AcqRel) {
-            return Err(Error::Refused("a snapshot is on its way in already".into()));
+            return Err(Error::Refused(
+                "a snapshot is already being received".into(),
+            ));
         }
         let stages = manifest.segments.iter().map(|_| Stage::default());
         Ok(Install {
@@ -125,12 +127,14 @@ impl Log {
         manifest.check()?;
         let spec = self.spec();
         if (manifest.topic, manifest.partition) != (spec.topic, spec.partition) {
-            return Err(Error::Refused("it is of another partition".into()));
+            return Err(Error::Refused(
+                "the snapshot belongs to another partition".into(),
+            ));
         }
         let committed = self.with_state(|state, _| state.committed);
         if manifest.last().index <= committed.index {
             return Err(Error::Refused(format!(
-                "it ends at entry {}, committed is {}",
+                "the snapshot ends at entry {}, but the commit index is already {}",
                 manifest.last().index,
                 committed.index
             )));
@@ -224,7 +228,9 @@ impl Install {
         };
         let end = pos.checked_add(bytes.len() as u64);
         let Some(end) = end.filter(|&end| pos >= FIRST_FRAME && end <= manifest.end()) else {
-            return Err(Error::Refused(format!("position {pos} is outside")));
+            return Err(Error::Refused(format!(
+                "position {pos} is outside the segment"
+            )));
         };
         if self.stages[segment].checked.is_some() {
             return Ok(());
@@ -386,7 +392,10 @@ impl Install {
         });
         match agrees {
             true => Ok(()),
-            false => Err(Error::corrupt(name, "its footer is not the manifest's")),
+            false => Err(Error::corrupt(
+                name,
+                "the footer does not match the manifest",
+            )),
         }
     }
 
@@ -473,7 +482,7 @@ impl Install {
         if !proven || (membership.index, &membership.payload) != told {
             return Err(Error::corrupt(
                 "the snapshot",
-                "its membership is not that of its entries",
+                "its membership does not match its entries",
             ));
         }
         let tail = manifest.last().within(last.id, last.end);
@@ -599,7 +608,7 @@ pub(crate) fn remove(shared: &Shared, path: &std::path::Path) {
 
 fn write_row(shared: &Shared, file: &dyn DiskFile, row: &InstallRow, id: FileId) -> Result<()> {
     let bytes = row.row.encode_install(id);
-    let what = || Error::io("writing an install's row");
+    let what = || Error::io("writing the checkpoint row of a snapshot");
     let len = bytes.len() as u64;
     file.reserve(0, len)
         .and_then(|()| file.write_at(0, &[&bytes]))
@@ -656,7 +665,10 @@ impl<'a> Walk<'a> {
         };
         match ends_right {
             true => Ok(()),
-            false => Err(Error::corrupt(name, "it does not end as the manifest says")),
+            false => Err(Error::corrupt(
+                name,
+                "the end of the segment does not match the manifest",
+            )),
         }
     }
 

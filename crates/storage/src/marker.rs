@@ -68,7 +68,7 @@ impl Written {
         builder
             .append(now_ms, Some(key.as_flattened()), Some(&value), &headers)
             .and_then(|()| builder.build(Some(stamp)))
-            .map_err(|error| Error::Refused(format!("a marker: {error}")))
+            .map_err(|error| Error::Refused(format!("cannot encode a transaction marker: {error}")))
     }
 
     /// Reads a control batch from its header and what lies behind that. `None`: it ends no transaction.

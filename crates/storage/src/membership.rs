@@ -39,7 +39,7 @@ impl Membership {
         let mut reader = Reader::new(bytes);
         let index = reader.u64()?;
         if index == 0 {
-            return Err(Malformed("membership of no entry"));
+            return Err(Malformed("membership has entry index 0"));
         }
         Ok(Membership {
             index,

@@ -209,7 +209,7 @@ impl Shared {
         self.pool.bytes.fetch_sub(file.bytes, Ordering::Relaxed);
         match self.disk.remove_file(&file.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::warn!(file = %file.path.display(), %error, "a file of the pool could not be deleted");
+                tracing::warn!(file = %file.path.display(), %error, "could not delete a pooled segment");
             }
             _ => {}
         }

@@ -103,9 +103,9 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
             ));
         }
         // The tables came with the logs, so the identity did not.
-        report
-            .damage
-            .push("the identity is lost, or another directory's; it is written anew".into());
+        report.damage.push(
+            "the identity file is missing or belongs to another directory; rewriting it".into(),
+        );
         format::write_identity(&shared, found.table.directory)?;
     }
     let boot = found.scan.boot + 1;
@@ -209,7 +209,7 @@ fn read_found(
     let (name, table) = match (newest, identity) {
         (Some(newest), _) => newest,
         (None, Some(directory)) => {
-            let what = "neither checkpoint table is whole; they are made anew from the logs";
+            let what = "both checkpoint tables are damaged; rebuilding them from the logs";
             report.damage.push(what.into());
             report.ends_lost = true;
             let ring = journal.clone().map(Ring::whole).transpose()?;
@@ -239,7 +239,7 @@ fn read_found(
             // It stays short until what is lost is counted, so that a start after this one counts it, too.
             report
                 .damage
-                .push("the journal, or its end, is lost".into());
+                .push("the journal is missing or truncated".into());
             report.ends_lost = true;
         }
     }
@@ -353,7 +353,7 @@ fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>)
     };
     let Some(mut checkpoint) = store.capture(false) else {
         return Err(Error::Refused(
-            "recovery found a checkpoint under way".into(),
+            "recovery found a checkpoint in progress".into(),
         ));
     };
     let syncs = checkpoint.take_syncs();

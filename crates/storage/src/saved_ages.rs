@@ -41,7 +41,7 @@ impl Store {
     pub fn write_ages(&self) {
         let ages = self.shared().queue.lock().save.take();
         if let Some(Err(error)) = ages.map(|ages| self.write(&ages)) {
-            tracing::debug!(%error, "the time is not saved");
+            tracing::debug!(%error, "could not save the reference time");
         }
     }
 

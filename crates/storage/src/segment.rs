@@ -645,7 +645,7 @@ impl Segment {
         if std::mem::take(&mut *self.damaged.lock()).is_empty() {
             return;
         }
-        tracing::info!(file = %self.path.display(), "damaged records are whole again");
+        tracing::info!(file = %self.path.display(), "damaged records have been repaired");
         if self.own_from.get() > FIRST_FRAME {
             // It may have been made around the damage.
             self.index.lock().take();

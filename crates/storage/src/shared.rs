@@ -204,7 +204,7 @@ impl Shared {
     /// Fills what is kept back, as far as there is space.
     pub(crate) fn keep_spare(&self) {
         if let Err(error) = self.spare.fill(&*self.disk, &self.dir) {
-            tracing::debug!(%error, "space is not kept back");
+            tracing::debug!(%error, "could not reserve spare disk space");
         }
     }
 
@@ -268,7 +268,7 @@ impl Shared {
     /// Somebody has deleted a file that is written to.
     pub(crate) fn poison_for_deletion(&self, path: &Path) {
         let path = path.display();
-        self.poison(format!("{path} was deleted while the broker runs"));
+        self.poison(format!("{path} was deleted while the broker was running"));
     }
 
     /// Poisons on an error and hands it on.
@@ -315,7 +315,7 @@ impl Shared {
     pub(crate) fn listen(&self, listener: Arc<dyn Listener>) -> Result<()> {
         self.listener
             .set(Told(listener))
-            .map_err(|_| Error::Refused("the store is running already".into()))
+            .map_err(|_| Error::Refused("the store is already running".into()))
     }
 
     pub(crate) fn report_durable(&self, updates: &[(ReplicaId, u64)]) {

@@ -137,7 +137,7 @@ impl SnapshotManifest {
         if !self.segments.iter().map(is_dense).is_sorted()
             || !self.segments.last().is_some_and(is_dense)
         {
-            return fail("a kept segment behind a dense one, or at the end");
+            return fail("a compacted segment is last or follows an uncompacted segment");
         }
         let (decided, reached) = (self.compaction.decision.goal, self.compaction.reached.goal);
         if self.compaction.index > last.index
@@ -145,10 +145,12 @@ impl SnapshotManifest {
             || !decided.covers(&reached)
             || reached.seen < 0
         {
-            return fail("it is compacted by a later decision than it has");
+            return fail(
+                "the segments are compacted by a decision that the snapshot does not contain",
+            );
         }
         if !(first.next_offset..=last.next_offset).contains(&self.log_start) {
-            return fail("the log start is outside");
+            return fail("the log start is outside the snapshot");
         }
         if self.membership_index == 0
             || self.membership_index > last.index

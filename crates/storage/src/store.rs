@@ -248,7 +248,7 @@ impl Store {
     pub fn look_for_directory(&self) {
         let shared = self.shared();
         if !self.inner.lock.is_there() {
-            let why = "the data directory was deleted or replaced while the broker runs";
+            let why = "the data directory was deleted or replaced while the broker was running";
             return shared.poison(why.to_owned());
         }
         let journal = shared.dir.join(JOURNAL);

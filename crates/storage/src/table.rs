@@ -225,14 +225,21 @@ impl TableReplica {
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
     pub(crate) fn read_install(file: &dyn DiskFile, id: FileId) -> Result<Option<TableReplica>> {
-        let Some((version, body)) = read_whole(file, INSTALL_MAGIC, "an install's row", false)?
+        let Some((version, body)) = read_whole(
+            file,
+            INSTALL_MAGIC,
+            "the checkpoint row of an installed snapshot",
+            false,
+        )?
         else {
             return Ok(None);
         };
         let mut reader = Reader::new(&body);
         let row = reader.u64().and_then(|found| match found == id.0 {
             true => TableReplica::decode(version, &mut reader),
-            false => Err(Malformed("the row of another install")),
+            false => Err(Malformed(
+                "the row belongs to another snapshot installation",
+            )),
         });
         Ok(row.ok().filter(|_| reader.is_empty()))
     }
@@ -328,7 +335,7 @@ impl TableReplica {
             membership,
             terms,
             compaction: CompactionState::decode(compaction)
-                .ok_or(Malformed("the state of compaction"))?,
+                .ok_or(Malformed("invalid compaction state"))?,
         })
     }
 }

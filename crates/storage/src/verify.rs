@@ -126,7 +126,7 @@ pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport>
     verifier.rest(&table, &present, &live)?;
     let mut report = verifier.report;
     if verifier.unlisted > 0 {
-        let more = format!("{} more damaged places are not listed", verifier.unlisted);
+        let more = format!("{} more damaged ranges are not listed", verifier.unlisted);
         report.notes.push(more);
     }
     Ok(report)
@@ -189,14 +189,15 @@ impl Verifier<'_> {
                 Some(table) => tables.push(table),
                 None => {
                     lost = true;
-                    let note = format!("{name} is not whole; the other one counts");
+                    let note =
+                        format!("{name} is missing or damaged; using the other checkpoint table");
                     self.report.notes.push(note);
                 }
             }
         }
         let newest = tables.into_iter().max_by_key(|table| table.generation);
         let Some(table) = newest else {
-            let what = "neither checkpoint table is whole; the files are taken as they lie there";
+            let what = "both checkpoint tables are damaged; checking the segments found on disk";
             self.damaged(own_file(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
@@ -204,7 +205,7 @@ impl Verifier<'_> {
         };
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {
-            let what = "it does not name the directory that the checkpoint table belongs to";
+            let what = "the directory ID does not match the checkpoint table";
             self.damaged(own_file(self.dir.join(IDENTITY), what));
         }
         let journal = self.open(&self.dir.join(JOURNAL))?;
@@ -251,7 +252,7 @@ impl Verifier<'_> {
             if !topic.is_dir {
                 self.report
                     .notes
-                    .push(format!("{} is not ours", dir.display()));
+                    .push(format!("{} is not a Timberline file", dir.display()));
                 continue;
             }
             for entry in self.disk.list(&dir).map_err(what(&dir))? {
@@ -265,7 +266,7 @@ impl Verifier<'_> {
                     None => self
                         .report
                         .notes
-                        .push(format!("{} is not ours", path.display())),
+                        .push(format!("{} is not a Timberline file", path.display())),
                 }
             }
         }
@@ -406,7 +407,7 @@ impl Verifier<'_> {
         last: LogPosition,
     ) -> Result<()> {
         let what = match Footer::read(handle, name)? {
-            None => "the footer is not whole; reading goes on without it",
+            None => "the footer is missing or damaged; the segment can be read without it",
             Some(footer)
                 if footer.last.pos != file.end
                     || footer.last.index != last.index
@@ -437,13 +438,14 @@ impl Verifier<'_> {
             }
         }
         if dead > 0 {
-            let note =
-                format!("{dead} files belong to no log any more; the next start deletes them");
+            let note = format!(
+                "{dead} files no longer belong to any log and will be deleted at the next startup"
+            );
             self.report.notes.push(note);
         }
         if unknown > 0 {
             let note = format!(
-                "{unknown} files are newer than the last checkpoint and continue no log as it lies; the next start judges them"
+                "{unknown} files are newer than the last checkpoint and do not continue any log on disk; recovery will check them at the next startup"
             );
             self.report.notes.push(note);
         }
@@ -572,7 +574,7 @@ fn header_fault(
     name: &str,
 ) -> Result<Option<String>> {
     Ok(match read_header(handle, name)? {
-        Err(_) => Some("the file's header is not whole".to_owned()),
+        Err(_) => Some("the segment header is missing or damaged".to_owned()),
         Ok(header)
             if header.id != file.id
                 || !same_partition(&header.spec, &replica.spec)

@@ -179,7 +179,7 @@ impl BrokerTls {
         }
         let named = files::Named::of(certificate);
         if purpose == Purpose::Peer && !named.is_server {
-            let why = "the certificate is not one of a broker: it is not for servers (extended key usage serverAuth)";
+            let why = "the certificate cannot be used by a broker: it is not for servers (extended key usage serverAuth)";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         Ok(Some(named))
@@ -259,7 +259,7 @@ impl Loaded {
     fn check(&self, files: &BrokerFiles, host: &str) -> Result<(), Error> {
         let refused = |error: &dyn std::fmt::Display| {
             let file = files.certificate.display();
-            Error::Unusable(format!("{file} does not do for {host}: {error}"))
+            Error::Unusable(format!("{file} is not valid for {host}: {error}"))
         };
         let [first, between @ ..] = self.chain.as_slice() else {
             return Ok(());

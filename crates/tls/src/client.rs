@@ -95,7 +95,7 @@ impl ClientTls {
 /// How the message of a failed handshake begins.
 pub const TLS_FAILED: &str = "TLS: ";
 /// The message where a plain connection came to somebody who takes TLS only.
-pub const TLS_ONLY: &str = "TLS: only TLS is taken there, and this side does not use it";
+pub const TLS_ONLY: &str = "TLS: the server requires TLS, but this connection is plaintext";
 
 fn explained(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
@@ -118,13 +118,15 @@ fn cause(error: &io::Error) -> String {
     match inner {
         Some(Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "the certificate shown there was signed by no CA that is trusted here".to_owned(),
-        Some(Error::InvalidMessage(_)) => "who listens there speaks no TLS".to_owned(),
+        )) => "the server's certificate is not signed by a trusted CA".to_owned(),
+        Some(Error::InvalidMessage(_)) => "the server does not use TLS".to_owned(),
         Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => {
-            "it takes only who shows a certificate".to_owned()
+            "the server requires a client certificate".to_owned()
         }
         Some(Error::AlertReceived(alert)) => {
-            format!("it refuses this side, perhaps for its certificate ({alert:?})")
+            format!(
+                "the server rejected the connection, possibly because of the client certificate ({alert:?})"
+            )
         }
         _ => error.to_string(),
     }

@@ -46,7 +46,7 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let all = all.map_err(|error| invalid(file, error))?;
     match all.is_empty() {
-        true => Err(invalid(file, "there is no certificate in it (PEM)")),
+        true => Err(invalid(file, "the file contains no certificate (PEM)")),
         false => Ok(all),
     }
 }
@@ -54,7 +54,7 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
 pub(crate) fn key(file: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     check_mode(file)?;
     PrivateKeyDer::from_pem_slice(&read(file)?)
-        .map_err(|_| invalid(file, "there is no private key in it (PEM)"))
+        .map_err(|_| invalid(file, "the file contains no private key (PEM)"))
 }
 
 #[cfg(unix)]
@@ -69,7 +69,7 @@ fn check_mode(file: &Path) -> Result<(), Error> {
         0 => Ok(()),
         _ => Err(invalid(
             file,
-            "everybody on this host may read the key: chmod o-r",
+            "the private key is world-readable: run chmod o-r",
         )),
     }
 }
@@ -92,7 +92,7 @@ pub(crate) fn roots(file: Option<&PathBuf>) -> Result<RootCertStore, Error> {
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                let why = "this system has no CA certificates: name a file with one";
+                let why = "this system has no CA certificates: specify a CA file";
                 return Err(Error::Unusable(why.to_owned()));
             }
         }

@@ -116,7 +116,7 @@ impl Incoming {
                                 // If it fits, it goes; nobody waits for it.
                                 let _ = stream.try_write(PLAIN);
                             }
-                            let why = "it is plain, and only TLS is taken here";
+                            let why = "the connection is plaintext, but this listener requires TLS";
                             return Poll::Ready(Err(io::Error::new(
                                 io::ErrorKind::InvalidData,
                                 why,

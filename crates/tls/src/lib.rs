@@ -26,7 +26,7 @@ pub use outgoing::Outgoing;
 /// What encrypts, signs and hashes.
 #[allow(
     deprecated,
-    reason = "ring builds with a C compiler in seconds; key exchange that withstands quantum computers would take aws-lc"
+    reason = "ring builds with a C compiler in seconds; post-quantum key exchange would require aws-lc"
 )]
 fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
     std::sync::Arc::new(rustls::crypto::ring::default_provider())

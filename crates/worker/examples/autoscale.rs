@@ -8,7 +8,7 @@
 //!
 //! It wants a worker for each `--lag-ms` that the group is behind. It at most doubles their number in a step, and removes one when fewer
 //! were enough for `--hold-ms`. Like a pod, each worker starts with an empty directory, in `WORKER_DIRECTORY`, and is stopped with SIGTERM.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! The load and the jobs behind the figures in `docs/worker.md`; `tests/worker/measure` runs it.
-#![allow(clippy::print_stdout, reason = "printing is what it is for")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
 use std::sync::Arc;

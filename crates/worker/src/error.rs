@@ -38,7 +38,7 @@ pub enum Error {
 
     /// A file of the committed snapshot is missing or damaged.
     #[error(
-        "the snapshot's file {path} {problem}. Check the location, or put the file back from a backup"
+        "the snapshot file {path} {problem}. Check the location, or restore the file from a backup"
     )]
     SnapshotDamaged {
         /// The file.
@@ -71,7 +71,7 @@ pub enum Error {
     },
 
     /// The state of a key can't be encoded or decoded, or is too large.
-    #[error("the state of key {key:?} can't be used: {cause}")]
+    #[error("the state of key {key:?} cannot be used: {cause}")]
     State {
         /// The key; bytes that are not UTF-8 are replaced.
         key: String,

@@ -57,7 +57,7 @@ pub(crate) fn run<O>(shared: &Shared<O>, io: &Io, recorder: &Recorder) -> Result
         {
             return Err(error);
         }
-        tracing::warn!(partition = recorder.partition, %error, "the partition goes back to its last checkpoint");
+        tracing::warn!(partition = recorder.partition, %error, "rolling the partition back to its last checkpoint");
         // With jitter, so that two would-be owners do not keep fencing each other.
         let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
         if io.wait_running(tokio::time::sleep(pause)).is_err() {
@@ -276,7 +276,7 @@ fn offset_of(member: &Member, partition: i32, position: Position, io: &Io) -> Re
     let found = io
         .wait_running(admin.list_offsets(&member.topic, &items))??
         .pop();
-    let message = "an offset was asked for and not told".to_owned();
+    let message = "the offset lookup returned no result".to_owned();
     Ok(found
         .ok_or(timberline_client::Error::Protocol { message })?
         .offset)

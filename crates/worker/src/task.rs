@@ -275,7 +275,7 @@ fn claim<O>(
         Some(Checkpoint { offset, snapshot }) if !snapshot.is_empty() => {
             let unknown = || {
                 Error::Incompatible(format!(
-                    "the checkpoint {snapshot:?} is of another program or a newer worker"
+                    "the checkpoint {snapshot:?} was written by another application or a newer worker"
                 ))
             };
             (Pointer::parse(snapshot).ok_or_else(unknown)?, *offset)
@@ -309,7 +309,7 @@ fn check<O>(manifest: &Manifest, job: &Job<O>, committed: &Checkpoint) -> Result
         )
     } else if manifest.offset != committed.offset {
         format!(
-            "they are of offset {}, and the checkpoint was moved to {}",
+            "they were taken at offset {}, but the checkpoint was moved to {}",
             manifest.offset, committed.offset
         )
     } else {

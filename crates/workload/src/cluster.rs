@@ -57,7 +57,7 @@ impl ClusterOptions {
     pub fn plan(&self) -> Result<Vec<BrokerSpec>> {
         if self.brokers == 0 || self.brokers > BROKERS_MAX {
             return Err(Error::Invalid(format!(
-                "a cluster on one machine has 1 to {BROKERS_MAX} brokers, not {}",
+                "a local cluster must have 1 to {BROKERS_MAX} brokers, not {}",
                 self.brokers
             )));
         }
@@ -184,14 +184,14 @@ impl Cluster {
                     process.map(|process| (spec, process))
                 });
             let Some((spec, process)) = next else {
-                return known.ok_or_else(|| Error::Invalid("no broker is there".to_owned()));
+                return known.ok_or_else(|| Error::Invalid("no broker is running".to_owned()));
             };
             let not_yet = match look(spec).await {
                 Ok(info) if info.brokers.len() < all => {
                     format!("it knows {} of {all} brokers", info.brokers.len())
                 }
                 Ok(info) if info.controller_id.is_none() => {
-                    "it knows nobody who leads the metadata".to_owned()
+                    "it does not know the controller".to_owned()
                 }
                 Ok(info) => {
                     known = Some(info);
@@ -288,7 +288,7 @@ impl Cluster {
         let program = self.program.clone();
         let member = self.member(id)?;
         if member.process.is_some() {
-            return Err(Error::Invalid(format!("broker {id} is not away")));
+            return Err(Error::Invalid(format!("broker {id} is already running")));
         }
         member.process = Some(member.spec.start(&program)?);
         Ok(())
@@ -300,7 +300,7 @@ impl Cluster {
     /// # Errors
     /// [`Error::Invalid`]: nobody is there to be joined, or no port is free. [`Error::Io`].
     pub fn join(&mut self, rack: Option<&str>) -> Result<i32> {
-        let nobody = || Error::Invalid("no broker is there to be joined".to_owned());
+        let nobody = || Error::Invalid("there is no broker to join".to_owned());
         let seeds: Vec<_> = self
             .running()
             .map(|(spec, _)| spec.addresses.peer)
@@ -355,9 +355,7 @@ impl Cluster {
             .args(["--request-timeout", "5s"])
             .kill_on_drop(true)
             .output();
-        let told = asked
-            .await
-            .map_err(Error::io("asking for the cluster's health"))?;
+        let told = asked.await.map_err(Error::io("checking cluster health"))?;
         let why = String::from_utf8_lossy(&told.stderr).trim().to_owned();
         Ok((!told.status.success()).then_some(why))
     }

@@ -184,7 +184,7 @@ async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Re
     let dir = tempfile::Builder::new()
         .prefix("timberline-demo-")
         .tempdir()
-        .map_err(Error::io("making a temporary directory"))?;
+        .map_err(Error::io("creating a temporary directory"))?;
     let pieces = Arc::new(cut(&options.file, options.piece_bytes, options.bytes_max)?);
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let mut stage = Stage::start(options, dir.path(), pieces.len(), &mut tell).await?;

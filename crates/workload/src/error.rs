@@ -18,7 +18,7 @@ pub enum Error {
     Invalid(String),
     /// No record came for too long, and more are wanted.
     #[error(
-        "{read} of {wanted} records came, then none for {after:?}: the topic holds fewer, or nobody produces"
+        "{read} of {wanted} records were received, then none for {after:?}: the topic has too few records, or no producer is running"
     )]
     Starved {
         /// Records read.
@@ -38,7 +38,7 @@ pub enum Error {
     },
     /// Nobody reads partitions.
     #[error(
-        "{partitions} partitions are read by nobody, or not by those who are to, after {after:?}"
+        "{partitions} partitions are not being read by their assigned consumers after {after:?}"
     )]
     Unread {
         /// How many are read by nobody.
@@ -53,7 +53,7 @@ pub enum Error {
         after: Duration,
     },
     /// Replicas are not up to date.
-    #[error("not all replicas are there and in sync after {after:?}")]
+    #[error("some replicas are missing or out of sync after {after:?}")]
     NotInSync {
         /// How long was waited for them.
         after: Duration,

@@ -56,7 +56,7 @@ impl ProcessIdentity {
         let text = std::fs::read_to_string(&path)
             .map_err(Error::io(format!("reading {}", path.display())))?;
         let stat = parse_stat(&text)
-            .ok_or_else(|| Error::Invalid(format!("{} makes no sense", path.display())))?;
+            .ok_or_else(|| Error::Invalid(format!("cannot parse {}", path.display())))?;
         Ok(ProcessIdentity {
             pid,
             started_ticks: stat.started_ticks,

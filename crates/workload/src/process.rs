@@ -166,7 +166,7 @@ impl BrokerProcess {
             };
             self.check_alive()?;
             if begun.elapsed() > patience {
-                return Err(self.failed(format!("the broker does not answer: {failure}")));
+                return Err(self.failed(format!("the broker is not responding: {failure}")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -180,7 +180,7 @@ impl BrokerProcess {
             None => None,
         };
         match ended {
-            Some(status) => Err(self.failed(format!("the broker ended by itself ({status})"))),
+            Some(status) => Err(self.failed(format!("the broker exited unexpectedly ({status})"))),
             None => Ok(()),
         }
     }
@@ -222,7 +222,7 @@ impl BrokerProcess {
             match ended {
                 Some(status) if status.success() => return Ok(begun.elapsed()),
                 Some(status) => {
-                    return Err(self.failed(format!("the broker did not stop well ({status})")));
+                    return Err(self.failed(format!("the broker did not stop cleanly ({status})")));
                 }
                 None if begun.elapsed() > patience => {
                     self.kill()?;

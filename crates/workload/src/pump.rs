@@ -222,7 +222,7 @@ impl Pump {
     /// Those of [`Producer::send`]; the record was not taken then.
     #[allow(
         clippy::result_large_err,
-        reason = "the error is the client's own; a box would allocate only to hand it on"
+        reason = "the client's error is only propagated, so boxing would add an allocation"
     )]
     pub fn send(&mut self, record: ProducerRecord, tag: u64, due: Instant) -> Result<(), Error> {
         let bytes = record.value.as_ref().map_or(0, |value| value.len() as u32);

@@ -28,9 +28,7 @@ impl ProcessorTime {
         };
         let threads: BTreeMap<_, _> = entries.flatten().filter_map(thread).collect();
         match threads.is_empty() {
-            true => Err(Error::Invalid(format!(
-                "{tasks} does not tell of processor time"
-            ))),
+            true => Err(Error::Invalid(format!("{tasks} does not report CPU time"))),
             false => Ok(ProcessorTime(threads)),
         }
     }
@@ -49,7 +47,7 @@ impl ProcessorTime {
 pub(crate) fn memory_bytes(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let text = std::fs::read_to_string(&path).map_err(Error::io(format!("reading {path}")))?;
-    own_memory(&text).ok_or_else(|| Error::Invalid(format!("{path} does not tell of memory")))
+    own_memory(&text).ok_or_else(|| Error::Invalid(format!("{path} does not report memory usage")))
 }
 
 fn own_memory(status: &str) -> Option<u64> {

@@ -120,7 +120,7 @@ fn await_acks(stream: &TcpStream, window: Receiver<Sent>) -> anyhow::Result<Vec<
     for batch in window {
         while acknowledged < batch.end {
             acknowledged = told(&mut acks)?.ok_or_else(|| {
-                anyhow::anyhow!("the leader went before its last acknowledgement")
+                anyhow::anyhow!("the leader disconnected before the last acknowledgement")
             })?;
         }
         latencies.push(batch.at.elapsed());

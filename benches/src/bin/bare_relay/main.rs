@@ -90,11 +90,11 @@ fn main() -> anyhow::Result<()> {
 fn measure(args: &Args) -> anyhow::Result<()> {
     anyhow::ensure!(
         (1..=args.in_flight).contains(&args.batch),
-        "--batch is at least 1 and at most --in-flight"
+        "--batch must be between 1 and --in-flight"
     );
     anyhow::ensure!(
         args.rate.is_none_or(|rate| rate > 0.0),
-        "--rate is more than 0"
+        "--rate must be greater than 0"
     );
     let dir = bench_dir()?;
     let mut replicas = start(dir.path(), args.copies)?;

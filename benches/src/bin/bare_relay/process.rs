@@ -65,7 +65,7 @@ impl Replica {
     pub(crate) fn finish(&mut self) -> anyhow::Result<u64> {
         let bytes = self.next()?;
         let status = self.child.wait()?;
-        anyhow::ensure!(status.success(), "a replica ended with {status}");
+        anyhow::ensure!(status.success(), "a replica exited with {status}");
         Ok(bytes)
     }
 
@@ -74,9 +74,9 @@ impl Replica {
         let line = self
             .said
             .next()
-            .ok_or_else(|| anyhow::anyhow!("a replica ended early"))??;
+            .ok_or_else(|| anyhow::anyhow!("a replica exited early"))??;
         line.parse()
-            .map_err(|_| anyhow::anyhow!("a replica says {line:?}"))
+            .map_err(|_| anyhow::anyhow!("unexpected replica output {line:?}"))
     }
 }
 

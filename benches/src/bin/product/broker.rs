@@ -52,11 +52,11 @@ impl Broker {
         while !is_ready(&http) {
             anyhow::ensure!(
                 broker.child.try_wait()?.is_none(),
-                "the broker ended at its start"
+                "the broker exited during startup"
             );
             anyhow::ensure!(
                 began.elapsed() < START_WITHIN,
-                "the broker does not become ready"
+                "the broker did not become ready"
             );
             std::thread::sleep(Duration::from_millis(2));
         }

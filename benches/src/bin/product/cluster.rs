@@ -53,7 +53,10 @@ impl Cluster {
         cluster.pids = pids.map(|pid| pid as u32).collect();
         let http = status["brokers"][0]["http"].as_str();
         cluster.http = http.unwrap_or_default().to_owned();
-        anyhow::ensure!(cluster.pids.len() == 3, "not all brokers run: {status}");
+        anyhow::ensure!(
+            cluster.pids.len() == 3,
+            "not all brokers are running: {status}"
+        );
         Ok(cluster)
     }
 
@@ -81,7 +84,7 @@ impl Cluster {
     /// HTTP address and process of the first broker.
     pub(crate) fn http(&self) -> anyhow::Result<(String, u32)> {
         let pid = self.pids.first().copied();
-        let pid = pid.ok_or_else(|| anyhow::anyhow!("no broker runs"))?;
+        let pid = pid.ok_or_else(|| anyhow::anyhow!("no broker is running"))?;
         Ok((self.http.clone(), pid))
     }
 
@@ -118,7 +121,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Err(error) = self.dev(&["down"]) {
-            say(&format!("taking the brokers down: {error}"));
+            say(&format!("stopping the brokers: {error}"));
         }
     }
 }
@@ -171,8 +174,7 @@ pub(crate) fn cpu(partitions: u64, records: u64) -> anyhow::Result<()> {
     let (before, client) = (cluster.cpu()?, process::cpu_of_children()?);
     let result = cluster.produce("bench", records)?;
     let client = process::cpu_of_children()? - client;
-    let mut parts: Vec<(String, f64)> =
-        vec![("the client, a process of its own".to_owned(), client)];
+    let mut parts: Vec<(String, f64)> = vec![("client (separate process)".to_owned(), client)];
     for (thread, after) in cluster.cpu()? {
         let before = before.get(&thread).copied().unwrap_or_default();
         parts.push((format!("brokers: {thread}"), after - before));

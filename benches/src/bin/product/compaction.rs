@@ -185,14 +185,17 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
         began.elapsed().as_secs_f64(),
         broker.cpu_seconds()? - cpu_before,
     );
-    anyhow::ensure!(writer.check().await? == 0, "old values are left");
+    anyhow::ensure!(
+        writer.check().await? == 0,
+        "superseded values remain after compaction"
+    );
     let plain = f64::from(load.records) * f64::from(load.size) / MB;
     say(&format!(
         "{plain:.0} MB in {seconds:.1} s: {:.0} MB/s uncompressed, {cpu:.1} s of CPU, {passes} pass(es)",
         plain / seconds
     ));
     say(&format!(
-        "on disk {:.0} MB, then {:.0} MB; each key has its newest record alone",
+        "on disk {:.0} MB, then {:.0} MB; only the latest record of each key remains",
         before / MB,
         writer.status().await?.0 / MB
     ));
@@ -222,7 +225,7 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     }
     writer.check().await?;
     say(&format!(
-        "{:.0} MB of live data; at rest the partition has {most:.2} times that at most",
+        "{:.0} MB of live data; the steady-state partition size is at most {most:.2} times that",
         live.unwrap_or(0.0) / MB
     ));
     Ok(())
@@ -259,16 +262,16 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     }
     anyhow::ensure!(
         with.len() >= TURNS_MIN,
-        "the compaction ended too early: give it more records"
+        "compaction finished too early: increase --records"
     );
     let all = [("alone", without), ("compacting", with), ("spinning", bare)];
     let [without, with, bare] = all.map(|(what, mut turns)| {
-        say(&format!("{what:<10} p99 of each turn, ms: {turns:.1?}"));
+        say(&format!("{what:<10} p99 per iteration, ms: {turns:.1?}"));
         Spread::of(&mut turns).median
     });
     let (ratio, bare_ratio) = (with / without, bare / without);
     say(&format!(
-        "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times; {bare:.1} ms beside a thread that spins, {bare_ratio:.2} times"
+        "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times; {bare:.1} ms with a spinning thread, {bare_ratio:.2} times"
     ));
     Ok(())
 }

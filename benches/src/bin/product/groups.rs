@@ -63,9 +63,9 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
         while seen.now() != all {
             if let Some(ended) = joined.try_join_next() {
                 ended?.context("a member")?;
-                bail!("a member ended");
+                bail!("a member exited");
             }
-            anyhow::ensure!(began.elapsed() < PATIENCE, "the groups do not converge");
+            anyhow::ensure!(began.elapsed() < PATIENCE, "the groups did not converge");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let took = began.elapsed().as_secs_f64();
@@ -73,7 +73,7 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
         let after = memory(&cluster)?;
         let more: Vec<f64> = before.iter().zip(&after).map(|(b, a)| a - b).collect();
         say(&format!(
-            "{groups} groups of {members} members share their partitions after {took:.2} s; RssAnon of the brokers {before:.0?} -> {after:.0?} MiB: {:.0} more in all",
+            "{groups} groups of {members} members converged after {took:.2} s; RssAnon of the brokers {before:.0?} -> {after:.0?} MiB: {:.0} more in total",
             more.iter().sum::<f64>()
         ));
         Ok(())

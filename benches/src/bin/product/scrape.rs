@@ -59,7 +59,7 @@ pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
     }
     let cpu = process::cpu_seconds(pid)? - before;
     say(&format!(
-        "{STORM_SCRAPES} scrapes of /metrics at once: the last answered after {:.0} ms, {:.0} ms of CPU in all",
+        "{STORM_SCRAPES} concurrent scrapes of /metrics: the last finished after {:.0} ms, {:.0} ms of CPU in total",
         millis(last),
         cpu * 1e3
     ));

@@ -35,7 +35,7 @@ fn failed(error: &io::Error) -> ApiError {
 fn refused(what: &str, code: i16) -> ApiError {
     ApiError::new(
         Reason::Internal,
-        format!("{what} is refused with code {code}"),
+        format!("{what} was rejected with error code {code}"),
     )
 }
 
@@ -139,7 +139,7 @@ impl Connection {
             true => Ok(()),
             false => Err(ApiError::new(
                 Reason::Internal,
-                "what was acknowledged is not what is read",
+                "the fetched record differs from the acknowledged record",
             )),
         }
     }

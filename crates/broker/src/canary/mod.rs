@@ -58,7 +58,7 @@ impl Probes {
     async fn look(&mut self, node: &Arc<Node>, tls: &Option<Arc<BrokerTls>>) {
         let topic = CanaryTopic::of(node);
         if let Err(error) = topic.ensure().await {
-            tracing::debug!(%error, "the canary's topic is not as it should be yet");
+            tracing::debug!(%error, "the canary topic is not ready yet");
         }
         let brokers = topic.brokers();
         self.0.retain(|broker, task| {

@@ -103,13 +103,13 @@ impl Probe {
             }
             let why = match tried {
                 Ok(Err(error)) => error.to_string(),
-                _ => format!("no answer within {:?}", self.timeout),
+                _ => format!("no response within {:?}", self.timeout),
             };
             if now - due >= LOGGED_AFTER && !std::mem::replace(&mut is_logged, true) {
                 tracing::warn!(
                     broker = self.broker,
                     why,
-                    "the canary can't write and read by way of a broker"
+                    "the canary cannot produce to and consume from a broker's partition"
                 );
             }
             tracing::debug!(broker = self.broker, why, "canary");
@@ -159,7 +159,12 @@ impl Probe {
                 None => result.offset,
                 Some(error) => return Err(ApiError::from_item(&error)),
             },
-            None => return Err(ApiError::new(Reason::Internal, "an answer without result")),
+            None => {
+                return Err(ApiError::new(
+                    Reason::Internal,
+                    "the response contains no result",
+                ));
+            }
         };
         let read = FetchOnceRequest {
             topic,
@@ -175,7 +180,7 @@ impl Probe {
             Some(record) if record.value.as_ref() == Some(&value) => Ok(()),
             _ => Err(ApiError::new(
                 Reason::Internal,
-                "what was acknowledged is not what is read",
+                "the fetched record differs from the acknowledged record",
             )),
         }
     }

@@ -306,6 +306,6 @@ pub(super) async fn set_drain(
             "undrain"
         }
     };
-    tracing::info!(broker = id, change, "asked for at the console");
+    tracing::info!(broker = id, change, "change requested from the console");
     Ok(json(encoded(&Changed { broker: id, change })))
 }

@@ -174,7 +174,7 @@ async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
         .map_err(|_| {
             ApiError::new(
                 Reason::RecordTooLarge,
-                format!("a request has at most {BODY_BYTES_MAX} bytes"),
+                format!("the request body exceeds {BODY_BYTES_MAX} bytes"),
             )
         })
 }

@@ -173,12 +173,12 @@ fn from(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiEr
     if said.count() > 1 {
         return Err(ApiError::invalid(
             "offset",
-            "say one of offset, time_ms and tail",
+            "specify only one of offset, time_ms and tail",
         ));
     }
     if let Some(offset) = query.number::<i64>("offset")? {
         if partition.is_none() || offset < 0 {
-            let why = "an offset is 0 or more, and needs a partition";
+            let why = "an offset must not be negative and requires a partition";
             return Err(ApiError::invalid("offset", why));
         }
         return Ok(From::Offset(offset));
@@ -268,7 +268,7 @@ pub(super) async fn produce(
     body: &[u8],
 ) -> Result<Response, ApiError> {
     let typed: Typed = serde_json::from_slice(body)
-        .map_err(|error| ApiError::invalid("body", format!("not a record in JSON: {error}")))?;
+        .map_err(|error| ApiError::invalid("body", format!("invalid JSON record: {error}")))?;
     let headers = typed
         .headers
         .into_iter()
@@ -290,7 +290,7 @@ pub(super) async fn produce(
     let answer = cluster.call(request).await?;
     let result = answer.results.into_iter().next();
     let result =
-        result.ok_or_else(|| ApiError::new(Reason::Internal, "an answer without result"))?;
+        result.ok_or_else(|| ApiError::new(Reason::Internal, "the response contains no result"))?;
     if let Some(error) = &result.error {
         return Err(ApiError::from_item(error));
     }

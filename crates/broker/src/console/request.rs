@@ -84,7 +84,10 @@ impl Query {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decoded(name, true)?;
             if all.iter().any(|(known, _)| *known == name) || all.len() == PARTS_MAX {
-                let why = format!("`{}` is one parameter too many", short(&name));
+                let why = format!(
+                    "parameter `{}` is repeated, or there are too many parameters",
+                    short(&name)
+                );
                 return Err(ApiError::invalid("query", why));
             }
             all.push((name, decoded(value, true)?));
@@ -108,7 +111,10 @@ impl Query {
                 } else {
                     names
                 };
-                let why = format!("unknown parameter `{}`; this takes {takes}", short(name));
+                let why = format!(
+                    "unknown parameter `{}`; this endpoint takes {takes}",
+                    short(name)
+                );
                 Err(ApiError::invalid(short(name), why))
             }
         }
@@ -193,7 +199,7 @@ pub(super) fn check_host(config: &BrokerConfig, headers: &HeaderMap) -> Result<(
         return Ok(());
     }
     Err(denied(format!(
-        "the console does not answer under the name `{}`; add it to `console.hosts` if it is yours",
+        "the console does not accept the host name `{}`; add it to `console.hosts` if it is yours",
         short(host)
     )))
 }
@@ -219,7 +225,7 @@ impl Write {
     pub(super) fn check(config: &BrokerConfig, headers: &HeaderMap) -> Result<Write, ApiError> {
         if !config.console.write {
             return Err(denied(
-                "the console only reads here; `console.write = true` allows more",
+                "the console is read-only; set `console.write = true` to allow changes",
             ));
         }
         if text_of(headers, WRITE_HEADER) != Some(WRITE_VALUE) {
@@ -229,7 +235,7 @@ impl Write {
         }
         let json = text_of(headers, header::CONTENT_TYPE).unwrap_or_default();
         if json.split(';').next().map(str::trim) != Some("application/json") {
-            return Err(denied("a change is sent as application/json"));
+            return Err(denied("a change must be sent as application/json"));
         }
         let host = text_of(headers, header::HOST).unwrap_or_default();
         let same_origin = text_of(headers, header::ORIGIN).is_none_or(|origin| {

@@ -101,7 +101,9 @@ impl Console {
             if streams.len() >= max {
                 let mut error = ApiError::new(
                     Reason::Overloaded,
-                    format!("{max} pages watch already; close one, or raise `console.streams_max`"),
+                    format!(
+                        "{max} live pages are already open; close one, or raise `console.streams_max`"
+                    ),
                 );
                 error.code = tonic::Code::Unavailable;
                 return Err(error);
@@ -174,7 +176,7 @@ impl Console {
         for answer in join_all(asked).await {
             match answer {
                 Ok(answer) => self.timeline.lock().add(answer),
-                Err(error) => tracing::debug!(%error, "a broker did not say what it saw"),
+                Err(error) => tracing::debug!(%error, "could not fetch a broker's events"),
             }
         }
         self.looked();
@@ -201,7 +203,7 @@ impl Console {
         for (broker, answer) in answers {
             match answer {
                 Ok(status) => history.brokers.entry(broker).or_default().add(now, status),
-                Err(error) => tracing::debug!(broker, %error, "a broker did not say how it is"),
+                Err(error) => tracing::debug!(broker, %error, "could not fetch a broker's status"),
             }
         }
         history.brokers.retain(|id, _| known.contains_key(id));

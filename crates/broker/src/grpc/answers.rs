@@ -37,8 +37,11 @@ pub(super) async fn answer(request: Request, next: Next) -> Response {
 /// A status that the library made, with the reason for it.
 fn explained(status: &Status) -> Option<ApiError> {
     let (reason, what) = match status.code() {
-        Code::OutOfRange => (Reason::MessageTooLarge, "the call exceeds what is received"),
-        Code::Internal => (Reason::InvalidArgument, "the call can't be read"),
+        Code::OutOfRange => (
+            Reason::MessageTooLarge,
+            "the request exceeds the size limit",
+        ),
+        Code::Internal => (Reason::InvalidArgument, "the request cannot be decoded"),
         Code::Unimplemented => (Reason::NotSupported, "there is no such call"),
         _ => return None,
     };

@@ -155,16 +155,16 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 }
             }
             (true, Some(Kind::GrantBytes(_))) => {
-                let error = ApiError::invalid("grant_bytes", "a grant is not negative");
+                let error = ApiError::invalid("grant_bytes", "a grant must not be negative");
                 self.end(Some(error.to_status()));
             }
             (true, None) => {
-                let error = ApiError::invalid("kind", "a message of a kind unknown to this broker");
+                let error = ApiError::invalid("kind", "unknown message type");
                 self.end(Some(error.to_status()));
             }
             (true, Some(Kind::Hello(_))) => {
                 let error =
-                    ApiError::new(Reason::HandshakeRequired, "a second hello on one stream");
+                    ApiError::new(Reason::HandshakeRequired, "duplicate hello on the stream");
                 self.end(Some(error.to_status()));
             }
             (false, _) => {
@@ -257,7 +257,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         if self.assigned.len() >= max {
             return Err(ApiError::new(
                 Reason::Overloaded,
-                format!("a stream has at most {max} assignments"),
+                format!("a stream can have at most {max} assignments"),
             ));
         }
         let key = self.next_key;

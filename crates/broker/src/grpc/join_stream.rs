@@ -101,7 +101,7 @@ async fn hello(inbound: &mut Streaming<JoinRequest>) -> Result<Option<JoinHello>
     let required = || {
         ApiError::new(
             Reason::HandshakeRequired,
-            "the first message of a stream is a hello",
+            "the first message of a stream must be a hello",
         )
     };
     match first {

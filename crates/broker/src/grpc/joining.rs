@@ -66,7 +66,7 @@ impl Joining {
     /// The batch, and why it is refused.
     #[allow(
         clippy::result_large_err,
-        reason = "the batch is refused by whoever handed it over"
+        reason = "the caller needs the batch to reject it"
     )]
     pub(super) fn admit(
         &mut self,
@@ -75,11 +75,11 @@ impl Joining {
     ) -> Result<Option<(ProduceBatch, i32)>, (ProduceBatch, ApiError)> {
         let header = BatchHeader::decode(&batch.batch).ok();
         let Some(header) = header.filter(BatchHeader::is_transactional) else {
-            let why = "a transactional id with a batch that belongs to no transaction";
+            let why = "a transactional ID was sent with a non-transactional batch";
             return Err((batch, ApiError::invalid("transactional_id", why)));
         };
         let Ok(topic) = Uuid::from_slice(&batch.topic_id) else {
-            let why = ApiError::new(Reason::UnknownTopic, "a topic id has 16 bytes");
+            let why = ApiError::new(Reason::UnknownTopic, "a topic ID must have 16 bytes");
             return Err((batch, why));
         };
         let key = (topic, batch.partition);

@@ -240,7 +240,7 @@ service! {
 fn inbound_error(status: Status) -> Status {
     if status.code() == Code::OutOfRange {
         let message = format!(
-            "a message exceeds what this broker receives (its limits.message_bytes_max): {}",
+            "a message exceeds this broker's limits.message_bytes_max: {}",
             status.message()
         );
         return ApiError::new(Reason::RecordTooLarge, message).to_status();

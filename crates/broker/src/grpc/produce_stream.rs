@@ -119,12 +119,12 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             (Phase::Handshake, Some(Kind::Hello(hello))) => self.greet(&hello),
             (Phase::Open, Some(Kind::Batch(batch))) => self.batch(batch),
             (Phase::Open, None) => {
-                let error = ApiError::invalid("kind", "a message of a kind unknown to this broker");
+                let error = ApiError::invalid("kind", "unknown message type");
                 self.end(Some(error.to_status()));
             }
             (Phase::Open, Some(Kind::Hello(_))) => {
                 let error =
-                    ApiError::new(Reason::HandshakeRequired, "a second hello on one stream");
+                    ApiError::new(Reason::HandshakeRequired, "duplicate hello on the stream");
                 self.end(Some(error.to_status()));
             }
             (_, _) => {

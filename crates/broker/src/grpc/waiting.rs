@@ -24,7 +24,7 @@ pub(crate) async fn refuse(start: WaitingStart, listener: &Listener) -> Infallib
         let router = Server::builder().add_routes(Router::new().fallback(refused).into());
         let served = router.serve_with_incoming_shutdown(connections, start.over());
         if let Err(error) = served.await {
-            tracing::debug!(%error, "refusing clients");
+            tracing::debug!(%error, "the gRPC listener failed during startup");
         }
     }
 }

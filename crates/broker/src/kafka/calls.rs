@@ -32,7 +32,7 @@ macro_rules! calls {
                     let request: Request = match frame::read_request(message, head.version) {
                         Ok(request) => request,
                         Err(error) => {
-                            tracing::debug!(%error, call = messages::$module::API.name, "a request");
+                            tracing::debug!(%error, call = messages::$module::API.name, "invalid request");
                             return Outcome::Close;
                         }
                     };
@@ -128,7 +128,7 @@ pub(super) async fn begin(
     head: Head,
     message: Bytes,
 ) -> Result<Pending, &'static str> {
-    tracing::trace!(?head, "a request");
+    tracing::trace!(?head, "received a request");
     if let Some(name) = &head.client_id {
         client.name.get_or_init(|| name.clone());
         client.session.name_caller(name);
@@ -147,21 +147,23 @@ pub(super) async fn begin(
     if !logs_in.contains(&head.key) {
         if client.session.must_log_in() {
             client.session.note_no_login();
-            return Err("it has not logged in");
+            return Err("the client has not authenticated");
         }
         // It connects anew and logs in again, or finds out that it can't.
         if client.session.login_is_over() {
-            client.session.refuse_login("its login is over");
-            return Err("its login is over");
+            client
+                .session
+                .refuse_login("the client's authentication is no longer valid");
+            return Err("the client's authentication is no longer valid");
         }
     }
     if head.key == messages::produce::API.key {
         if !(3..=13).contains(&head.version) {
             client.note_unserved(&head);
-            return Err("it sends batches in a version that is too old");
+            return Err("unsupported Produce version");
         }
-        let request = frame::read_request(message, head.version)
-            .map_err(|_| "a request to produce that is none")?;
+        let request =
+            frame::read_request(message, head.version).map_err(|_| "invalid Produce request")?;
         return Ok(Pending::Answer(
             produce::begin(client, request, &head).await,
         ));
@@ -177,11 +179,11 @@ pub(super) async fn begin(
         }
         Some(_) => {
             client.note_unserved(&head);
-            Err("a call in a version that is not served")
+            Err("unsupported API version")
         }
         None => {
             client.note_unserved(&head);
-            Err("a call that is not served")
+            Err("unsupported API")
         }
     }
 }
@@ -214,7 +216,7 @@ impl Client {
             call,
             key = head.key,
             version = head.version,
-            "a Kafka client asks for a call in a version that is not served; its connection is closed"
+            "closing the connection of a Kafka client that used an unsupported API version"
         );
     }
 }

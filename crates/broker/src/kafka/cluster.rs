@@ -240,7 +240,7 @@ async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code>
             ..CreateTopicRequest::default()
         };
         match client.session.call(new).await {
-            Ok(_) => tracing::info!(topic = name, "created for a client that asked for it"),
+            Ok(_) => tracing::info!(topic = name, "auto-created a topic"),
             // Another client was faster.
             Err(why) if why.reason == Some(Reason::TopicExists) => {}
             Err(why) => {

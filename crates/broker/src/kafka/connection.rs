@@ -85,7 +85,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
     };
     let both = async {
         tokio::select! {
-            why = reading => tracing::debug!(%peer, why, "hung up"),
+            why = reading => tracing::debug!(%peer, why, "connection closed"),
             () = write(pending, output) => {}
         }
     };
@@ -105,7 +105,12 @@ async fn read(
                 // Monitoring may probe the port all the time.
                 static LOGGED: LazyLock<Quiet<(String, String)>> = LazyLock::new(Quiet::default);
                 if let Some(left_out) = LOGGED.due((client.host.clone(), why.to_owned())) {
-                    tracing::warn!(peer = client.host, why, left_out, "no client of Kafka");
+                    tracing::warn!(
+                        peer = client.host,
+                        why,
+                        left_out,
+                        "a client used another protocol on the Kafka listener"
+                    );
                 }
                 let answer: Answer = Box::pin(async move { Outcome::Last(vec![last.into()]) });
                 let _ = answers.send((Pending::Answer(answer), None)).await;
@@ -117,17 +122,17 @@ async fn read(
         if client.says_bare.load(Ordering::Relaxed) {
             let answer = Pending::Answer(Box::pin(login::bare(Arc::clone(client), frame)));
             if answers.send((answer, permit)).await.is_err() {
-                return Err(End::Gone("it takes no answers"));
+                return Err(End::Gone("responses can no longer be sent"));
             }
             continue;
         }
         let (head, message) = Head::read(frame, calls::known).map_err(|error| {
-            tracing::debug!(%error, "a header");
-            "a header that is none"
+            tracing::debug!(%error, "invalid request header");
+            "invalid request header"
         })?;
         let answer = calls::begin(client, head, message).await?;
         if answers.send((answer, permit)).await.is_err() {
-            return Err(End::Gone("it takes no answers"));
+            return Err(End::Gone("responses can no longer be sent"));
         }
         if client.owes.swap(false, Ordering::Relaxed) {
             client.session.settle(Flow::Produce, client.name()).await;
@@ -296,7 +301,7 @@ async fn room(
 ) -> Result<OwnedSemaphorePermit, &'static str> {
     let bytes = u32::try_from(length).unwrap_or(u32::MAX);
     let room = receive.acquire_many_owned(bytes).await;
-    room.map_err(|_| "the broker stops")
+    room.map_err(|_| "the broker is stopping")
 }
 
 /// Bytes that a read gave.
@@ -304,10 +309,10 @@ fn got(
     read: Result<io::Result<usize>, tokio::time::error::Elapsed>,
 ) -> Result<usize, &'static str> {
     match read {
-        Ok(Ok(0)) => Err("it went"),
+        Ok(Ok(0)) => Err("the client disconnected"),
         Ok(Ok(count)) => Ok(count),
         Ok(Err(_)) => Err("the connection broke"),
-        Err(_) => Err("it said nothing for too long"),
+        Err(_) => Err("the read timed out"),
     }
 }
 
@@ -315,10 +320,12 @@ fn got(
 fn other_protocol(first: [u8; 4]) -> End {
     match &first {
         b"GET " | b"POST" | b"HEAD" | b"PUT " | b"PRI " => {
-            End::OtherProtocol("it speaks HTTP", HTTP)
+            End::OtherProtocol("the client speaks HTTP", HTTP)
         }
-        [0x16, 0x03, ..] => End::OtherProtocol("it speaks TLS, which this listener does not", TLS),
-        _ => End::Gone("a length that no request has"),
+        [0x16, 0x03, ..] => {
+            End::OtherProtocol("the client speaks TLS, but this listener is plaintext", TLS)
+        }
+        _ => End::Gone("invalid request length"),
     }
 }
 

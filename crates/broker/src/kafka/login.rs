@@ -99,7 +99,7 @@ async fn take(client: &Client, said: &[u8]) -> Result<(String, i64), (Code, Stri
     let session = &client.session;
     let told = match std::mem::take(&mut *login) {
         Login::None => {
-            let why = "no mechanism was agreed on";
+            let why = "no SASL mechanism was negotiated";
             return Err((Code::IllegalSaslState, why.to_owned()));
         }
         Login::Plain => plain(client, said).await.map(|message| (message, 0)),
@@ -125,7 +125,11 @@ async fn take(client: &Client, said: &[u8]) -> Result<(String, i64), (Code, Stri
 
 /// `ON BEHALF OF \0 USER \0 PASSWORD` (RFC 4616).
 async fn plain(client: &Client, said: &[u8]) -> Result<String, ApiError> {
-    let malformed = || client.session.refuse_login("the login is malformed");
+    let malformed = || {
+        client
+            .session
+            .refuse_login("malformed authentication message")
+    };
     let text = std::str::from_utf8(said).map_err(|_| malformed())?;
     let mut parts = text.split('\0');
     let (Some(other), Some(user), Some(password), None) =
@@ -145,7 +149,7 @@ async fn token(client: &Client, said: &[u8]) -> Result<i64, ApiError> {
     let text = std::str::from_utf8(said).ok();
     let mut parts = text.into_iter().flat_map(|text| text.split('\x01').skip(1));
     let token = parts.find_map(|part| part.strip_prefix("auth=Bearer "));
-    let malformed = || ApiError::new(Reason::Unauthenticated, "the login is malformed");
+    let malformed = || ApiError::new(Reason::Unauthenticated, "malformed authentication message");
     client
         .session
         .log_in_by_token(token.ok_or_else(malformed)?.trim(), true)

@@ -116,7 +116,7 @@ pub(crate) async fn open(
                 if name == ListenerName::Main
                     && listen.kafka == BrokerConfig::default().listen.kafka =>
             {
-                tracing::warn!(%error, "Kafka's clients are not served; set listen.kafka");
+                tracing::warn!(%error, "Kafka's clients are not served because the default address cannot be bound; set listen.kafka");
                 continue;
             }
             Err(error) => return Err(error),

@@ -17,7 +17,7 @@ use super::ListenerName;
 const WITHIN: Duration = Duration::from_secs(3);
 const VERSION: i16 = 3;
 /// How it is said that an address leads nowhere.
-const NOBODY: &str = "nobody answers there";
+const NOBODY: &str = "no response at that address";
 
 /// Looks once, and logs what is wrong.
 pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
@@ -38,10 +38,10 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     let address = address.map_or_else(String::new, |address| address.to_string());
     match why.starts_with(NOBODY) {
         true => {
-            tracing::warn!(address = told, %why, "this broker does not reach itself at the address that Kafka's clients are told, as may be behind NAT or a firewall. If they do not either, correct {advertise_key}, or {key}, which is {address}")
+            tracing::warn!(address = told, %why, "this broker does not reach itself at the address advertised to Kafka's clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
         }
         false => {
-            tracing::warn!(address = told, %why, "Kafka's clients are told a wrong address; set {advertise_key} to one that reaches this broker from where they are")
+            tracing::warn!(address = told, %why, "the address advertised to Kafka's clients is wrong; set {advertise_key} to an address at which they can reach this broker")
         }
     }
 }
@@ -59,16 +59,16 @@ async fn problem(
         .iter()
         .filter(|(id, _)| **id != me && session.lives(**id));
     if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == told) {
-        return Some(format!("broker {id} tells the same"));
+        return Some(format!("broker {id} advertises the same address"));
     }
     // The connection is found among those that came to this broker by its name.
     let name = format!("address check {}", Uuid::new_v4());
     match tokio::time::timeout(WITHIN, ask(session, told, &name, tls)).await {
         Ok(Ok(true)) => None,
-        Ok(Ok(false)) => Some("somebody else answers there".to_owned()),
+        Ok(Ok(false)) => Some("another server responds at that address".to_owned()),
         // Somebody is there, and who it is can't be told.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
-            tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the address that they are told");
+            tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the advertised address");
             None
         }
         // This host has no port left to call from.

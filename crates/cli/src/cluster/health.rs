@@ -84,13 +84,13 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
         .map(|(one, other)| format!("{one} and {other}"))
         .collect();
     let what = format!(
-        "of brokers that can't reach each other: {}",
+        "of brokers that cannot reach each other: {}",
         pairs.join(", ")
     );
     add(pairs.len() as i32, "pair", &what);
     let (readonly, ids) = which(status, |state| !state.writable);
     let what = format!(
-        "without writes until a restart: {ids}; a partition that is still led there takes no records"
+        "unable to write until a restart: {ids}; partitions still led there reject records"
     );
     add(readonly, "broker", &what);
     // Without a controller none is ready.
@@ -100,7 +100,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
         }
     }
     let (full, ids) = which(status, |state| state.writable && is_full(state));
-    let what = format!("with a full disk, which refuse new records until there is space: {ids}");
+    let what = format!("with a full disk, rejecting new records until space is freed: {ids}");
     add(full, "broker", &what);
     add(
         status
@@ -115,7 +115,8 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
     let unreadable: Vec<i32> = unreadable
         .flat_map(|one| one.unreadable_group_partitions.iter().copied())
         .collect();
-    let what = "of the groups' topic that can't be read: their groups have no coordinator";
+    let what =
+        "of the internal groups topic that cannot be read: the affected groups have no coordinator";
     add(unreadable.len() as i32, "partition", what);
     let (groups, names) = damaged_groups(status);
     let what = format!("damaged and waiting for a repair: {names}");
@@ -123,7 +124,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
     add(
         forgotten_producers(status),
         "producer",
-        "forgotten before `log.producer_expiry`: a batch that one of them repeats is written again",
+        "evicted before `log.producer_expiry`: their retried batches will be duplicated",
     );
     add(
         status.under_replicated,
@@ -147,7 +148,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
 fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
     let silent = health.status.cluster.brokers.iter().filter_map(|broker| {
         let (address, why) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
-        let text = format!("it runs, but is not reached from here at {address}, which it advertises: the partitions that it leads can't be used from here ({why})");
+        let text = format!("running, but unreachable at its advertised address {address}: this client cannot use the partitions that it leads ({why})");
         Some((broker.broker_id, text))
     });
     let mut warnings: Vec<_> = silent.collect();
@@ -223,19 +224,19 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
                     "See `timberline explain GroupsDamaged`."
                 }
                 true if forgotten_producers(status) > 0 => {
-                    "Spread them over more partitions, let each live longer, or shorten `log.producer_expiry`."
+                    "Spread producers over more partitions, reuse them for longer, or shorten `log.producer_expiry`."
                 }
                 true if !status.unconnected.is_empty() => {
-                    "Everything goes on through the others. Look at the network between the two."
+                    "The cluster remains available through the other brokers. Check the network between these two."
                 }
                 true if status.brokers.iter().any(is_full) => {
                     "See `timberline explain DiskFillsSoon`."
                 }
                 _ if status.cluster.controller_id.is_none() => {
-                    "See `timberline cluster brokers` for those that are missing, and `timberline explain NoController`."
+                    "See `timberline cluster brokers` for offline brokers, and `timberline explain NoController`."
                 }
-                true if !health.not_ready.is_empty() => "Look into that broker's log.",
-                _ => "See `timberline partition list --troubled` and `timberline cluster brokers`.",
+                true if !health.not_ready.is_empty() => "Check that broker's log.",
+                _ => "See `timberline partition list --unhealthy` and `timberline cluster brokers`.",
             }))
         }
     }

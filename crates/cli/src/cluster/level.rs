@@ -14,9 +14,9 @@ use crate::output::{columns, facts, print};
 const LEVELS: [(u32, &str); 4] = [
     (
         2,
-        "users, rules of access, limits; classic groups outlive their coordinator",
+        "users, ACLs, quotas; classic groups survive coordinator failover",
     ),
-    (3, "the metadata log is cut"),
+    (3, "metadata log truncation"),
     (4, "transactions"),
     (COMPACTION_LEVEL, "compaction; mirrors keep offsets"),
 ];
@@ -79,7 +79,7 @@ pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
     if args.raise.is_some_and(|target| target != before) {
         if !args.yes && target > before {
             eprintln!("{}", changes(&ahead, &affected));
-            confirm("level", &target.to_string(), "raise it for good")?;
+            confirm("level", &target.to_string(), "raise it permanently")?;
         }
         level = admin.set_feature_level(target).await?;
     }
@@ -131,16 +131,16 @@ fn changes(ahead: &[(u32, &str)], affected: &[Affected]) -> String {
         .map(|(level, brings)| vec![level.to_string(), (*brings).to_owned()]);
     let mut text = columns(&["LEVEL", "BRINGS"], &[], rows.collect());
     if affected.is_empty() {
-        return text + "\nNo topic that you may see loses records by it.\n";
+        return text + "\nNo topic visible to you would lose records.\n";
     }
     text += &format!(
-        "\nFrom level {COMPACTION_LEVEL} on, these topics lose all but the newest record of each key, and refuse records without a key:\n\n"
+        "\nFrom level {COMPACTION_LEVEL} on, these topics lose all but the newest record of each key, and reject records without a key:\n\n"
     );
     let rows = affected
         .iter()
         .map(|one| vec![one.name.clone(), one.policy.clone()]);
     text += &columns(&["TOPIC", "CLEANUP.POLICY"], &[], rows.collect());
-    text += "\nTo keep a topic as it is, change it first:\n\n";
+    text += "\nTo keep a topic uncompacted, reconfigure it first:\n\n";
     affected
         .iter()
         .fold(text, |text, one| format!("{text}  {}\n", one.to_keep()))

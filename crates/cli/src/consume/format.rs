@@ -53,7 +53,7 @@ impl Template {
                         "unknown %{other}; known are %t %p %o %k %v %h %T %D %K %V %%"
                     ));
                 }
-                None => return Err("% at the end; a percent sign is %%".to_owned()),
+                None => return Err("trailing %; use %% for a literal percent sign".to_owned()),
             };
             parts.push(part);
             rest = letters.as_str();

@@ -26,9 +26,9 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         From::End => OffsetReset::Latest,
         From::Offset(_) | From::Time(_) => {
             return Err(Failure::usage(
-                "a group goes on where it stands; --from says where a new one begins, and is beginning or end",
+                "a group resumes from its committed offsets; --from applies only to a new group and must be beginning or end",
             )
-            .next("Move a group with `timberline group seek`."));
+            .next("Reset a group's offsets with `timberline group seek`."));
         }
     };
     let options = GroupOptions::new(group)
@@ -48,7 +48,7 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
     let _watch = Watch::start(move || {
         let (client, topic) = (watched.clone(), topic.clone());
         let is_away = !membership.borrow().connected;
-        let away = is_away.then(|| format!("group {group} has no coordinator that answers"));
+        let away = is_away.then(|| format!("group {group} has no reachable coordinator"));
         async move {
             match away {
                 Some(away) => Ok(Some(away)),
@@ -165,7 +165,7 @@ impl Member<'_> {
             left = self.consumer.close() => Ok(left?),
             // Told twice, it does not wait for a coordinator that is away.
             name = self.signals.again() => Err(Failure::failed(format!("interrupted by {name}"))
-                .next("The partitions go to other members when the session is over.")),
+                .next("The partitions will be reassigned when the session times out.")),
         }
     }
 

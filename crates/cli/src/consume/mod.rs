@@ -142,7 +142,7 @@ enum RecordFormat {
 }
 
 /// What to do about a leader that does not answer.
-const UNREACHED_ADVICE: &str = "Start the broker, then read again. If it runs, let it announce an address that is reached from here, with --grpc-advertise.";
+const UNREACHED_ADVICE: &str = "Start the broker, then read again. If it is running, set --grpc-advertise to an address that this client can reach.";
 
 impl ConsumeArgs {
     /// How long an outage may last; `None`: as long as it takes.
@@ -154,18 +154,20 @@ impl ConsumeArgs {
     /// Nothing came for as long as was to be waited.
     fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
-            let what = format!("no record came for {patience:?}: {}", cause_of(error));
+            let what = format!("no record received for {patience:?}: {}", cause_of(error));
             return Failure::timed_out(what)
                 .reason(UNREACHABLE)
                 .next(UNREACHED_ADVICE);
         }
         let next = match self.committed && self.until_end {
             true => {
-                "Readers of committed records wait for the oldest open transaction: see `timberline transaction list`."
+                "Read-committed consumers wait for the oldest open transaction: see `timberline transaction list`."
             }
-            false => "Leave --timeout away to wait, or use --until-end to read what is there.",
+            false => {
+                "Omit --timeout to wait indefinitely, or use --until-end to read only existing records."
+            }
         };
-        Failure::timed_out(format!("no record came for {patience:?}")).next(next)
+        Failure::timed_out(format!("no record received for {patience:?}")).next(next)
     }
 
     fn fetching(&self) -> ConsumerOptions {
@@ -441,7 +443,7 @@ impl Outages {
             self.reported = Some(outage.since);
             let then = match limit {
                 Some(limit) => format!("giving up if that lasts {limit:?}"),
-                None => "reading goes on when that is over".to_owned(),
+                None => "reading will resume after reconnecting".to_owned(),
             };
             let _ = writeln!(
                 io::stderr(),
@@ -471,11 +473,11 @@ impl Outages {
         });
         let limit = args.client.request_timeout;
         Failure::timed_out(format!(
-            "no contact for {limit:?}, and not all is read: {why}"
+            "no contact for {limit:?}, and records remain unread: {why}"
         ))
         .reason(UNREACHABLE)
         .next(format!(
-            "{UNREACHED_ADVICE} --request-timeout says how long an outage may last."
+            "{UNREACHED_ADVICE} Increase --request-timeout to tolerate longer outages."
         ))
     }
 }

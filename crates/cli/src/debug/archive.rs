@@ -43,8 +43,9 @@ impl Archive {
     /// Begins a bundle beside its place, which it takes when it is complete. Only its owner can read it.
     pub(super) fn create(output: &Path) -> Result<Archive, Failure> {
         if output.exists() {
-            let cause = format!("{} is there already", output.display());
-            return Err(Failure::usage(cause).next("Name another --output, or remove it."));
+            let cause = format!("{} already exists", output.display());
+            return Err(Failure::usage(cause)
+                .next("Specify a different --output, or remove the existing file."));
         }
         let beside = output.parent().filter(|dir| !dir.as_os_str().is_empty());
         let file =
@@ -66,7 +67,7 @@ impl Archive {
         if self.bytes + kept.len() > BUNDLE_BYTES_MAX {
             self.note(
                 path,
-                format!("the bundle has {BUNDLE_BYTES_MAX} bytes already"),
+                format!("the bundle has reached its limit of {BUNDLE_BYTES_MAX} bytes"),
             );
             return Ok(());
         }

@@ -43,12 +43,12 @@ pub(super) async fn ask(
     patience: Duration,
 ) -> CollectedFiles {
     let until = Instant::now() + patience;
-    let too_late = || format!("no answer within {patience:?}");
+    let too_late = || format!("no response within {patience:?}");
     let mut found = CollectedFiles::default();
     let options = client.options().unwrap_or_default();
     for (name, path) in QUESTIONS {
         let answer = match broker.http_address.as_str() {
-            "" => Err("the broker names no HTTP address".to_owned()),
+            "" => Err("the broker advertises no HTTP address".to_owned()),
             address => timeout_at(until, http::get(address, path, &options))
                 .await
                 .unwrap_or_else(|_| Err(too_late())),

@@ -27,7 +27,7 @@ pub(super) async fn get(
 ) -> Result<Vec<u8>, String> {
     let answer = ask(address, path, options).await;
     let answer = answer.map_err(|error| format!("http://{address}{path}: {error}"))?;
-    let none = || format!("http://{address}{path}: the answer is not HTTP");
+    let none = || format!("http://{address}{path}: the response is not HTTP");
     let end = find(&answer, b"\r\n\r\n").ok_or_else(none)?;
     let head = std::str::from_utf8(&answer[..end]).map_err(|_| none())?;
     let status = head.lines().next().and_then(|line| line.split_once(' '));

@@ -44,13 +44,9 @@ enum DebugCommand {
 /// probes, the last lines of its log, and the cluster as it sees it. No keys and values of records; what a
 /// configuration keeps secret is left out. A broker that does not answer is noted in manifest.json.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline debug bundle --output bundle.tar.gz
-  timberline debug bundle --output bundle.tar.gz --bootstrap broker1:7071 --timeout 30s
-  timberline debug bundle --output bundle.tar.gz --data-dir /var/lib/timberline
-
-Names of topics, groups, clients and hosts are in it: read it before you hand it on.")]
+#[command(
+    after_help = "Examples:\n  timberline debug bundle --output bundle.tar.gz\n  timberline debug bundle --output bundle.tar.gz --bootstrap broker1:7071 --timeout 30s\n  timberline debug bundle --output bundle.tar.gz --data-dir /var/lib/timberline\n\nThe bundle contains topic, group, client and host names. Review it before sharing it."
+)]
 struct BundleArgs {
     /// The file; it must not exist.
     #[arg(long, value_name = "FILE.tar.gz")]
@@ -93,14 +89,14 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
         show_size(made.bytes as i64)
     );
     for note in &made.notes {
-        text.push_str(&format!("  not in it: {note}\n"));
+        text.push_str(&format!("  not included: {note}\n"));
     }
     print_text(&text)
 }
 
 /// Between two tries somebody answered.
 fn gone() -> Failure {
-    Failure::failed("the cluster answered only now and then: try again")
+    Failure::failed("the cluster responded only intermittently: try again")
 }
 
 async fn reach(args: &BundleArgs, archive: &mut Archive) -> Option<Client> {
@@ -108,13 +104,13 @@ async fn reach(args: &BundleArgs, archive: &mut Archive) -> Option<Client> {
     match tokio::time::timeout(args.timeout, Client::connect(options)).await {
         Ok(Ok(client)) => Some(client),
         Ok(Err(_)) => {
-            archive.note("cluster", "no broker answers");
+            archive.note("cluster", "no broker responded");
             None
         }
         Err(_) => {
             archive.note(
                 "cluster",
-                format!("no broker answers within {:?}", args.timeout),
+                format!("no broker responded within {:?}", args.timeout),
             );
             None
         }
@@ -214,7 +210,7 @@ async fn groups(admin: &Admin, patience: Duration, archive: &mut Archive) -> Res
         }
     };
     for error in &listed.errors {
-        archive.note(file, format!("a coordinator's groups: {error}"));
+        archive.note(file, format!("listing a coordinator's groups: {error}"));
     }
     let mut described = Vec::new();
     for (at, summary) in listed.groups.iter().enumerate() {

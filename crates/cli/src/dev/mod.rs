@@ -39,14 +39,9 @@ const DRAW_EVERY: Duration = Duration::from_secs(1);
 
 /// Run a cluster on this machine: real broker processes on loopback, no containers.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline dev up                              three brokers in three racks; Ctrl-C ends them
-  timberline dev up --detach                     the same in the background
-  timberline dev status
-  timberline dev kill 2                          kill -9; the others go on
-  timberline dev restart 2
-  timberline dev down                            ends all; the data stays, `dev up` goes on with it")]
+#[command(
+    after_help = "Examples:\n  timberline dev up                              three brokers in three racks; Ctrl-C stops them\n  timberline dev up --detach                     the same in the background\n  timberline dev status\n  timberline dev kill 2                          kill -9; the other brokers keep running\n  timberline dev restart 2\n  timberline dev down                            stop all brokers; `dev up` reuses their data"
+)]
 pub(crate) struct DevArgs {
     #[command(subcommand)]
     command: DevCommand,
@@ -75,14 +70,9 @@ enum DevCommand {
 
 /// Start the brokers and wait until they are a cluster.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline dev up
-  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach
-  timberline dev up --secure                     with TLS, users and rights; see docs/security.md
-  timberline dev up --set console.write=true --set canary.enabled=true
-
-Broker 1 listens on 7071 (gRPC), 7072 (other brokers) and 7073 (HTTP), each further one ten ports on.")]
+#[command(
+    after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/security.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
+)]
 struct UpArgs {
     /// Number of brokers [default: 3, or as many as the directory holds].
     #[arg(long, value_name = "N")]
@@ -165,7 +155,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
             ))
             .reason(ADDRESS_IN_USE)
             .next(
-                "Stop who listens there, or choose others: `timberline dev up --base-port 8071`.",
+                "Stop the process using that port, or choose other ports: `timberline dev up --base-port 8071`.",
             ));
         }
     }
@@ -182,7 +172,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     tokio::select! {
         // Those that were started are killed with the cluster.
         ready = cluster.wait_ready(START_PATIENCE) => ready.map_err(|error| {
-            Failure::from(error).next(format!("Look into the logs below {}.", dir.display()))
+            Failure::from(error).next(format!("Check the logs in {}.", dir.display()))
         })?,
         name = signals.next() => {
             return Err(Failure::failed(format!("interrupted by {name} before the cluster was ready")));
@@ -215,7 +205,7 @@ fn forget_others(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<S
     let said: String = removed
         .map(|broker| {
             let id = broker.id;
-            format!("broker {id} was removed from the cluster: it is left out from now on\n")
+            format!("broker {id} was removed from the cluster and will no longer be started\n")
         })
         .collect();
     if !said.is_empty() {
@@ -259,7 +249,7 @@ fn place(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalC
     let here = dir.display();
     if held.is_alive() {
         return Err(Failure::failed(format!("the cluster in {here} is running")).next(format!(
-            "See it with `timberline dev status --dir {here}`; end it with `timberline dev down --dir {here}`, or name another --dir."
+            "Inspect it with `timberline dev status --dir {here}`, stop it with `timberline dev down --dir {here}`, or specify another --dir."
         )));
     }
     let mut racks: Vec<_> = held
@@ -280,7 +270,7 @@ fn place(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalC
             racks.join(", ")
         ))
         .next(format!(
-            "Start it as it is with `timberline dev up --dir {here}`, or name another --dir."
+            "Start the existing cluster with `timberline dev up --dir {here}`, or specify another --dir."
         )));
     }
     let Some(base) = args.base_port else {
@@ -295,14 +285,14 @@ fn place(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalC
 
 fn program() -> Result<PathBuf, Failure> {
     std::env::current_exe()
-        .map_err(|error| Failure::failed(format!("finding this program: {error}")))
+        .map_err(|error| Failure::failed(format!("locating the current executable: {error}")))
 }
 
 /// Shows the cluster until it is ended from here or elsewhere.
 async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
     let live = io::stdout().is_terminal();
     if !live {
-        print_text("Ctrl-C, SIGTERM or `timberline dev down` end it.\n")?;
+        print_text("Ctrl-C, SIGTERM or `timberline dev down` stops the cluster.\n")?;
     }
     let mut asker = Asker::default();
     let mut drawn = 0;
@@ -316,7 +306,7 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
         if live {
             let picture = asker.ask(&state).await;
             let text = format!(
-                "\n{}\nCtrl-C ends it. Elsewhere: `timberline dev kill|pause|resume|restart N`\n",
+                "\n{}\nCtrl-C stops the cluster. In another terminal: `timberline dev kill|pause|resume|restart N`\n",
                 status::table(&state, picture.as_ref())
             );
             // Over the one before.
@@ -401,7 +391,8 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
         process.leave();
     }
     let took = ready.map_err(|error| {
-        Failure::from(error).next("Are there enough others? See `timberline dev status`.")
+        Failure::from(error)
+            .next("Check that a majority of brokers is running: `timberline dev status`.")
     })?;
     print_text(&format!(
         "broker {id} is up after {} ms, process {pid}\n",
@@ -475,7 +466,7 @@ fn open(dir: &Path) -> Result<(Locked, LocalCluster), Failure> {
 fn held(dir: &Path, state: Option<LocalCluster>) -> Result<LocalCluster, Failure> {
     state.ok_or_else(|| {
         Failure::failed(format!("there is no cluster in {}", dir.display()))
-            .next("Name its directory with --dir, or start one with `timberline dev up`.")
+            .next("Specify the cluster's directory with --dir, or start a cluster with `timberline dev up`.")
     })
 }
 

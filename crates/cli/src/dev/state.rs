@@ -160,10 +160,10 @@ impl LocalCluster {
         let found = self.brokers.iter_mut().find(|broker| broker.id == id);
         found.ok_or_else(|| {
             Failure::usage(format!(
-                "there is no broker {id}: there are {}",
+                "there is no broker {id}; the broker IDs are {}",
                 known.join(", ")
             ))
-            .next("See them with `timberline dev status`.")
+            .next("List the brokers with `timberline dev status`.")
         })
     }
 }
@@ -219,7 +219,7 @@ pub(super) fn read(dir: &Path) -> Result<Option<LocalCluster>, Failure> {
     };
     let bad = |why: String| {
         Failure::failed(format!("{}: {why}", path.display())).next(
-            "If its brokers are gone, remove the file; their data lies beside it, in broker-N.",
+            "If the brokers are stopped, remove the file; their data is in the broker-N directories next to it.",
         )
     };
     let state: LocalCluster =

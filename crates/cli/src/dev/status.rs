@@ -165,7 +165,7 @@ pub(super) fn table(state: &LocalCluster, picture: Option<&Picture>) -> String {
     let rows = state.brokers.iter().map(row).collect();
     let leads = picture.map(|picture| match picture.controller {
         Some(id) => format!("broker {id} (*)"),
-        None => "none: nothing can be changed".to_owned(),
+        None => "none: metadata changes are unavailable".to_owned(),
     });
     let partitions = picture.map(|picture| match picture.leaderless {
         0 => format!("{}, all led", picture.partitions),

@@ -80,7 +80,7 @@ fn told(event: &DamageDrillEvent) -> String {
             whole,
         } => {
             let whole = whole.map_or(String::new(), |took| {
-                format!(", whole after {:.0} ms", took.as_secs_f64() * 1e3)
+                format!(", repaired after {:.0} ms", took.as_secs_f64() * 1e3)
             });
             let wrong = wrong
                 .as_ref()

@@ -154,7 +154,7 @@ fn told(event: &GroupDrillEvent) -> String {
             took,
             paused,
         } => format!(
-            "{round:>4}  all read {:.0} ms after the last consumer came; {paused} that stayed stood still\n",
+            "{round:>4}  all partitions consumed {:.0} ms after the last join; {paused} unmoved partitions stalled\n",
             ms(took)
         ),
         GroupDrillEvent::TakenOver {
@@ -164,12 +164,12 @@ fn told(event: &GroupDrillEvent) -> String {
         } => {
             let what = if *killed { "was killed" } else { "left" };
             format!(
-                "{round:>4}  a consumer {what}; others read on after {:.0} ms\n",
+                "{round:>4}  a consumer {what}; others took over after {:.0} ms\n",
                 ms(took)
             )
         }
         GroupDrillEvent::Coordinated { round, broker, gap } => format!(
-            "{round:>4}  killed {broker}, which coordinated; longest time without a commit {:.0} ms\n",
+            "{round:>4}  killed coordinator {broker}; longest time without a commit {:.0} ms\n",
             ms(gap)
         ),
         GroupDrillEvent::Reading { acknowledged } => {

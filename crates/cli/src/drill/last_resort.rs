@@ -108,7 +108,7 @@ fn told(event: &LastResortEvent) -> String {
             brokers,
             partitions,
         } => format!(
-            "{} are lost for good; {partitions} partitions have no majority\n",
+            "brokers {} are permanently lost; {partitions} partitions have no majority\n",
             listed(brokers)
         ),
         LastResortEvent::Recovered { took } => {
@@ -123,8 +123,8 @@ fn told(event: &LastResortEvent) -> String {
             took.as_secs_f64()
         ),
         LastResortEvent::Returned { broker, refused } => match refused {
-            true => format!("{broker} came back with its old directory and was refused\n"),
-            false => format!("{broker} came back with its old directory\n"),
+            true => format!("{broker} restarted with its old directory and was rejected\n"),
+            false => format!("{broker} restarted with its old directory\n"),
         },
         _ => String::new(),
     }

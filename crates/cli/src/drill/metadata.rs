@@ -61,7 +61,7 @@ pub(super) async fn run(args: MetadataArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let cause = format!(
-        "{} untrue answers, {} errors, {} lost, {} duplicated",
+        "{} incorrect responses, {} errors, {} lost, {} duplicated",
         report.untrue, report.errors, report.lost, report.duplicated
     );
     Err(place.blame(Failure::failed(cause)))
@@ -94,7 +94,7 @@ fn told(event: &MetadataDrillEvent) -> String {
             )
         }
         MetadataDrillEvent::Found(what) => format!("      {what}\n"),
-        MetadataDrillEvent::Ending => "topics come to their end and are read back\n".to_owned(),
+        MetadataDrillEvent::Ending => "finishing and verifying the remaining topics\n".to_owned(),
         _ => String::new(),
     }
 }

@@ -48,7 +48,7 @@ pub(super) struct SlowLinkArgs {
 
 pub(super) async fn run(args: SlowLinkArgs) -> Result<(), Failure> {
     if !args.mbit.is_finite() || args.mbit < 0.0 {
-        return Err(Failure::usage("--mbit is 0 or more".to_owned()));
+        return Err(Failure::usage("--mbit must be 0 or more".to_owned()));
     }
     let bytes_per_second = match args.mbit {
         0.0 => f64::INFINITY,
@@ -105,7 +105,7 @@ fn told(event: &SlowLinkEvent) -> String {
 fn summary(report: &SlowLinkReport) -> String {
     let allowed = match (report.allowed_mb_per_second, report.share) {
         (Some(mb), Some(share)) => format!("{mb:.1} MB/s, of which {:.0} % were used", share * 1e2),
-        _ => "without end".to_owned(),
+        _ => "unlimited".to_owned(),
     };
     let mut lines = vec![
         ("acknowledged", format!("{:.1} MB/s", report.mb_per_second)),
@@ -119,10 +119,7 @@ fn summary(report: &SlowLinkReport) -> String {
         ("a byte waits", latencies(&report.ping_ms)),
         (
             "bytes between brokers",
-            format!(
-                "{:.3} for each byte of values and follower",
-                report.bytes_for_a_byte
-            ),
+            format!("{:.3} per value byte per follower", report.bytes_for_a_byte),
         ),
         ("elections", report.elections.to_string()),
         (

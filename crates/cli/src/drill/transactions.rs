@@ -83,7 +83,7 @@ fn told(event: &TransactionsEvent) -> String {
                 false => "leads most partitions",
             };
             let pause = pause.as_secs_f64() * 1e3;
-            format!("{round:>4}  struck {broker} ({role}): longest pause {pause:.0} ms\n")
+            format!("{round:>4}  killed {broker} ({role}): longest pause {pause:.0} ms\n")
         }
         _ => String::new(),
     }

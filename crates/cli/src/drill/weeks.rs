@@ -35,11 +35,9 @@ const NUMBER_BYTES: usize = 32;
 /// the cluster is left alone until all that expires has expired, and is measured. Exit code 1 when something grew that must not: it is
 /// named. Times count from 28 days on.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  timberline drill weeks                                       four weeks, in about ten minutes
-  timberline drill weeks --days 365                            a year
-  timberline drill weeks --days 3 --portion 10 --expiry 2s     half a minute")]
+#[command(
+    after_help = "Examples:\n  timberline drill soak                                       four weeks, in about ten minutes\n  timberline drill soak --days 365                            a year\n  timberline drill soak --days 3 --portion 10 --expiry 2s     half a minute"
+)]
 pub(super) struct WeeksArgs {
     /// Days; each takes a few seconds.
     #[arg(short = 'n', long, default_value_t = 28, value_parser = clap::value_parser!(u32).range(i64::from(DAYS_MIN)..=3650))]
@@ -117,9 +115,8 @@ fn token(keys: &Path) -> Result<String, Failure> {
     let header = encode(br#"{"alg":"ES256"}"#);
     let text = format!("{header}.{}", encode(claims.to_string().as_bytes()));
     let signature = pair.sign(text.as_bytes()).map_err(failed)?;
-    let numbers = numbers(&signature).ok_or_else(|| {
-        Failure::failed("signing a token: a signature that makes no sense".to_owned())
-    })?;
+    let numbers = numbers(&signature)
+        .ok_or_else(|| Failure::failed("signing a token: malformed signature".to_owned()))?;
     Ok(format!("{text}.{}", encode(&numbers)))
 }
 
@@ -148,7 +145,7 @@ fn told(days: u32, event: &WeeksEvent) -> String {
             format!("day {day} of {days} took {:.1} s\n", took.as_secs_f64())
         }
         WeeksEvent::Resting { time } => {
-            format!("left alone for {:.0} s\n", time.as_secs_f64())
+            format!("idling for {:.0} s\n", time.as_secs_f64())
         }
         WeeksEvent::Measured(figures) => measured(figures),
         _ => String::new(),
@@ -199,7 +196,7 @@ fn summary(report: &WeeksReport) -> String {
         (
             "producers",
             format!(
-                "{}, and {} batches that came again",
+                "{}, and {} retried batches",
                 counts.producers, counts.repeated
             ),
         ),

@@ -48,8 +48,8 @@ pub(super) async fn repair(args: RepairArgs) -> Result<(), Failure> {
         if repair.unread_records > 0 && !args.dry_run {
             if !args.yes {
                 let offsets = count(repair.offsets, "committed offset");
-                let what = format!("go on with the {offsets} that it has");
-                confirm("group's id", &group, &what)?;
+                let what = format!("repair the group, keeping {offsets}");
+                confirm("group ID", &group, &what)?;
             }
             repair = admin.repair_group(&group, false).await?;
         }
@@ -86,7 +86,7 @@ fn line((group, repair): &(String, GroupRepair), dry_run: bool) -> String {
     }
     let done = if dry_run { "would repair" } else { "repaired" };
     format!(
-        "{done} {group}: {} kept, {} lost that can't be read\n",
+        "{done} {group}: {} kept, {} unreadable and lost\n",
         count(repair.offsets, "committed offset"),
         count(repair.unread_records, "record"),
     )

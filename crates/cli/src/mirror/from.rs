@@ -74,9 +74,9 @@ impl FromArgs {
             return match certificate {
                 None => Ok(None),
                 Some(_) => {
-                    let why = "a certificate is shown over TLS only";
+                    let why = "a client certificate requires TLS";
                     Err(Failure::usage(why)
-                        .next("Name the CA of those brokers with --from-tls-ca."))
+                        .next("Specify the source brokers' CA with --from-tls-ca."))
                 }
             };
         }
@@ -101,7 +101,7 @@ impl FromArgs {
         };
         let password = password.ok_or_else(|| {
             Failure::usage(format!("there is no password for user {user}"))
-                .next("Set TIMBERLINE_FROM_PASSWORD, or name a file with --from-password-file.")
+                .next("Set TIMBERLINE_FROM_PASSWORD, or specify --from-password-file.")
         })?;
         Ok(Some(Login::Password {
             user: user.clone(),

@@ -37,7 +37,7 @@ impl Copies {
     /// that may block.
     #[allow(
         clippy::result_large_err,
-        reason = "the error is the client's own; a box would allocate only to hand it on"
+        reason = "the client's error is only propagated, so boxing would add an allocation"
     )]
     pub(super) fn place(&mut self, source: &str, record: &mut ProducerRecord) -> Result<(), Error> {
         let Some(named) = record.partition.filter(|_| !self.keep) else {
@@ -59,8 +59,7 @@ impl Copies {
             self.warned = true;
             let _ = writeln!(
                 io::stderr(),
-                "warning: records go by their keys, say to partition {by_key} and not to {named}: how many partitions the topic had that \
-                 they were read from is not known here; --keep-partitions takes them as they are"
+                "warning: partitioning records by key (for example to partition {by_key} and not to {named}) because the source topic's partition count is unknown; use --keep-partitions to preserve partitions"
             );
         }
         Ok(())

@@ -65,7 +65,7 @@ impl Feeding {
 
     #[allow(
         clippy::result_large_err,
-        reason = "the error is the client's own; a box would allocate only to hand it on"
+        reason = "the client's error is only propagated, so boxing would add an allocation"
     )]
     fn send(
         &self,
@@ -122,7 +122,7 @@ impl Feeding {
             (_, true) => {
                 let next = open_since.unwrap_or_else(|| self.next_line());
                 failure.next(format!(
-                    "The lines before {next} are committed: go on with `--from-line {next}`."
+                    "The lines before {next} are committed: resume with `--from-line {next}`."
                 ))
             }
             (committed, false) => {
@@ -171,24 +171,24 @@ impl Feeding {
         if unbroken.is_some() && !outcomes.failures.iter().any(|one| is_of_record(&one.error)) {
             // Once the reason is gone, they can be sent.
             return Some(failure.also(&format!(
-                "The lines before {0} are stored, and none from there on: go on with `--from-line {0}`.",
+                "The lines before {0} are stored, and no later ones: resume with `--from-line {0}`.",
                 first.tag
             )));
         }
         Some(match (is_certain, outcomes.failures.as_slice()) {
             (true, _) if !self.more.load(Ordering::SeqCst) => failure,
             (true, [_]) => failure.also(&format!(
-                "All other lines before {next} are stored: go on with `--from-line {next}`."
+                "All other lines before {next} are stored: resume with `--from-line {next}`."
             )),
             (true, failures) => {
                 let lines: Vec<String> = failures.iter().map(|one| one.tag.to_string()).collect();
                 failure.also(&format!(
-                    "All lines before {next} but {} are stored: go on with `--from-line {next}`.",
+                    "All lines before {next} except {} are stored: resume with `--from-line {next}`.",
                     lines.join(", ")
                 ))
             }
             (false, _) => failure.also(&format!(
-                "The lines before {0} are stored, and some behind it may be: `--from-line {0}` sends all from there on.",
+                "The lines before {0} are stored, and some later ones may be: `--from-line {0}` resends everything from that line.",
                 first.tag
             )),
         })
@@ -222,7 +222,7 @@ fn go_on_with(failure: Failure, number: u64) -> Failure {
     match number {
         1 => failure,
         _ => failure.also(&format!(
-            "The lines before it are stored: go on with `--from-line {number}`."
+            "The lines before it are stored: resume with `--from-line {number}`."
         )),
     }
 }
@@ -320,7 +320,7 @@ impl Feeder<'_> {
                         if line.trim_ascii().is_empty() {
                             continue;
                         }
-                        let why = "it has no key, the separator is not in it";
+                        let why = "the line has no key because it does not contain the separator";
                         return Err(bad_line(lines.number(), lines.number(), why));
                     };
                     let value = line.slice(at + finder.needle().len()..);

@@ -177,7 +177,7 @@ impl<R: Read> Lines<R> {
                     "line {number} is longer than {LINE_BYTES_MAX} bytes"
                 ))
                 .reason(BAD_INPUT)
-                .next("Send what is not made of lines with --file."));
+                .next("Use --file for input that is not line-based."));
             }
             waiting();
             let read = read_into(&mut self.source, &mut self.buffer, READ_BYTES);

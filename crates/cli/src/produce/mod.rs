@@ -211,7 +211,10 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
             // Somebody who types knows what is sent.
             let goes_on = of_lines && outcomes.failed == 0 && !io::stdin().is_terminal();
             Err(match goes_on {
-                true => failure.next(format!("Go on with `--from-line {}`.", feeding.next_line())),
+                true => failure.next(format!(
+                    "Resume with `--from-line {}`.",
+                    feeding.next_line()
+                )),
                 false => failure,
             })
         }
@@ -257,7 +260,7 @@ fn open(args: &ProduceArgs) -> Result<(Box<dyn Read + Send>, Option<u64>), Failu
     if metadata.is_dir() {
         return Err(
             Failure::failed(format!("{} is a directory", path.display()))
-                .next("Send an archive of it: `tar c DIR | timberline produce TOPIC --file -`."),
+                .next("Send the directory as an archive: `tar c DIR | timberline produce TOPIC --file -`."),
         );
     }
     Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))

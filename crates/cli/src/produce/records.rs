@@ -86,7 +86,7 @@ impl Records {
 
     fn check_length(&self) -> Result<Option<LocatedRecord>, Failure> {
         match self.rest.len() > TEXT_BYTES_MAX {
-            true => Err(bad_line(self.first, self.first, "a record without an end")),
+            true => Err(bad_line(self.first, self.first, "unterminated record")),
             false => Ok(None),
         }
     }

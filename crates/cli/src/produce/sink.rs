@@ -107,7 +107,7 @@ impl Sink {
 
     #[allow(
         clippy::result_large_err,
-        reason = "the error is the client's own; a box would allocate only to hand it on"
+        reason = "the client's error is only propagated, so boxing would add an allocation"
     )]
     pub(super) fn send(&mut self, record: ProducerRecord, number: u64) -> Result<(), Error> {
         match self {

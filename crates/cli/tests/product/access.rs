@@ -80,7 +80,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     for args in [&["topic", "list"][..], &["topic", "create", "t"]] {
         nobody
             .run(&broker, args, "")
-            .fails(1, &["log in first", "UNAUTHENTICATED"]);
+            .fails(1, &["authentication is required", "UNAUTHENTICATED"]);
     }
     for topic in ["orders", "audit"] {
         admin.run(&broker, &["topic", "create", topic], "").ok();
@@ -135,7 +135,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     let why = admin
         .run(&broker, &explain, "")
         .fails(3, &["may not write"]);
-    assert!(why.out.contains("no rule lets alice write topic audit"));
+    assert!(why.out.contains("no ACL lets alice write topic audit"));
     let wrong = As {
         ours: &ours,
         user: Some(("alice", "guess")),
@@ -148,14 +148,14 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     admin.run(&broker, &deny, "").ok();
     alice
         .run(&broker, &["produce", "orders"], "3\n")
-        .fails(1, &["alice may write to no topic"]);
+        .fails(1, &["alice is not allowed to write to any topic"]);
     admin.run(&broker, &["user", "delete", "alice"], "").ok();
     alice
         .run(&broker, &["topic", "list"], "")
         .fails(1, &["unknown user or wrong password"]);
     let trail = wait_for("the audit trail", || {
         let text = std::fs::read_to_string(&audit).ok()?;
-        text.contains("no rule lets alice create topic mine")
+        text.contains("no ACL lets alice create topic mine")
             .then_some(text)
     });
     assert!(trail.contains(r#""user":"admin""#) && !trail.contains(&password));
@@ -344,6 +344,6 @@ fn the_page_about_security_is_true() {
     let down = shell("timberline dev down");
     assert_eq!(down.code, 0, "{down:?}");
     assert!(ran.out.contains("hello"), "{ran:?}");
-    let refusal = "no rule lets this user see topic salaries";
+    let refusal = "no ACL allows this user to describe topic salaries";
     ran.fails(1, &[refusal]);
 }

@@ -470,7 +470,7 @@ fn brokers_that_do_not_fit_a_partition_are_refused_at_once() {
     let begun = std::time::Instant::now();
     broker
         .run(&["partition", "transfer-leader", "t", "0", "--to", "9"])
-        .fails(1, &["broker 9 has no replica", "these have: 1"]);
+        .fails(1, &["broker 9 has no replica", "brokers with a replica: 1"]);
     broker
         .run(&["partition", "move", "t", "0", "--to", "1,2"])
         .fails(1, &["broker 2"]);

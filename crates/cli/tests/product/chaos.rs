@@ -308,7 +308,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
         offers.collect()
     };
     let (offers, terms) = (offered("index"), offered("term"));
-    let taken = numbers(&log(rebuilt), "a snapshot is here", "index");
+    let taken = numbers(&log(rebuilt), "snapshot received", "index");
     let seen = format!("offered {offers:?} in terms {terms:?}, taken {taken:?}");
     // One is enough. Only another leader makes another, which may come too late to be taken.
     let leaders: BTreeSet<_> = terms.iter().collect();

@@ -71,7 +71,7 @@ fn a_cluster_that_exists_compacts_only_when_its_level_is_raised() {
         .fails(2, &[to_keep, "nothing was changed"]);
     broker
         .run(&["cluster", "level", "--raise", "3"])
-        .fails(1, &["only rises"]);
+        .fails(1, &["can only be raised"]);
     assert_eq!(
         broker.run(&READ).ok().out,
         format!("0 \n{}", printed(1..1_000))
@@ -194,7 +194,7 @@ fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
     trio.restart(3, &environment);
     wait_for("the repair", || {
         trio.log(3)
-            .contains("a damaged replica is whole again")
+            .contains("a damaged replica was repaired")
             .then_some(())
     });
     is_read_at_3(&trio);
@@ -236,9 +236,13 @@ fn a_copy_has_the_offsets_of_its_source_from_the_feature_level_on() {
     );
 
     let older = Broker::start_with(&["--set", "cluster.founding_level=4"]);
-    older
-        .run(&mirror)
-        .fails(0, &["offsets differ", "nothing is compacted here yet"]);
+    older.run(&mirror).fails(
+        0,
+        &[
+            "offsets differ",
+            "compaction is not enabled in the target yet",
+        ],
+    );
     assert!(older.run(&READ).ok().out.starts_with(&printed(0..50)));
 
     // Both sides get another record at the same offset.

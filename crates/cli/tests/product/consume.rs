@@ -137,7 +137,7 @@ fn it_follows_the_end_and_gives_up_only_when_told() {
     broker.run(&["topic", "create", "t"]).ok();
     broker
         .run(&["consume", "t", "--timeout", "200ms"])
-        .fails(4, &["no record came", "NO_ANSWER", "--until-end"]);
+        .fails(4, &["no record received", "NO_ANSWER", "--until-end"]);
     let tail = broker
         .command(["consume", "t", "--from", "end", "--count", "2"])
         .stdout(Stdio::piped())

@@ -72,7 +72,7 @@ async fn it_has_what_three_brokers_say_and_notes_the_one_that_is_dead() {
     ];
     let ran = try_run(&args, b"").ok();
     assert!(
-        ran.out.contains("not in it: brokers/3/metrics.txt"),
+        ran.out.contains("not included: brokers/3/metrics.txt"),
         "{}",
         ran.out
     );
@@ -128,7 +128,7 @@ async fn it_has_what_three_brokers_say_and_notes_the_one_that_is_dead() {
         assert!(!found, "{path}");
     }
     // A second one does not take its place.
-    try_run(&args, b"").fails(2, &["is there already"]);
+    try_run(&args, b"").fails(2, &["already exists"]);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn without_a_cluster_there_is_no_bundle_but_for_a_directory() {
     alone(&nobody).fails(1, &["UNREACHABLE"]);
     assert!(!output.exists());
     let ran = alone([&nobody[..], &["--data-dir", data.to_str().unwrap()]].concat()).ok();
-    assert!(ran.out.contains("not in it: cluster: "), "{}", ran.out);
+    assert!(ran.out.contains("not included: cluster: "), "{}", ran.out);
     let files = unpacked(&output);
     let verified = json_of(&files, "local/verify.json");
     assert_eq!(

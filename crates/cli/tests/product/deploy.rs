@@ -30,7 +30,7 @@ fn a_probe_asks_a_broker() {
         .env("TIMBERLINE_LISTEN__HTTP", &http);
     assert_eq!(run(command, b"").ok().out, "ok\n");
     broker.kill();
-    alone(["probe", "--http", &http]).fails(1, &["no answer from", "UNREACHABLE"]);
+    alone(["probe", "--http", &http]).fails(1, &["no response from", "UNREACHABLE"]);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn a_probe_is_told_no_and_does_not_wait_for_ever() {
 
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    alone(["probe", "--http", &address, "--timeout", "200ms"]).fails(1, &["no answer from"]);
+    alone(["probe", "--http", &address, "--timeout", "200ms"]).fails(1, &["no response from"]);
 }
 
 #[test]

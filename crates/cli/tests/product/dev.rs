@@ -194,7 +194,7 @@ fn a_removed_broker_is_left_out_when_the_others_start_again() {
         (status["brokers"][3]["state"] == "down").then_some(())
     });
     dev.run(&["restart", "4"])
-        .fails(5, &["broker 4 was removed", "an empty one"]);
+        .fails(5, &["broker 4 was removed", "an empty directory"]);
     dev.run(&["down"]).ok();
     let up = dev.run(&["up", "--detach"]).ok();
     assert!(up.out.contains("broker 4 was removed"), "{}", up.out);

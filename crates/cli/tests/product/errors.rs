@@ -20,7 +20,7 @@ fn an_unreachable_broker() {
         &[
             "error: cannot reach 127.0.0.1:1: ",
             "[UNREACHABLE]",
-            "next: Start one with `timberline server`",
+            "next: Start a broker with `timberline server`",
         ],
     );
     assert_eq!(ran.out, "");
@@ -33,7 +33,7 @@ fn what_is_not_built_yet_is_refused_with_exit_code_2() {
         &["bench", "failover"],
         &["profile"],
     ] {
-        alone(words).fails(2, &["not built yet", "timberline --help"]);
+        alone(words).fails(2, &["not implemented", "timberline --help"]);
     }
 }
 
@@ -43,7 +43,7 @@ fn a_host_that_gives_no_thread() {
     // More than the address space has.
     command.env("RUST_MIN_STACK", (1u64 << 60).to_string());
     command.args(["topic", "list", "--bootstrap", "127.0.0.1:1"]);
-    run(command, b"").fails(1, &["no thread can be started", "limits"]);
+    run(command, b"").fails(1, &["cannot start a thread", "limits"]);
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn a_group_goes_on_where_it_stands() {
     assert_eq!(sorted(&after.out), ["0-16", "1-16", "2-16"]);
     broker
         .run(&["consume", "t", "-g", "g", "--from", "5"])
-        .fails(2, &["--from says where a new one begins", "group seek"]);
+        .fails(2, &["--from applies only to a new group", "group seek"]);
     broker
         .run(&["consume", "nosuch", "-g", "g"])
         .fails(1, &["nosuch", "UNKNOWN_TOPIC"]);
@@ -246,10 +246,10 @@ fn a_group_is_moved_and_deleted() {
     group(&["delete", "g", "--dry-run"]).ok();
     broker
         .run_with(&["group", "delete", "g"], "h\n")
-        .fails(1, &["that is not the group's id"]);
+        .fails(1, &["the input does not match the group ID"]);
     broker
         .run_with(&["group", "delete", "g"], "")
-        .fails(2, &["nobody typed the group's id", "--yes"]);
+        .fails(2, &["the group ID was not entered", "--yes"]);
     let forgot = group(&["delete", "g", "--topic", "t", "--yes", "-o", "json"])
         .ok()
         .json();

@@ -159,7 +159,10 @@ fn a_bench_ends_soon_when_the_broker_is_gone_for_good() {
     });
     broker.kill();
     let begun = Instant::now();
-    let ran = finish(bench).fails(4, &["records done", "not acknowledged within 5s", "next:"]);
+    let ran = finish(bench).fails(
+        4,
+        &["records succeeded", "not acknowledged within 5s", "next:"],
+    );
     // It was on its way when the broker died, or was never sent.
     let causes = ["cannot reach", "there is no connection"];
     assert!(

@@ -72,7 +72,7 @@ fn nothing_is_forced_on_what_is_well() {
     assert_eq!(found[0]["partitions"], 1);
     alone(force).fails(1, &["no broker 2 is registered"]);
     let nowhere = ["cluster", "force-recover", "--list", "--data-dir", "/proc"];
-    alone(nowhere).fails(1, &["no data directory"]);
+    alone(nowhere).fails(1, &["not a data directory"]);
     // It is as it was.
     broker.spawn(&[]);
     broker.run(&["topic", "describe", "t"]).ok();

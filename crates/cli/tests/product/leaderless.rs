@@ -51,7 +51,8 @@ fn a_broker_that_is_away_with_its_partitions_keeps_no_command_from_the_others() 
         let read = run(brokers.command(&args), b"");
         assert_eq!(read.code, 4, "{}", read.err);
         assert!(
-            read.err.contains("not all is read: t/1 has no leader"),
+            read.err
+                .contains("records remain unread: t/1 has no leader"),
             "{}",
             read.err
         );

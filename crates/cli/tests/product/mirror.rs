@@ -167,7 +167,7 @@ fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
         ])
         .ok();
     let ran = here.run(&mirror);
-    let missed = "t/0: offsets 100 to 149 were deleted there before they were copied";
+    let missed = "t/0: offsets 100 to 149 were deleted in the source before they were copied";
     assert!(ran.code == 0 && ran.err.contains(missed), "{ran:?}");
     let expected = (0..100).chain([7000, 7001]).chain(150..200);
     assert_eq!(values(&here), expected.collect::<Vec<_>>());
@@ -191,9 +191,9 @@ fn a_mirror_leaves_alone_what_it_did_not_copy() {
     here.run(&unknown).fails(1, &["no topic nope"]);
     there
         .run(&arguments)
-        .fails(1, &["is the one that is copied to"]);
+        .fails(1, &["the source and the target are the same cluster"]);
     for (from, code, why) in [
-        ("127.0.0.1:1", 1, "no broker answers at 127.0.0.1:1"),
+        ("127.0.0.1:1", 1, "no broker responds at 127.0.0.1:1"),
         (&here.grpc, 1, "Check --from"),
         ("127.0.0.1", 2, "--from takes HOST:PORT"),
     ] {
@@ -274,7 +274,7 @@ fn a_topic_that_was_made_again_is_copied_behind_the_old_one() {
         produce(&there, "t", numbers);
         let ran = here.run(&mirror);
         assert_eq!(ran.code, 0, "{ran:?}");
-        assert_eq!(ran.err.contains("made again"), count == 400, "{ran:?}");
+        assert_eq!(ran.err.contains("recreated"), count == 400, "{ran:?}");
         let values = here.run(&["consume", "t", "-e", "-f", "%v\n"]).ok().out;
         let values: Vec<u32> = values.lines().map(|line| line.parse().unwrap()).collect();
         let expected = (0..100).chain(1000..1310);
@@ -335,7 +335,7 @@ fn a_secured_cluster_is_copied_with_its_users() {
         command.env("TIMBERLINE_FROM_PASSWORD", password);
         run(command, b"")
     };
-    as_alice("pen").fails(1, &["refuses the login"]);
+    as_alice("pen").fails(1, &["authentication with the source cluster failed"]);
     as_alice("pencil").ok();
     let ran = here.run(&[&mirror[..], &by_certificate].concat());
     assert_eq!(ran.code, 0, "{ran:?}");

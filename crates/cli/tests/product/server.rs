@@ -202,7 +202,7 @@ fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
     let nobody = advertising(&TcpListener::bind("127.0.0.1:0").unwrap());
     warns(
         &Broker::start_with(&[listen, &nobody]),
-        "nobody answers there",
+        "no response at that address",
     );
 
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -210,7 +210,7 @@ fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
     stranger.set_nonblocking(true).unwrap();
     let (mut stream, _) = wait_for("the broker's call", || stranger.accept().ok());
     stream.write_all(&[0; 64]).unwrap();
-    warns(&broker, "somebody else answers there");
+    warns(&broker, "another server responds at that address");
 
     assert!(!right.log().contains("Kafka's clients"), "{}", right.log());
 }

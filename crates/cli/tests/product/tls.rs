@@ -70,14 +70,17 @@ fn a_broker_that_takes_tls_only() {
     // Not after a minute, and not as if nobody were there.
     broker
         .run(&["topic", "list"])
-        .fails(1, &["only TLS is taken there", "TLS_REFUSED", "--tls-ca"]);
+        .fails(1, &["the server requires TLS", "TLS_REFUSED", "--tls-ca"]);
     others
         .run(&broker, &briefly)
-        .fails(1, &["signed by no CA that is trusted here"]);
+        .fails(1, &["not signed by a trusted CA"]);
     let nameless = ["--tls-ca", &ours.file("ca.pem")];
     broker
         .run(&[&["topic", "list"], &nameless[..]].concat())
-        .fails(1, &["it takes only who shows a certificate", "TLS_REFUSED"]);
+        .fails(
+            1,
+            &["the server requires a client certificate", "TLS_REFUSED"],
+        );
     // Who speaks plainly is told why not.
     let mut stream = TcpStream::connect(broker.grpc()).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
@@ -124,7 +127,7 @@ fn certificates_are_renewed_while_a_broker_runs() {
     fs::write(ours.file("broker.pem"), "half of a file").unwrap();
     wait_for("the warning", || {
         let health = ours.run(&broker, &["cluster", "health"]).ok().out;
-        let line = "warning: broker 1: the new certificates can't be used";
+        let line = "warning: broker 1: the new certificates cannot be used";
         health.contains(line).then_some(())
     });
 }
@@ -163,7 +166,11 @@ fn what_can_not_be_used_is_named_at_the_start() {
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     let told = start(ours.of_broker(&[("GRPC", "required")]));
     assert_ne!(told.code, 0);
-    assert!(told.err.contains("may read the key"), "{}", told.err);
+    assert!(
+        told.err.contains("private key is world-readable"),
+        "{}",
+        told.err
+    );
 }
 
 /// Three rounds of restarts, in which brokers of two kinds meet; who writes meanwhile notices nothing.
@@ -198,8 +205,11 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
         stranger.push((key.to_owned(), ours.file(file)));
     }
     for (environment, why) in [
-        (stranger, "not one of a broker"),
-        (Vec::new(), "it is plain, and only TLS is taken here"),
+        (stranger, "cannot be used by a broker"),
+        (
+            Vec::new(),
+            "the connection is plaintext, but this listener requires TLS",
+        ),
     ] {
         trio.kill(3);
         trio.restart(3, &environment);

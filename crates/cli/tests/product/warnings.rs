@@ -32,7 +32,7 @@ fn a_broker_without_a_kafka_listener_is_named_until_it_has_one() {
     trio.restart(2, &listen("KAFKA", "none"));
     assert!(warnings_of(&trio, &[2]).contains("set listen.kafka"));
     let health = run(trio.command(&["cluster", "health"]), b"");
-    let line = "warning: broker 2: Kafka's clients of broker";
+    let line = "warning: broker 2: Kafka clients of broker";
     assert!(health.out.contains(line), "{}", health.out);
     trio.kill(2);
     trio.restart(2, &[]);
@@ -75,7 +75,7 @@ fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
     });
 
     let described = run(trio.command(&["topic", "describe", "t"]), b"").ok();
-    let line = "Broker 3 did not answer";
+    let line = "Broker 3 did not respond";
     assert!(described.out.contains(line), "{}", described.out);
     let read = run(trio.command(&["consume", "t", "--timeout=4s"]), b"");
     read.fails(4, &["waiting: ", &address, "UNREACHABLE"]);

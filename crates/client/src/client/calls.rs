@@ -122,7 +122,7 @@ impl Client {
         };
         self.repeat(call, &ask).await?;
         answer.into_inner().ok_or_else(|| Error::Protocol {
-            message: format!("{} was answered with nothing", call.name),
+            message: format!("{} returned no response", call.name),
         })
     }
 

@@ -222,7 +222,7 @@ impl<'a> Finding<'a> {
         if results.len() != places.len() {
             let (told, asked) = (results.len(), places.len());
             return Err(Error::Protocol {
-                message: format!("{told} answers to {asked} questions for offsets"),
+                message: format!("received {told} results for {asked} offset lookups"),
             });
         }
         let of = |(result, &at): (_, &usize)| offset_info(result, self.items[at].1);
@@ -254,7 +254,7 @@ impl Client {
         let found = self.offsets_of(topic, by, &items, patience).await?;
         let first = found.first().map(|info| info.offset);
         first.ok_or_else(|| Error::Protocol {
-            message: "no answer to a question for an offset".to_owned(),
+            message: "the offset lookup returned no result".to_owned(),
         })
     }
 

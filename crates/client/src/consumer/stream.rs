@@ -89,7 +89,7 @@ async fn talk(
             Some(Down::Hello(_)) => Ok(incoming),
             Some(Down::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
-                message: format!("the broker takes no consumers: {}", reason.reason),
+                message: format!("the broker is not accepting consumers: {}", reason.reason),
             }),
             _ => Err(Error::Protocol {
                 message: "the first message of a fetch stream was not a hello".to_owned(),

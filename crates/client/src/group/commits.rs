@@ -173,7 +173,7 @@ impl Commits {
             }
         }
         for (_, item) in items {
-            let message = "a commit was answered in part".to_owned();
+            let message = "the commit response is incomplete".to_owned();
             self.settle(item, Some(Error::Protocol { message }));
         }
     }

@@ -69,7 +69,7 @@ impl Committer {
 
 /// The answer to a commit that is under way. Awaiting it waits for the answer; dropping it changes nothing.
 #[derive(Debug)]
-#[must_use = "a commit goes on by itself, but only its answer says whether it was taken"]
+#[must_use = "the commit runs in the background; await this to learn whether it succeeded"]
 pub struct PendingCommit {
     state: CommitState,
 }

@@ -261,7 +261,7 @@ impl Core {
         if due(self.confirmed_until()) {
             let why = ApiError::new(
                 Reason::MemberFenced,
-                "the group's coordinator did not answer within the session timeout",
+                "the group's coordinator did not respond within the session timeout",
             );
             self.lose(why.into());
             if matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {

@@ -162,7 +162,7 @@ pub(crate) fn check_subscription(topics: &[String], pattern: Option<&str>) -> Re
     if topics.is_empty() && pattern.is_none() {
         return Err(Error::InvalidOption {
             option: "topics, topic_pattern",
-            message: "name at least one topic, or a pattern".to_owned(),
+            message: "specify at least one topic or a pattern".to_owned(),
         });
     }
     Ok(())

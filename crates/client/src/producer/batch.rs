@@ -167,7 +167,7 @@ impl Payload for ClosedBatch {
         let (first, second) = self.part.halves()?;
         let halves = halves(batch, first.records as usize);
         let (kept, cut) = halves
-            .inspect_err(|error| tracing::warn!(%error, "a batch that is too large can't be cut"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot split an oversized batch"))
             .ok()?;
         // What each record took is not known any more, and need not be: the sum is right.
         let share =

@@ -493,7 +493,9 @@ impl<B: Payload> Core<B> {
             let is_written = error.reason == Some(Reason::DuplicateSequence);
             let error = match flying.doubtful && !is_written {
                 true => Error::OutcomeUnknown {
-                    message: format!("an unanswered batch was then refused ({error})"),
+                    message: format!(
+                        "a batch got no response and its retry was rejected ({error})"
+                    ),
                 },
                 false => error.into(),
             };
@@ -563,10 +565,10 @@ impl<B: Payload> Core<B> {
             last = match (reached, self.rules.idempotent && slot.epoch.is_none()) {
                 (None, _) => "no leader of the partition is known",
                 (Some(false), _) => {
-                    "the partition's leader can't be reached at the address that it announces"
+                    "the partition's leader is unreachable at its advertised address"
                 }
-                (Some(true), true) => "no broker gave out a producer id",
-                (Some(true), false) => "the partition's leader has not answered",
+                (Some(true), true) => "no broker has assigned a producer ID",
+                (Some(true), false) => "the partition's leader has not responded",
             }
             .to_owned();
         }
@@ -609,8 +611,9 @@ impl<B: Payload> Core<B> {
             }
         }
         for batch in failed.into_iter().rev() {
-            let message =
-                format!("an unanswered batch was then refused for its sequence ({message})");
+            let message = format!(
+                "a batch got no response and its retry was rejected with a sequence error ({message})"
+            );
             self.complete(batch, Err(Error::OutcomeUnknown { message }), out);
         }
     }

@@ -189,7 +189,7 @@ impl Completion {
 
 /// Resolves when the record is acknowledged or has failed. Dropping it does not take the record back.
 #[derive(Debug)]
-#[must_use = "a delivery that nobody awaits hides a failure; flush() reports failures too"]
+#[must_use = "await the delivery or call flush() to detect failures"]
 pub struct Delivery {
     completion: Arc<Completion>,
     index: u32,

@@ -113,7 +113,7 @@ impl Producer {
     /// The record and the cause.
     #[allow(
         clippy::result_large_err,
-        reason = "the record comes back by value, so that the caller can try again without a copy"
+        reason = "the record is returned by value so that the caller can retry without copying"
     )]
     pub fn try_send(&self, record: ProducerRecord) -> Result<Delivery, TrySendError> {
         match self.try_append(&record) {

@@ -185,7 +185,7 @@ impl Shared {
         if size > limit {
             return Err(Error::InvalidRecord {
                 message: format!(
-                    "it takes {size} bytes, at most {limit} are possible (buffer_bytes and the largest batch): split it"
+                    "the record needs {size} bytes but the limit is {limit} (buffer_bytes or the maximum batch size): split it"
                 ),
             });
         }

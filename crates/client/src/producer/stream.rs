@@ -100,7 +100,7 @@ async fn talk<F: Future<Output = bool>>(
             Some(Down::Hello(answer)) => Ok((incoming, answer)),
             Some(Down::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
-                message: format!("the broker takes no producers: {}", reason.reason),
+                message: format!("the broker is not accepting producers: {}", reason.reason),
             }),
             _ => Err(Error::Protocol {
                 message: "the first message of a produce stream was not a hello".to_owned(),

@@ -163,13 +163,11 @@ impl<S: LogStore> Group<S> {
         flow.failed_reads = flow.failed_reads.saturating_add(1);
         let times = flow.failed_reads;
         if times.is_power_of_two() {
-            tracing::error!(node = self.options.node, to, times, %error, "entries can't be read");
+            tracing::error!(node = self.options.node, to, times, %error, "cannot read entries for a follower");
         }
         let blocks_commits = next > self.raw.raft.raft_log.committed;
         if times >= FAILED_READS_MAX && blocks_commits && !error.is_shortage() {
-            self.stop(format!(
-                "its entries can't be read for the followers: {error}"
-            ));
+            self.stop(format!("cannot read entries for the followers: {error}"));
             out.due = true;
         }
     }

@@ -96,7 +96,7 @@ impl<S: LogStore> Group<S> {
         self.wake();
         if revision < self.revision {
             return Err(Refused::Membership(format!(
-                "revision {revision} is behind {}",
+                "revision {revision} is older than {}",
                 self.revision
             )));
         }
@@ -155,7 +155,7 @@ impl<S: LogStore> Group<S> {
     pub fn transfer(&mut self, to: NodeId) {
         if self.is_leader() && self.membership.is_voter(to) && to != self.options.node {
             self.wake();
-            self.contained("handing over", |group| {
+            self.contained("transferring leadership", |group| {
                 group.raw.transfer_leader(to);
                 Ok(())
             });
@@ -242,7 +242,7 @@ pub(super) fn after(before: &Membership, changes: &[Change]) -> Result<Membershi
             .filter(|v| !next.voters.contains(v))
             .count();
     if !joint && differing > 1 {
-        return Err("one step changes one voter");
+        return Err("a single change may affect only one voter");
     }
     Ok(next)
 }

@@ -23,7 +23,7 @@ pub enum NotInstalled<T> {
     #[error("no leader is known")]
     NoLeader(T),
     /// What it holds is committed here already, or this replica leads. It is dropped.
-    #[error("it is of no use any more")]
+    #[error("the snapshot is stale")]
     Stale,
     /// Its membership does not name this replica, or is not one: the library would drop it.
     #[error("its membership does not name this replica")]
@@ -158,7 +158,7 @@ impl<S: LogStore> Group<S> {
             // The log has these entries: the library has raised its commit index, and that is all.
             return match self.raw.raft.raft_log.committed >= mark.index {
                 true => Ok(()),
-                false => Err("raft refuses a snapshot that was checked".into()),
+                false => Err("the Raft library rejected a validated snapshot".into()),
             };
         }
         self.log()

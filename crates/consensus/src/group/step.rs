@@ -21,7 +21,7 @@ const NUMBER_MAX: u64 = 1 << 62;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
     /// It is for another replica, or of another group.
-    #[error("it is addressed to another replica or group")]
+    #[error("the message is addressed to another replica or group")]
     Misaddressed,
     /// No replica of ours sends such a thing.
     #[error("malformed: {0}")]
@@ -220,7 +220,7 @@ impl<S: LogStore> Group<S> {
                 if commit > last {
                     self.lost_end = true;
                     self.stop(format!(
-                        "the leader was told of entries up to {commit}, the log ends at {last}: it lost what it acknowledged"
+                        "the replica acknowledged entries up to {commit}, but its log ends at {last}: acknowledged entries were lost"
                     ));
                     return Err(Dropped::Stopped);
                 }
@@ -235,7 +235,11 @@ impl<S: LogStore> Group<S> {
             Body::Snapshot(mark) if mark.index <= self.raw.raft.raft_log.committed => {
                 message.set_msg_type(MessageType::MsgSnapshot);
             }
-            Body::Snapshot(_) => return Err(Dropped::Malformed("snapshots go beside this way")),
+            Body::Snapshot(_) => {
+                return Err(Dropped::Malformed(
+                    "snapshots must be transferred separately",
+                ));
+            }
         }
         Ok(())
     }
@@ -265,7 +269,7 @@ impl<S: LogStore> Group<S> {
                 && header.term <= message.term
                 && header.payload_len as usize == frame.payload.len();
             if !follows {
-                return Err(Dropped::Malformed("frames that do not follow each other"));
+                return Err(Dropped::Malformed("frames are not consecutive"));
             }
             (index, term) = (header.index, header.term);
             if index > last {
@@ -307,7 +311,7 @@ impl<S: LogStore> Group<S> {
         if reply.granted || term >= raft.term || !stands || index > raft.raft_log.last_index() {
             return;
         }
-        self.contained("hearing of a commit", |group| {
+        self.contained("processing a commit notification", |group| {
             let raft = &mut group.raw.raft;
             if raft.raft_log.maybe_commit(index, reply.commit_term) {
                 // What is committed may be a membership: it is applied before anybody is asked again.

@@ -176,7 +176,7 @@ impl<S: LogStore> Group<S> {
             }
             self.log()
                 .truncate_after(index - 1)
-                .map_err(|error| format!("cutting entries behind {}: {error}", index - 1))?;
+                .map_err(|error| format!("truncating entries after {}: {error}", index - 1))?;
             self.cut(index - 1);
         }
         let failed = |error| format!("appending entry {index}: {error}");

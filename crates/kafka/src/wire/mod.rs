@@ -18,7 +18,7 @@ pub enum Error {
     #[error("the message ends {0} bytes too soon")]
     Short(usize),
     /// More elements than there are bytes.
-    #[error("{count} elements can't be in the {left} bytes that are left")]
+    #[error("{count} elements cannot fit in the remaining {left} bytes")]
     Count {
         /// Elements.
         count: usize,
@@ -26,16 +26,16 @@ pub enum Error {
         left: usize,
     },
     /// A length below zero where something must be.
-    #[error("a value is missing that must be there")]
+    #[error("a required value is missing")]
     Missing,
     /// Not UTF-8.
-    #[error("a text is not UTF-8")]
+    #[error("a string is not UTF-8")]
     Text,
     /// A varint without an end.
-    #[error("a number has more than five bytes")]
+    #[error("a varint exceeds 32 bits")]
     Number,
     /// It would take more memory than a message may.
-    #[error("the message has more parts than are taken at a time")]
+    #[error("the message has too many elements")]
     Parts,
 }
 

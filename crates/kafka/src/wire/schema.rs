@@ -67,7 +67,7 @@ macro_rules! structures {
                 $(if is_there!(input.version(); $($versions)*) {
                     this.$field = $crate::wire::Wire::read(input)?;
                 })*
-                #[allow(unused_variables, reason = "most structures know no tag")]
+                #[allow(unused_variables, reason = "most structures have no tagged fields")]
                 input.tags(|number, field| {
                     $(read_tag!(number, this.$field, field; $($versions)*);)*
                     Ok(())
@@ -80,9 +80,9 @@ macro_rules! structures {
                     $crate::wire::Wire::write(&self.$field, output);
                 })*
                 if output.is_flexible() {
-                    #[allow(unused_mut, reason = "most structures know no tag")]
+                    #[allow(unused_mut, reason = "most structures have no tagged fields")]
                     let mut tags: Vec<(u32, $crate::wire::Output)> = Vec::new();
-                    #[allow(unused_variables, reason = "most structures know no tag")]
+                    #[allow(unused_variables, reason = "most structures have no tagged fields")]
                     let default = Self::default();
                     $(write_tag!(tags, self.$field, default.$field, output; $($versions)*);)*
                     output.tags(tags);
@@ -118,7 +118,7 @@ macro_rules! api {
         $($structures:tt)*
     ) => {
         pub mod $module {
-            #[allow(unused_imports, reason = "not every call has all kinds of values")]
+            #[allow(unused_imports, reason = "not every API uses every value type")]
             use {crate::wire::Records, bytes::Bytes, uuid::Uuid};
 
             use crate::wire::schema::{

@@ -98,7 +98,7 @@ impl Partition {
             .fold(self.positions.source, i64::max);
         if next - end > GAP_MAX {
             self.halt(Halt::ForGood(format!(
-                "its offsets jump from {end} to {next} there"
+                "the source offsets jump from {end} to {next}"
             )));
         }
         if next > self.positions.here {
@@ -125,7 +125,7 @@ impl Partition {
                 Err(why) if from < part.next_offset => {
                     self.left_out += (part.next_offset - from) as u64;
                     self.note(&format!(
-                        "offsets {from} to {} can't be read there: {why}",
+                        "offsets {from} to {} cannot be read in the source: {why}",
                         part.next_offset - 1
                     ));
                 }
@@ -178,7 +178,7 @@ impl Partition {
             Some(why) => {
                 self.left_out += 1;
                 self.note(&format!(
-                    "the record at offset {} there is not copied: {why}",
+                    "the record at source offset {} is not copied: {why}",
                     record.offset
                 ));
             }
@@ -211,7 +211,7 @@ impl Partition {
                 }];
                 // Readers get the same records without it.
                 if let Err(error) = admin.trim(&topic, &trim, false).await {
-                    tracing::warn!(%topic, partition, %error, "the log start stays 0 here");
+                    tracing::warn!(%topic, partition, %error, "could not advance the target's log start from 0");
                 }
             }
             Ok(last)

@@ -109,7 +109,9 @@ impl Connection {
             .map_err(|error| unreadable(error.to_string()))?;
         match id == self.last_id {
             true => Ok(response),
-            false => Err(unreadable("an answer to another question".to_owned())),
+            false => Err(unreadable(
+                "the correlation ID does not match the request".to_owned(),
+            )),
         }
     }
 
@@ -121,8 +123,8 @@ impl Connection {
         let length = self.stream.read_u32().await? as usize;
         if length > ANSWER_MAX {
             let why = match length >> 16 {
-                TLS_ALERT => "it takes connections by TLS only",
-                _ => "it does not speak Kafka's protocol",
+                TLS_ALERT => "the broker accepts connections by TLS only",
+                _ => "the server does not speak Kafka's protocol",
             };
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }

@@ -105,8 +105,10 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
     let offered = offered.unwrap_or_default();
     let is_plain = offered.iter().any(|one| one == Way::Plain.name());
     let why = match matches!(login, Login::Password { .. }) && is_plain {
-        true => "it wants the password itself (PLAIN), which is sent over TLS only".to_owned(),
-        false => format!("it takes {} only", offered.join(", ")),
+        true => {
+            "the broker requires SASL PLAIN, and a plain password is sent over TLS only".to_owned()
+        }
+        false => format!("the broker supports only {}", offered.join(", ")),
     };
     Err(Error::Login(why))
 }

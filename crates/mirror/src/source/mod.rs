@@ -202,7 +202,7 @@ impl Source {
             let number = number as i32;
             match self.range(name, number, *leader).await {
                 Ok(range) => found.push((number, range)),
-                Err(error) => tracing::debug!(name, number, %error, "no offsets"),
+                Err(error) => tracing::debug!(name, number, %error, "could not list offsets"),
             }
         }
         found
@@ -267,7 +267,7 @@ impl Source {
         let any = self.any_broker()?;
         let told = self.ask(any, &request, version::DESCRIBE_CONFIGS).await?;
         let told = told.results.into_iter().next().unwrap_or_default();
-        check("a topic's configuration", told.error_code)?;
+        check("the request for a topic's configuration", told.error_code)?;
         let setting = |one: describe_configs::DescribeConfigsResourceResult| {
             let origin = match one.config_source {
                 SET_ON_TOPIC => Origin::Topic,
@@ -294,7 +294,7 @@ impl Source {
         };
         let any = self.any_broker()?;
         let told = self.ask(any, &request, version::DESCRIBE_ACLS).await?;
-        check("its rules", told.error_code)?;
+        check("the request for ACLs", told.error_code)?;
         Ok(told.resources)
     }
 
@@ -303,7 +303,7 @@ impl Source {
         let request = describe_client_quotas::Request::default();
         let any = self.any_broker()?;
         let told = self.ask(any, &request, version::DESCRIBE_QUOTAS).await?;
-        check("its limits", told.error_code)?;
+        check("the request for quotas", told.error_code)?;
         Ok(told.entries.unwrap_or_default())
     }
 
@@ -312,7 +312,7 @@ impl Source {
         let request = describe_user_scram_credentials::Request::default();
         let any = self.any_broker()?;
         let told = self.ask(any, &request, version::DESCRIBE_USERS).await?;
-        check("its users", told.error_code)?;
+        check("the request for users", told.error_code)?;
         Ok(told.results.into_iter().map(|one| one.user).collect())
     }
 
@@ -320,7 +320,7 @@ impl Source {
         let any = self.connections.keys().chain(self.addresses.keys()).next();
         any.copied().ok_or_else(|| Error::Unreachable {
             address: self.bootstrap.join(","),
-            cause: "it names no brokers".to_owned(),
+            cause: "the metadata lists no brokers".to_owned(),
         })
     }
 
@@ -332,13 +332,13 @@ impl Source {
             let told = match self.ask(broker, &request, version::LIST_GROUPS).await {
                 // The groups of a broker that does not answer are told by its successor.
                 Err(error) if error.passes() => {
-                    tracing::debug!(broker, %error, "no list of groups");
+                    tracing::debug!(broker, %error, "could not list groups");
                     continue;
                 }
                 told => told?,
             };
-            if let Err(error) = check("a list of groups", told.error_code) {
-                tracing::debug!(broker, %error, "a list of groups is not complete");
+            if let Err(error) = check("the request to list groups", told.error_code) {
+                tracing::debug!(broker, %error, "the group listing is incomplete");
             }
             let group = |one: list_groups::ListedGroup| {
                 // A group that only stores offsets has no kind.
@@ -365,7 +365,7 @@ impl Source {
         };
         let any = self.any_broker()?;
         let told = self.ask(any, &request, version::FIND_COORDINATOR).await?;
-        check("a group's coordinator", told.error_code)?;
+        check("the request for a group's coordinator", told.error_code)?;
         let request = offset_fetch::Request {
             group_id: group.to_owned(),
             topics: None,
@@ -374,7 +374,7 @@ impl Source {
         let told = self
             .ask(told.node_id, &request, version::OFFSET_FETCH)
             .await?;
-        check("a group's offsets", told.error_code)?;
+        check("the request for a group's offsets", told.error_code)?;
         let offsets = told.topics.into_iter().flat_map(|topic| {
             let name: Arc<str> = topic.name.into();
             let found = topic.partitions.into_iter();
@@ -450,7 +450,7 @@ pub(crate) async fn offset_of(
     let told = leader.ask(&request, version::LIST_OFFSETS).await?;
     let mut told = told.topics.into_iter().flat_map(|topic| topic.partitions);
     let told = told.next().unwrap_or_default();
-    check("a partition's offsets", told.error_code)?;
+    check("the request for a partition's offsets", told.error_code)?;
     Ok(told.offset)
 }
 
@@ -478,6 +478,6 @@ pub(crate) async fn fetch_from(
         ..fetch::Request::default()
     };
     let told = leader.ask(&request, version::FETCH).await?;
-    check("records", told.error_code)?;
+    check("the fetch request", told.error_code)?;
     Ok(told)
 }

@@ -65,7 +65,7 @@ fn record(message: Message) -> Record {
 
 /// Reads a message, with offset and length in front.
 fn read(mut message: Bytes) -> Result<Message, String> {
-    let short = || "a message ends too soon".to_owned();
+    let short = || "a message is truncated".to_owned();
     let mut checked = Crc::new();
     checked.update(message.get(CHECKED_FROM..).ok_or_else(short)?);
     let offset = message.get_i64();
@@ -111,7 +111,7 @@ fn unpack(outer: Message) -> Result<Vec<Record>, String> {
     while unpacked.len() >= LENGTH_END {
         let length = (&unpacked[LENGTH_END - 4..]).get_u32() as usize;
         if unpacked.len() - LENGTH_END < length {
-            return Err("a message ends too soon".to_owned());
+            return Err("a message is truncated".to_owned());
         }
         let mut record = record(read(unpacked.split_to(LENGTH_END + length))?);
         if outer.attributes & BROKERS_TIME != 0 {
@@ -162,7 +162,7 @@ fn decompress(codec: Codec, packed: &[u8]) -> io::Result<Vec<u8>> {
 fn snappy(block: &[u8], limit: u64) -> io::Result<Vec<u8>> {
     // Room is made for what it claims to hold.
     match decompress_len(block)? as u64 > limit {
-        true => Err(io::Error::other("it holds too much")),
+        true => Err(io::Error::other("the decompressed size exceeds the limit")),
         false => Ok(Decoder::new().decompress_vec(block)?),
     }
 }

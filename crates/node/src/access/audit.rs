@@ -241,7 +241,7 @@ fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receive
         if let Err(error) = &written
             && was_well
         {
-            tracing::error!(%error, "the audit trail can't be written");
+            tracing::error!(%error, "the audit trail cannot be written");
         }
         was_well = written.is_ok();
     }

@@ -45,9 +45,9 @@ impl User {
         match self.lasts {
             Lasts::Connected => None,
             Lasts::Listed if rights.access().users.contains_key(&*self.name) => None,
-            Lasts::Listed => Some(format!("there is no user {} any more", self.name)),
+            Lasts::Listed => Some(format!("user {} no longer exists", self.name)),
             Lasts::Until(until_ms) if clock::now_ms() < until_ms => None,
-            Lasts::Until(_) => Some("the token's time is over".to_owned()),
+            Lasts::Until(_) => Some("the token has expired".to_owned()),
         }
     }
 }
@@ -78,7 +78,7 @@ impl AccessControl {
         let access = &config.access;
         if access.mode == AccessMode::Enforce && access.super_users.0.is_empty() {
             tracing::warn!(
-                "access.super_users is empty: only whom a rule lets alter the cluster can make users and rules"
+                "access.super_users is empty: only users with an ACL to alter the cluster can create users and ACLs"
             );
         }
         Ok(AccessControl {
@@ -120,14 +120,14 @@ impl AccessControl {
         let user = question.user;
         match rights.decide(question) {
             Decision::Allowed(_) => Ok(()),
-            Decision::Denied(None) => Err(format!("no rule lets {user} {question}")),
-            Decision::Denied(Some(acl)) => Err(format!("a rule says that {acl}")),
+            Decision::Denied(None) => Err(format!("no ACL lets {user} {question}")),
+            Decision::Denied(Some(acl)) => Err(format!("an ACL states that {acl}")),
         }
     }
 
     /// Writes down that somebody did not log in where that is not needed yet.
     pub(crate) fn note_stranger(&self, source: Source<'_>) {
-        let why = "it does not log in";
+        let why = "the client does not log in";
         let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", why);
         // It does so with every request.
         if self.audit.tell(&entry) {

@@ -37,7 +37,7 @@ impl Tokens {
             return Ok(None);
         };
         let keys = read(file).map_err(|why| Error::System {
-            what: "the keys of tokens (access.token_keys_file)",
+            what: "the token keys (access.token_keys_file)",
             why,
         })?;
         let tokens = Tokens {
@@ -73,7 +73,7 @@ impl Tokens {
             Err(why) => {
                 tracing::error!(
                     why,
-                    "the new keys of tokens can't be used; those before still are"
+                    "the new token keys cannot be used; the previous ones stay in effect"
                 );
             }
         }

@@ -55,7 +55,7 @@ impl Clock {
         let own_ms = now_ms();
         if let Some(newest_ms) = newest_ms.filter(|newest| newest - own_ms > JUMP_MS) {
             tracing::warn!(behind = %span(newest_ms - own_ms),
-                "the newest record here is of a later time than this host's clock shows: it is wrong, or was");
+                "the newest record has a timestamp in the future; this host's clock is or was wrong");
         }
         Clock {
             started,
@@ -133,7 +133,7 @@ impl Clock {
         match change {
             Change::None => {}
             Change::Doubted(by) => tracing::warn!(by = %span(by),
-                "the clock jumped; it is followed if it stays there for some minutes"),
+                "the clock jumped; the new time will be adopted if it persists for several minutes"),
             Change::Jumped(by) => tracing::warn!(by = %span(by), "the time jumped"),
         }
         let off_ms = state.comparison.off_ms();
@@ -141,7 +141,7 @@ impl Clock {
         if is_off != std::mem::replace(&mut state.told, is_off) {
             match is_off {
                 true => tracing::warn!(off = %span(off_ms),
-                    "this host's clock is off the time that this broker goes by"),
+                    "this host's clock differs from the cluster time"),
                 false => tracing::info!("this host's clock is right again"),
             }
         }
@@ -157,7 +157,7 @@ impl Clock {
         let slept_ms = up_ms - booted_ms - awake_ms;
         if slept_ms - self.slept_ms.load(Ordering::Relaxed) > NEAR_MS {
             self.slept_ms.store(slept_ms, Ordering::Relaxed);
-            tracing::info!(slept = %span(slept_ms), "the host slept since the start");
+            tracing::info!(slept = %span(slept_ms), "the host has been suspended since the broker started");
         }
     }
 }

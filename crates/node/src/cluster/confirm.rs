@@ -46,7 +46,7 @@ impl Core {
     /// `NO_LEADER`: this broker can't know now.
     pub(crate) async fn confirm(&self, patience: Duration) -> Result<Confirmed, ApiError> {
         let mut changes = self.cluster.changes();
-        let mut why = ApiError::new(Reason::NoLeader, "the controller has not answered yet");
+        let mut why = ApiError::new(Reason::NoLeader, "the controller has not responded yet");
         let confirmed = async {
             loop {
                 match self
@@ -82,7 +82,7 @@ impl Core {
             }
             false => Err(ApiError::new(
                 Reason::NoLeader,
-                format!("the metadata here are behind revision {revision}"),
+                format!("the local metadata has not reached revision {revision}"),
             )),
         }
     }
@@ -124,7 +124,7 @@ impl Core {
             [true] if self.metadata.shows_within(revision, TABLE_WAIT).await => Ok(revision),
             _ => Err(ApiError::new(
                 Reason::NoLeader,
-                "no majority confirms that the metadata are led here",
+                "no majority has confirmed that this broker is the controller",
             )),
         }
     }

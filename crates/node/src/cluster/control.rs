@@ -119,7 +119,7 @@ impl Rounds {
         }
         if core.metadata.table().cluster().is_none() {
             if let Err(error) = found_cluster(core, node).await {
-                tracing::debug!(%error, "the cluster is not founded yet");
+                tracing::debug!(%error, "the cluster is not bootstrapped yet");
             }
             return;
         }
@@ -193,7 +193,7 @@ impl Rounds {
             Some(Ok(())) => return node.set_replaced(false),
             None => return,
         };
-        tracing::debug!(%error, "not let in with this data directory yet");
+        tracing::debug!(%error, "this data directory has not been admitted yet");
         if !found::is_hopeless(&error) {
             self.refused_since = None;
         } else if self
@@ -292,9 +292,9 @@ async fn hand_over(core: Arc<Core>, transfers: Vec<LeaderMove>) {
             match tokio::time::timeout(TRANSFER_WAIT, moved).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(?one, %error, "a leadership was not handed over");
+                    tracing::debug!(?one, %error, "leadership transfer failed");
                 }
-                Err(_) => tracing::debug!(?one, "a leadership was not handed over in time"),
+                Err(_) => tracing::debug!(?one, "leadership transfer timed out"),
             }
         });
         futures::future::join_all(all).await;
@@ -306,7 +306,7 @@ async fn register_self(core: &Arc<Core>, me: &pb::PeerIdentity) {
     let Err(error) = core.register_anywhere(me).await else {
         return;
     };
-    tracing::debug!(%error, "not registered as it is yet");
+    tracing::debug!(%error, "this broker's registration is not up to date yet");
     if error.reason != Some(Reason::NoLeader) {
         return;
     }
@@ -355,7 +355,10 @@ async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError
     };
     if let Some(member) = missing {
         // It registers itself when it is there.
-        tracing::debug!(broker = member.broker, "a founder is not registered yet");
+        tracing::debug!(
+            broker = member.broker,
+            "an initial broker is not registered yet"
+        );
         return Ok(());
     }
     let found = Command::FoundCluster(pb::FoundCluster {

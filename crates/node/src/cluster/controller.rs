@@ -73,7 +73,7 @@ pub(crate) async fn register(
     identity: &pb::PeerIdentity,
 ) -> Result<(), ApiError> {
     let registration = registration(identity, features_of(core, identity))
-        .ok_or_else(|| ApiError::invalid("directory_id", "a directory id has 16 bytes"))?;
+        .ok_or_else(|| ApiError::invalid("directory_id", "a directory ID must be 16 bytes long"))?;
     if registration.is_known(&core.metadata.table()) {
         return Ok(());
     }
@@ -123,7 +123,7 @@ impl Core {
         let (payload, revision) = tokio::select! {
             answer = peers.ask(controller, request) => answer?,
             () = self.controls_no_more(controller) => {
-                let why = format!("broker {controller} controls no more; whether it made the change is unknown");
+                let why = format!("broker {controller} is no longer the controller; whether it made the change is unknown");
                 return Err(ApiError::new(Reason::PeerUnreachable, why));
             }
         };

@@ -81,17 +81,17 @@ pub(crate) async fn find(
                 }
                 Ok(None) => {
                     refused_since = None;
-                    "the seeds have a cluster and do not let this broker in yet".to_owned()
+                    "the seeds' cluster has not admitted this broker yet".to_owned()
                 }
                 Err(error) => {
                     let since: &mut Instant = refused_since.get_or_insert_with(|| {
-                        tracing::warn!(%error, "refused by the cluster; it is asked again for {REFUSED_FOR:?}");
+                        tracing::warn!(%error, "rejected by the cluster; retrying for {REFUSED_FOR:?}");
                         Instant::now()
                     });
                     if since.elapsed() >= REFUSED_FOR {
                         return Err(Error::NotLetIn(Box::new(error)));
                     }
-                    format!("the cluster refuses this broker: {error}")
+                    format!("the cluster rejects this broker: {error}")
                 }
             }
         } else if let Some(why) = hinders_founding(&answers, seeds) {
@@ -107,7 +107,7 @@ pub(crate) async fn find(
             if entry.result.voters.len() == 1 && seeds.len() > 1 {
                 tracing::warn!(
                     ?seeds,
-                    "this broker founds a cluster by itself, because all seeds lead to it. If they are meant to be other brokers, correct their names, and start all with empty data directories"
+                    "this broker is bootstrapping a cluster by itself because all seeds resolve to it. If they should be other brokers, correct their names and start all brokers with empty data directories"
                 );
             }
             node.set_found(OwnCluster {
@@ -149,12 +149,12 @@ pub(crate) async fn tell_of_waiting(
     loop {
         let me = node.identity();
         let mut waits_for = format!(
-            "its data directory is of cluster {}, whose metadata it gets when a majority of the brokers runs and reaches it at {}",
+            "the data directory belongs to cluster {}; the broker gets its metadata once a majority of the brokers is running and can reach it at {}",
             me.cluster_id, me.peer_address
         );
         let silent = why_silent(node, peers, seeds, &me).await;
         if !silent.is_empty() {
-            waits_for += &format!("; of cluster.seeds: {}", silent.join("; "));
+            waits_for += &format!("; unreachable cluster.seeds: {}", silent.join("; "));
         }
         tracing::warn!("waiting for a cluster: {waits_for}");
         tell(Some(waits_for));
@@ -170,7 +170,7 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     if !silent.is_empty() {
         let silent = silent.join(", ");
         return Some(format!(
-            "a cluster is founded when all seeds answer, and these do not: {silent}"
+            "all seeds must respond to bootstrap a cluster, and these do not: {silent}"
         ));
     }
     // Together they find again what they founded; a new directory among them would make that another cluster.
@@ -179,7 +179,7 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     (!had_one.is_empty() && had_one.len() < seeds.len()).then(|| {
         let had_one = had_one.join(", ");
         format!(
-            "damage hides of which cluster the data directories of these seeds are, and a new one is not founded beside them: {had_one}"
+            "a new cluster is not bootstrapped because damage hides the cluster ID in the data directories of these seeds: {had_one}"
         )
     })
 }
@@ -192,7 +192,7 @@ fn shared_address(answers: &[&pb::StatusResponse]) -> Option<String> {
         let (id, address) = (one.broker_id, &one.peer_address);
         let other = brokers.insert(address, id).filter(|other| *other != id)?;
         Some(format!(
-            "brokers {other} and {id} both tell others the address {address}; set listen.peer_advertise of each to its own"
+            "brokers {other} and {id} both advertise the address {address}; give each its own listen.peer_advertise"
         ))
     })
 }
@@ -305,7 +305,7 @@ pub(crate) async fn check_seeds(
         }
         if Instant::now() > until {
             let why = format!(
-                "broker {} runs already, from this data directory or a copy of it",
+                "broker {} is already running from this data directory or a copy of it",
                 me.broker_id
             );
             let error = ApiError::new(Reason::DuplicateBroker, why);
@@ -417,7 +417,7 @@ async fn enter(
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(seed, %error, "not let in yet");
+                tracing::debug!(seed, %error, "not admitted to the cluster yet");
                 if is_hopeless(&error) {
                     hopeless = Some(error);
                 }
@@ -440,7 +440,7 @@ fn agree(
     let mine: BTreeSet<&String> = me.seeds.iter().collect();
     if lists.iter().any(|list| *list != mine) {
         return Err(Error::Start(format!(
-            "the seeds disagree on who they are: {lists:?}; give every broker the same --seeds"
+            "the seeds disagree on the seed list: {lists:?}; give every broker the same --seeds"
         )));
     }
     let mut founders: BTreeMap<i32, (&str, Uuid)> = BTreeMap::new();
@@ -574,7 +574,7 @@ mod tests {
         assert_eq!(shared_address(&[&one, &two, &one]), None);
         let why = shared_address(&[&one, &two, &three]).unwrap();
         assert!(
-            why.starts_with("brokers 1 and 3 both tell others the address a:1"),
+            why.starts_with("brokers 1 and 3 both advertise the address a:1"),
             "{why}"
         );
     }

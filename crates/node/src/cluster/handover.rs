@@ -58,7 +58,7 @@ impl Core {
     /// As [`Core::transfer`].
     pub(crate) async fn transfer_here(&self, wanted: &pb::Leadership) -> Result<(), ApiError> {
         let topic = Uuid::from_slice(&wanted.topic_id)
-            .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+            .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
         let hosted = self.cluster.hosted(topic, wanted.partition);
         let hosted = hosted.filter(|hosted| hosted.lead().here);
         let hosted =
@@ -95,7 +95,7 @@ impl Core {
             Ok(Ok(_)) => Ok(()),
             _ => Err(ApiError::new(
                 Reason::Timeout,
-                format!("broker {to} did not take over in time; the old leader goes on"),
+                format!("broker {to} did not take over in time; the old leader remains"),
             )),
         }
     }

@@ -54,7 +54,7 @@ impl Core {
         let raised = match self.metadata.check_only(plan) {
             Ok(_) if self.cluster.knows_kafka() => self.metadata.change("", plan).await.map(drop),
             Ok(_) => {
-                let why = "a broker that is connected is of an older version";
+                let why = "a connected broker is running an older version";
                 Err(ApiError::new(Reason::UnsupportedVersion, why))
             }
             Err(error) => Err(error),
@@ -89,7 +89,7 @@ impl Core {
             }
         };
         if let Ok(Err(error)) = tokio::time::timeout(RAISED_WITHIN, raise).await {
-            tracing::debug!(%error, "rounds of groups are not kept yet");
+            tracing::debug!(%error, "group generations cannot be persisted yet");
         }
     }
 
@@ -102,7 +102,7 @@ impl Core {
                 && plan::raise_feature_level(&table, KEPT_LEVEL).is_ok()
         };
         if is_due && let Err(error) = self.raise_level(KEPT_LEVEL).await {
-            tracing::debug!(%error, "the feature level stays");
+            tracing::debug!(%error, "could not raise the feature level");
         }
     }
 }

@@ -54,12 +54,20 @@ pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     {
         let handed = core.transfer(METADATA.0, METADATA.1, next);
         let handed = handed.await;
-        tracing::info!(next, ?handed, "the controller leaves and hands over");
+        tracing::info!(
+            next,
+            ?handed,
+            "the controller is being decommissioned and transfers leadership"
+        );
         return None;
     }
     let revision = *core.metadata.revisions().borrow();
     let changed = change_members(core, METADATA_REPLICA, revision, changes.clone()).await;
-    tracing::info!(?changes, ?changed, "the metadata group's members change");
+    tracing::info!(
+        ?changes,
+        ?changed,
+        "changing the membership of the metadata group"
+    );
     Some(voters)
 }
 

@@ -121,7 +121,7 @@ async fn tell(core: &Core, damaged: &[Arc<Log>]) {
         .await
     {
         // One of before knows nothing of this.
-        tracing::debug!(%error, "the controller was not told of damage");
+        tracing::debug!(%error, "could not report damage to the controller");
     }
 }
 
@@ -137,7 +137,7 @@ async fn mend_one(core: &Arc<Core>, log: Arc<Log>) {
     match mend(core, &log, &others).await {
         Ok(bytes) => {
             core.damage.mended(replica);
-            tracing::info!(%replica, bytes, took = ?began.elapsed(), "a damaged replica is whole again");
+            tracing::info!(%replica, bytes, took = ?began.elapsed(), "a damaged replica was repaired");
         }
         Err(error) => core.damage.can_not_be_mended(replica, &error.to_string()),
     }
@@ -179,7 +179,7 @@ async fn hand_over(core: &Core, log: &Log) {
     };
     if let Some(to) = hosted.in_sync().into_iter().find(is_whole) {
         let handed = core.hand_over(hosted, to).await;
-        tracing::info!(%topic, partition = number, to, ?handed, "a damaged replica hands over");
+        tracing::info!(%topic, partition = number, to, ?handed, "transferring leadership away from a damaged replica");
     }
 }
 
@@ -210,7 +210,7 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
         {
             let (leader, _) = source_of_end(core, log, others).ok_or(error)?;
             log.lose_end(
-                "it is replaced: the others have trimmed or compacted what is damaged".to_owned(),
+                "the replica is being replaced: its peers have trimmed or compacted the damaged range".to_owned(),
             );
             bytes += replace(core, log, leader).await? + refill(core, log, others).await?;
         }
@@ -236,7 +236,7 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
     if log.unproven().is_some() {
         let proven = Arc::clone(log);
         if !blocking(move || proven.prove()).await? {
-            return Err(still_damaged("the log can't be proven"));
+            return Err(still_damaged("the log cannot be verified"));
         }
     }
     Ok(bytes)
@@ -261,10 +261,12 @@ async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, 
             fill(core, log, gap, others).await?;
         }
         if any && !check().await?.is_empty() {
-            return Err(still_damaged("what was mended is damaged again"));
+            return Err(still_damaged(
+                "the segment is still damaged after its repair",
+            ));
         }
         if !log.is_whole(file) && log.is_kept(file) {
-            return Err(still_damaged("a compacted file waits for its repair"));
+            return Err(still_damaged("a compacted segment is waiting for repair"));
         }
     }
     Ok(bytes)
@@ -272,13 +274,13 @@ async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, 
 
 async fn fill(core: &Core, log: &Arc<Log>, mut gap: Gap, others: &[i32]) -> Result<(), ApiError> {
     let to = gap.to();
-    let mut result = Err(still_damaged("no other replica has it"));
+    let mut result = Err(still_damaged("no other replica has the missing entries"));
     for &broker in others {
         result = fill_from(core, log, &mut gap, broker).await;
         match &result {
             Ok(()) => return Ok(()),
             Err(error) => {
-                tracing::debug!(broker, from = gap.from(), to, %error, "a gap was not filled")
+                tracing::debug!(broker, from = gap.from(), to, %error, "a gap in the log could not be repaired")
             }
         }
     }
@@ -312,7 +314,9 @@ async fn fill_from(
             };
             *gap = blocking(mended).await?;
         } else if waiting_bytes > WHOLE_BYTES_MAX {
-            return Err(still_damaged("too much is not committed"));
+            return Err(still_damaged(
+                "too many of the missing entries are uncommitted",
+            ));
         }
     }
     Ok(())
@@ -343,7 +347,7 @@ fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<
 async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let (topic, number) = place_of(log);
     let (source, term) = source_of_end(core, log, others)
-        .ok_or_else(|| still_damaged("nobody leads who could tell what is lost"))?;
+        .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
     let mut asked = frames::Asked::new(core, source, (topic, number), term);
     let (mut until, mut bytes, mut cut) = (None, 0, false);
     loop {
@@ -376,7 +380,9 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
         });
         if !continued.await? {
             if std::mem::replace(&mut cut, true) {
-                return Err(still_damaged("the leader has another history"));
+                return Err(still_damaged(
+                    "the leader's log diverges from this replica's",
+                ));
             }
             // What is left here behind the commit index was never committed.
             let log = Arc::clone(log);
@@ -390,7 +396,7 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
     let deadline = Instant::now() + DURABLE_WITHIN;
     while log.durable_index() < log.last_index() {
         if Instant::now() > deadline {
-            return Err(still_damaged("what was fetched is not durable yet"));
+            return Err(still_damaged("the fetched entries are not durable yet"));
         }
         tokio::time::sleep(DURABLE_EVERY).await;
     }
@@ -417,7 +423,7 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
             from.map(|from| (from.id, log.spec().replica.0))
         }
     };
-    let (from, node) = nodes.ok_or_else(|| still_damaged("its leader is not known"))?;
+    let (from, node) = nodes.ok_or_else(|| still_damaged("the partition's leader is unknown"))?;
     let why = log.broken().unwrap_or_default();
     let pull = Pull {
         cluster: Arc::clone(&core.cluster),
@@ -457,7 +463,7 @@ pub(crate) async fn check_all(core: Arc<Core>) {
             match gaps.await {
                 Ok(gaps) if gaps.is_empty() => {}
                 Ok(_) => core.damage.meet(replica),
-                Err(error) => tracing::debug!(%replica, %error, "a file could not be checked"),
+                Err(error) => tracing::debug!(%replica, %error, "a segment could not be checked"),
             }
         }
     }

@@ -36,14 +36,14 @@ impl Reach {
         let address = &core.grpc_address;
         let other = others().find(|(_, broker)| broker.grpc == *address);
         let text = other.map(|(other, _)| {
-            format!("broker {other} tells clients the same address, {address}; set listen.grpc_advertise of each to one that leads to it alone")
+            format!("broker {other} advertises the same address, {address}; give each broker its own listen.grpc_advertise")
         });
         warnings.set(WarningSubject::GrpcAddress, text);
 
         let own = scope(&core.kafka_addresses.main);
         let other = others().find(|(_, broker)| scope(&broker.kafka.main) > own);
         let text = other.map(|(other, _)| {
-            format!("Kafka's clients of broker {other} can't reach this one, nor use the partitions that it leads; set listen.kafka to an address that they reach")
+            format!("Kafka clients of broker {other} cannot reach this broker or the partitions that it leads; set listen.kafka to an address that they can reach")
         });
         warnings.set(WarningSubject::KafkaAddress, text);
     }

@@ -25,7 +25,7 @@ pub(crate) const FINISH_REASSIGN: &str = "internal.FinishReassign";
 pub(super) fn idle() -> ApiError {
     ApiError::new(
         timberline_proto::error::Reason::InvalidArgument,
-        "nothing to do any more",
+        "the change is no longer needed",
     )
 }
 
@@ -38,7 +38,7 @@ pub(crate) async fn finish_reassign(
     finish: pb::FinishReassign,
 ) -> Result<(), ApiError> {
     let topic = Uuid::from_slice(&finish.topic_id)
-        .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+        .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
     let action = Action::Finish {
         topic,
         partition: finish.partition,
@@ -111,7 +111,7 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
             Step::Wait => {}
             Step::HandOver(broker) => {
                 let handed = core.hand_over(Arc::clone(&hosted), broker).await;
-                tracing::info!(%topic, partition = number, broker, ?handed, "a leader that goes hands over");
+                tracing::info!(%topic, partition = number, broker, ?handed, "transferring leadership before replica removal");
             }
             Step::Change(changes) => {
                 let revision = partition.revision;
@@ -143,7 +143,7 @@ async fn report_finished(core: &Arc<Core>, topic: Uuid, number: i32, partition: 
             .map(drop)
     };
     if let Err(error) = result {
-        tracing::debug!(%topic, partition = number, %error, "a finished change was not recorded yet");
+        tracing::debug!(%topic, partition = number, %error, "a completed replica change has not been recorded yet");
     }
 }
 

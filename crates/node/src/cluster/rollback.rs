@@ -23,9 +23,10 @@ use crate::shard::Work;
 
 /// Told once.
 pub(crate) const OLDER_COPY: &str =
-    "replicas here take part again when others have told what they lost";
+    "local replicas will rejoin after their lost entries are recovered from peers";
 
-const REFUSED: &str = "the data directory is an older copy: another broker knows more of it";
+const REFUSED: &str =
+    "the data directory is an older copy: another broker has seen a newer state of it";
 
 impl Core {
     /// Compares this start with what the metadata here know, which were just confirmed; the first time.
@@ -70,7 +71,7 @@ impl Core {
             let handle = self.directory.by_id(topic.id).filter(|_| is_only);
             if let Some(hosted) = handle.and_then(|handle| handle.hosted_here(number)) {
                 tracing::error!(topic = topic.name, partition = number, replica = %hosted.replica,
-                    "this was the only replica: what is left of it can be read, and nothing more is written to it");
+                    "this was the only replica: its remaining records can be read, but it accepts no more writes");
                 // No majority has to have an entry but this replica.
                 hosted.log.commit_to(hosted.log.last_index());
                 hosted.serve_what_is_left();

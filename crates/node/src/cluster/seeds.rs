@@ -41,8 +41,7 @@ pub(super) async fn ambiguity(
         elsewhere,
     } = ambiguous(&resolved, seeds.len(), &me.peer_address)?;
     Some(format!(
-        "the seed {name} leads to this broker by {here:?}, but also has the addresses {elsewhere:?} of other hosts. Start the broker there; \
-         or name each broker as a seed of its own; or, if it is this broker alone, set listen.peer_advertise to {name}"
+        "the seed {name} resolves to this broker at {here:?}, but also has the addresses {elsewhere:?} of other hosts. Start the brokers there, list each broker as a separate seed, or, if the name means only this broker, set listen.peer_advertise to {name}"
     ))
 }
 

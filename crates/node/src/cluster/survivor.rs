@@ -34,7 +34,7 @@ pub(crate) async fn answer(
     wanted: pb::SurvivorRequest,
 ) -> Result<pb::Survivor, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
-        .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+        .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
     let log = core.store.log(ReplicaId(wanted.replica_id));
     let log = log.filter(|log| {
         let spec = log.spec();
@@ -47,7 +47,7 @@ pub(crate) async fn answer(
     let unproven = core
         .store
         .poisoned()
-        .map(|why| format!("its disk takes no more writes until a restart: {why}"))
+        .map(|why| format!("the broker's disk is read-only until a restart: {why}"))
         .or_else(|| log.unproven());
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {

@@ -34,7 +34,7 @@ impl Tidy {
     pub(super) async fn round(&mut self, core: &Arc<Core>) {
         let waits = self.not_before.is_some_and(|at| Instant::now() < at);
         if !waits && let Err(error) = tell_buried(core).await {
-            tracing::debug!(%error, "deleted replicas are not forgotten yet");
+            tracing::debug!(%error, "could not remove the tombstones of deleted replicas yet");
             let is_unknown = error.reason == Some(Reason::NotSupported);
             self.not_before = is_unknown.then(|| Instant::now() + UNKNOWN_FOR);
         }
@@ -86,6 +86,6 @@ async fn raise_level(core: &Arc<Core>) {
     tracing::info!(
         level = CUT_LEVEL,
         ?raised,
-        "the metadata log is long, and all brokers know how to cut it: the feature level rises, and older brokers can't join any more"
+        "raising the feature level to trim the long metadata log; older brokers can no longer join"
     );
 }

@@ -67,11 +67,11 @@ impl Pull {
         let began = Instant::now();
         match self.pull().await {
             Ok(staged) => {
-                tracing::info!(%replica, index = self.mark.index, took = ?began.elapsed(), "a snapshot is here");
+                tracing::info!(%replica, index = self.mark.index, took = ?began.elapsed(), "snapshot received");
                 Some(Box::new(staged))
             }
             Err(error) => {
-                tracing::warn!(%replica, index = self.mark.index, %error, "a snapshot did not come through");
+                tracing::warn!(%replica, index = self.mark.index, %error, "snapshot transfer failed");
                 None
             }
         }
@@ -117,7 +117,7 @@ impl Pull {
             .await?;
         let manifest = answer.manifest.as_ref().and_then(manifest_from);
         let manifest = manifest.ok_or_else(|| {
-            ApiError::new(Reason::MalformedMessage, "a snapshot without a manifest")
+            ApiError::new(Reason::MalformedMessage, "the snapshot has no manifest")
         })?;
         let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
         self.mark.index = manifest.last().index;
@@ -178,7 +178,10 @@ impl Pull {
             while let Some(came) = coming.next().await {
                 let (piece, data) = came?;
                 if data.is_empty() {
-                    return Err(ApiError::new(Reason::MalformedMessage, "an empty piece"));
+                    return Err(ApiError::new(
+                        Reason::MalformedMessage,
+                        "received an empty snapshot chunk",
+                    ));
                 }
                 let written = tokio::task::spawn_blocking(move || {
                     let result = install.write(piece.segment, piece.position, &data);
@@ -304,7 +307,7 @@ impl Sends {
             if under_way.len() >= SENDS_MAX {
                 return Err(ApiError::new(
                     Reason::Overloaded,
-                    "as many snapshots are being sent as this broker sends at a time",
+                    "this broker has reached its limit of concurrent snapshot transfers",
                 ));
             }
         }
@@ -388,7 +391,7 @@ async fn newest(log: &Arc<Log>) -> Option<u64> {
 }
 
 fn gone() -> ApiError {
-    ApiError::new(Reason::NotLeader, "the snapshot is not here any more")
+    ApiError::new(Reason::NotLeader, "the snapshot is no longer available")
 }
 
 fn place_to(place: &EntryPlace) -> pb::EntryPlace {

@@ -225,7 +225,7 @@ fn data_dir_text(path: &Path) -> Result<String, ConfigError> {
         return Err(ConfigError::Value {
             key: "storage.data_dir".to_owned(),
             place: "--data-dir".to_owned(),
-            message: format!("{path:?} is not UTF-8; rename it, or name a symbolic link to it"),
+            message: format!("{path:?} is not UTF-8; rename it, or specify a symbolic link to it"),
         });
     }
     Ok(text.into_owned())
@@ -380,18 +380,21 @@ fn check_tls(tls: &TlsSection) -> Result<(), ConfigError> {
     if tls.certificate_file.0.is_none() {
         return conflict(
             "tls.certificate_file",
-            "TLS is on, and there is no certificate",
+            "TLS is enabled, but no certificate is configured",
         );
     }
     if tls.key_file.0.is_none() {
-        return conflict("tls.key_file", "TLS is on, and the certificate has no key");
+        return conflict(
+            "tls.key_file",
+            "TLS is enabled, but no private key is configured",
+        );
     }
     if tls.ca_file.0.is_none() && tls.peer != TlsUse::Off {
-        let why = "brokers check each other's certificates: name the CA";
+        let why = "brokers verify each other's certificates, so a CA file is required";
         return conflict("tls.ca_file", why);
     }
     if tls.ca_file.0.is_none() && tls.client_certificates {
-        let why = "clients' certificates can't be checked without tls.ca_file; name the CA, or set this to false";
+        let why = "client certificates cannot be verified without tls.ca_file; name the CA file in that key, or set this one to false";
         return conflict("tls.client_certificates", why);
     }
     Ok(())
@@ -417,9 +420,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
             return Err(ConfigError::Conflict {
                 key,
                 message: format!(
-                    "{address} is not loopback, and anybody who reaches it may read and write. Listen on 127.0.0.1, have clients \
-                     show certificates or log in over TLS (see docs/security.md), or set \
-                     listen.insecure = true if the network is trusted"
+                    "{address} is not loopback, and any client that reaches it could read and write. Listen on 127.0.0.1, require client certificates or authentication over TLS (see docs/security.md), or set listen.insecure = true if the network is trusted"
                 ),
             });
         }
@@ -430,7 +431,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
     if access.token_keys_file.0.is_some() && unnamed {
         return Err(ConfigError::Conflict {
             key: "access.token_keys_file",
-            message: "tokens of other issuers and for other audiences must be told apart: set access.token_issuer and access.token_audience"
+            message: "to reject tokens from other issuers or for other audiences, set access.token_issuer and access.token_audience"
                 .to_owned(),
         });
     }
@@ -438,7 +439,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         return Err(ConfigError::Conflict {
             key: "log.max_message_bytes",
             message: format!(
-                "{} is more than limits.message_bytes_max, {}",
+                "{} exceeds limits.message_bytes_max ({})",
                 config.log.max_message_bytes, config.limits.message_bytes_max
             ),
         });
@@ -486,8 +487,7 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         return Err(ConfigError::Conflict {
             key: "cluster.heartbeat_interval",
             message: format!(
-                "{} is not shorter than cluster.election_timeout, {}: followers would replace a healthy leader between \
-                 two of its beats. A third of the timeout is right",
+                "{} is not shorter than cluster.election_timeout, {}: followers would replace a healthy leader between heartbeats. Use a third of the timeout",
                 cluster.heartbeat_interval, cluster.election_timeout
             ),
         });

@@ -7,12 +7,7 @@ use super::schema::{self, Key};
 /// The configuration reference as Markdown; `docs/configuration.md` is this text.
 pub fn reference_markdown() -> String {
     let mut page = String::from(
-        "# Configuration\n\n\
-         Made from the types in `crates/node/src/config`; do not edit by hand. `cargo test -p timberline-node` fails when it drifts, \
-         and writes it anew with `UPDATE_DOCS=1`.\n\n\
-         A TOML file (`--config FILE`), over it environment variables (`TIMBERLINE_SECTION__KEY`), over them flags. A key that does not exist, or a \
-         value out of range, is an error at start. Sizes and spans carry their unit: `\"64MiB\"`, `\"250ms\"`. In variables and flags, a list \
-         is `a,b` or `[\"a\", \"b\"]`. An empty variable counts as not set.\n",
+        "# Configuration\n\nGenerated from `crates/node/src/config`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nFlags override environment variables (`TIMBERLINE_SECTION__KEY`), which override the TOML file (`--config FILE`). An unknown key or a value out of range is an error at startup. Sizes and durations include their unit: `\"64MiB\"`, `\"250ms\"`. In variables and flags, a list is `a,b` or `[\"a\", \"b\"]`. An empty variable counts as not set.\n",
     );
     for (section, about) in schema::sections() {
         let _ = writeln!(page, "\n## `[{section}]`\n\n{about}\n");

@@ -53,7 +53,7 @@ pub(super) enum SetError {
 fn check_range<T: Setting + PartialOrd>(value: &T, low: &T, high: &T) -> Result<(), String> {
     if value < low || value > high {
         return Err(format!(
-            "{} is out of range, allowed are {} to {}",
+            "{} is out of range; the allowed range is {} to {}",
             value.to_toml(),
             low.to_toml(),
             high.to_toml()
@@ -97,7 +97,7 @@ macro_rules! sections {
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct BrokerConfig { $( $(#[doc = $section_doc])+ pub $section: $section_type, )* }
 
-        #[allow(clippy::vec_init_then_push, reason = "one push for each key of each section, by the macro")]
+        #[allow(clippy::vec_init_then_push, reason = "the macro generates one push per key")]
         impl BrokerConfig {
             /// Every key as `section.name` with its value as it would stand in the file, in the order of [`keys`].
             pub fn values(&self) -> Vec<(String, String)> {
@@ -123,7 +123,7 @@ macro_rules! sections {
         }
 
         /// Every key, in the order of the reference.
-        #[allow(clippy::vec_init_then_push, reason = "one push for each key of each section, by the macro")]
+        #[allow(clippy::vec_init_then_push, reason = "the macro generates one push per key")]
         pub fn keys() -> Vec<Key> {
             let defaults = BrokerConfig::default();
             let mut keys = Vec::new();

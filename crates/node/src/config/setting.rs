@@ -107,7 +107,7 @@ impl Setting for String {
         value
             .as_str()
             .map(str::to_owned)
-            .ok_or_else(|| format!("expected a text, found a {}", value.type_str()))
+            .ok_or_else(|| format!("expected a string, found a {}", value.type_str()))
     }
 }
 
@@ -115,7 +115,7 @@ impl Setting for PathBuf {
     const TYPE: &'static str = "path";
     fn from_text(text: &str) -> Result<Self, String> {
         if text.is_empty() {
-            return Err("expected a path, found an empty text".to_owned());
+            return Err("expected a path, found an empty string".to_owned());
         }
         Ok(PathBuf::from(text))
     }

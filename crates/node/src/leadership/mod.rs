@@ -400,7 +400,7 @@ impl Cluster {
         let Some(leader) = leader.filter(there) else {
             return ApiError::new(
                 Reason::NoLeader,
-                format!("no leader is known for partition {number} now"),
+                format!("no leader is known for partition {number} at the moment"),
             )
             .with("leader_epoch", term)
             .with_retry_after(RETRY_WITHOUT_LEADER);

@@ -66,7 +66,7 @@ impl Cluster {
             tracing::warn!(
                 one,
                 other,
-                "two brokers are not connected to each other, and others are to both"
+                "two brokers are not connected to each other, although other brokers reach both"
             );
             for broker in [*one, *other] {
                 self.announce_all(broker);

@@ -64,7 +64,7 @@ impl<M: Coordinator> Handle<M> {
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Closed(_) => moving::<M>(),
             mpsc::error::SendTimeoutError::Timeout(_) => {
-                let why = format!("{}'s coordinator has too much to do", M::OF);
+                let why = format!("{}'s coordinator is overloaded", M::OF);
                 ApiError::new(Reason::Overloaded, why).with_retry_after(ROOM_WAIT)
             }
         })
@@ -129,7 +129,7 @@ impl<M: Coordinator> Queued<M> {
     /// `TIMEOUT`: the coordinator stepped down meanwhile, and the outcome is unknown.
     pub(crate) async fn answer(self) -> Result<M::Answer, ApiError> {
         self.0.await.map_err(|_| {
-            let why = "coordinator moved before it could answer; the outcome is unknown";
+            let why = "coordinator moved before it could respond; the outcome is unknown";
             ApiError::new(Reason::Timeout, format!("{}'s {why}", M::OF))
         })
     }

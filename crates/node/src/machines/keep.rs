@@ -92,7 +92,7 @@ fn start_missing(
         let task = begin(partition, lead.term);
         let task = async move {
             if let Err(defect) = tokio::spawn(task).await {
-                tracing::error!(partition = number, %defect, "a coordinator failed, and begins again");
+                tracing::error!(partition = number, %defect, "a coordinator failed and will be restarted");
                 tokio::time::sleep(AFTER_DEFECT).await;
             }
         };

@@ -98,7 +98,7 @@ impl<M: Machine> Driver<M> {
     fn check_leads(&self) -> Result<(), &'static str> {
         match leads(&self.partition, self.term) {
             true => Ok(()),
-            false => Err("the lead is lost"),
+            false => Err("leadership was lost"),
         }
     }
 
@@ -169,10 +169,10 @@ impl<M: Machine> Driver<M> {
         let number = self.partition.number;
         match error.reason {
             Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining) => {
-                tracing::debug!(partition = number, %error, "a state machine's batch was refused");
+                tracing::debug!(partition = number, %error, "a state machine's batch was rejected");
             }
             _ => {
-                tracing::warn!(partition = number, %error, "a state machine's batch was refused");
+                tracing::warn!(partition = number, %error, "a state machine's batch was rejected");
             }
         }
     }

@@ -186,7 +186,7 @@ pub(super) fn bury(store: &Store, committed: &Committed, replica: ReplicaId) {
             committed.quarantined.lock().remove(&replica);
         }
         Err(error) => {
-            tracing::warn!(%replica, %error, "removing a deleted topic's replica; tried again at the next start")
+            tracing::warn!(%replica, %error, "failed to remove a deleted topic's replica; will retry at the next startup")
         }
     }
 }

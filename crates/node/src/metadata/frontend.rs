@@ -314,7 +314,7 @@ impl Frontend {
             .map_err(|why| {
                 ApiError::new(
                     Reason::Internal,
-                    format!("planned a change that does not fit: {why}"),
+                    format!("the planned change cannot be applied: {why}"),
                 )
             })?;
         Ok(self.submit(pipeline, &command))
@@ -410,7 +410,7 @@ impl Frontend {
         self.table().applied_request(request).ok_or_else(|| {
             ApiError::new(
                 Reason::Overloaded,
-                "the change did not fit any more, because one before it was refused; nothing was changed",
+                "the change no longer applies because an earlier change was rejected; nothing was changed",
             )
             .with_retry_after(Duration::from_millis(100))
         })
@@ -467,7 +467,7 @@ impl Frontend {
             plan::raise_epoch(table, id, epoch)?.ok_or_else(|| {
                 ApiError::new(
                     Reason::ProducerFenced,
-                    format!("producer {id} can't have another epoch; take a new id"),
+                    format!("producer {id} has exhausted its epochs; request a new producer ID"),
                 )
             })
         };

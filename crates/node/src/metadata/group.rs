@@ -58,7 +58,7 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
         false => Error::Refused,
     };
     if let Some(why) = log.unproven() {
-        let why = format!("replica {} can't prove what it has: {why}", spec.replica);
+        let why = format!("replica {} cannot be verified: {why}", spec.replica);
         return Err(refused(why));
     }
     Group::open(options, Arc::clone(log))

@@ -69,7 +69,7 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
         survivor = recovery.survivor,
         term = recovery.term,
         entries = log.last_index(),
-        "a partition goes on with what one replica had"
+        "recovered a partition from one surviving replica"
     );
     Ok(())
 }

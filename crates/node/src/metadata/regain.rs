@@ -67,7 +67,7 @@ pub(super) fn image(
                 ..pb::Partition::default()
             });
         }
-        tracing::error!(topic = %topic.name, partitions = logs.len(), "the metadata have lost a topic's partitions that are on this disk: they are served under this name, and nothing of them is deleted");
+        tracing::error!(topic = %topic.name, partitions = logs.len(), "partitions on this disk are missing from the metadata; they are served under this topic name, and none of their data is deleted");
     }
     image.next_replica_id = next_id;
     Some(image)

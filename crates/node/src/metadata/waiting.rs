@@ -29,7 +29,7 @@ impl Waiting {
         let why = error.to_string();
         let before = self.replicas.lock().insert((topic, number), why.clone());
         if before.as_ref() != Some(&why) {
-            tracing::error!(%replica, %topic, partition = number, why, "a replica can't take part; the others go on, and it is tried again");
+            tracing::error!(%replica, %topic, partition = number, why, "a replica cannot be started and will be retried; other replicas are not affected");
         }
     }
 
@@ -73,7 +73,7 @@ impl Waiting {
         if let Some(why) = why.as_ref().filter(|_| *known != why) {
             tracing::error!(
                 why,
-                "the metadata log can't be followed now; what is known is served, and it is tried again"
+                "cannot apply the metadata log; serving the known metadata and retrying"
             );
         }
         *known = why;

@@ -108,7 +108,7 @@ impl Directory {
     /// `UNKNOWN_TOPIC`, or `INVALID_ARGUMENT` for an id that is not 16 bytes.
     pub(crate) fn by_id_bytes(&self, bytes: &[u8]) -> Result<Arc<TopicHandle>, ApiError> {
         let id = topic_id(bytes)
-            .ok_or_else(|| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+            .ok_or_else(|| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
         self.by_id(id).ok_or_else(|| unknown_topic(id))
     }
 
@@ -127,7 +127,7 @@ impl Directory {
                     .map(Arc::clone)
                     .ok_or_else(|| unknown_topic_named(name))
             }
-            None => Err(ApiError::invalid("topic", "name a topic by name or by id")),
+            None => Err(ApiError::invalid("topic", "specify a topic by name or ID")),
         }
     }
 

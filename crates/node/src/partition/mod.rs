@@ -145,7 +145,7 @@ impl Partition {
     pub(crate) fn serve_what_is_left(&self) {
         if let Some(why) = self.log.unproven() {
             let _ = self.read_only.set(format!(
-                "no more can be written to this partition, because nobody has its last records: {why}; copy what is left into another topic"
+                "this partition is read-only because no replica has its last records: {why}; copy what is left into another topic"
             ));
         }
     }
@@ -195,7 +195,7 @@ impl Partition {
 fn overloaded(who: &str, bytes: u64) -> ApiError {
     ApiError::new(
         Reason::Overloaded,
-        format!("{who} {bytes} unacknowledged bytes, as many as allowed"),
+        format!("{who} {bytes} unacknowledged bytes and has reached its limit"),
     )
     .with_retry_after(RETRY_AFTER_OVERLOAD)
 }

@@ -55,11 +55,11 @@ impl Peers {
                 !state.prompt && !refused
             };
             if self.state(broker).is_some_and(is_away) {
-                return Err(unreachable(&link.address, "it is not connected"));
+                return Err(unreachable(&link.address, "the broker is not connected"));
             }
             let answer = tokio::select! {
                 answer = self.forward(broker, request, timeout) => answer?,
-                () = link.lost() => return Err(unreachable(&link.address, "it answers no more")),
+                () = link.lost() => return Err(unreachable(&link.address, "it stopped responding")),
             };
             answered(answer).map(|(payload, _)| payload)
         })
@@ -71,6 +71,9 @@ fn answered(answer: pb::ForwardResponse) -> Result<(Bytes, u64), ApiError> {
     match answer.outcome {
         Some(Outcome::Payload(payload)) => Ok((payload, answer.revision)),
         Some(Outcome::Error(error)) => Err(ApiError::from_item(&error)),
-        None => Err(ApiError::new(Reason::Internal, "an answer without outcome")),
+        None => Err(ApiError::new(
+            Reason::Internal,
+            "the response has no outcome",
+        )),
     }
 }

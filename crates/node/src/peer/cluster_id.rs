@@ -28,7 +28,10 @@ impl Peers {
         let mine = self.shared.cluster.borrow();
         let theirs = request.metadata().get(HEADER);
         if theirs.is_some_and(|theirs| !mine.is_empty() && theirs != mine.as_str()) {
-            let why = format!("a broker of another cluster, {}, answers there", *mine);
+            let why = format!(
+                "the address belongs to a broker of another cluster, {}",
+                *mine
+            );
             return Err(ApiError::new(Reason::PeerUnreachable, why));
         }
         Ok(request.into_inner())

@@ -177,7 +177,7 @@ impl Connection {
                 }
                 let what = match is_resolved.load(Ordering::Relaxed) {
                     true => "no connection",
-                    false => "its name is not resolved",
+                    false => "the host name could not be resolved",
                 };
                 failed(&format!("{what} within {CONNECT_TIMEOUT:?}"))
             })??;
@@ -188,7 +188,7 @@ impl Connection {
                 if is_silence(&error) && packets.change() && purpose == Use::Bulk {
                     tracing::warn!(
                         address = to,
-                        "entries did not come through to a broker, and a new connection is made: with smaller packets, in case that the network drops only large ones"
+                        "sending entries to a broker timed out; reconnecting with smaller packets in case the network drops large ones"
                     );
                 }
                 // Its streams hear of it.

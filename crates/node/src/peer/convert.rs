@@ -33,7 +33,7 @@ pub(super) fn malformed(why: impl Into<String>) -> ApiError {
 }
 
 pub(super) fn damaged() -> ApiError {
-    malformed("a message was damaged on its way")
+    malformed("a message was damaged in transit")
 }
 
 /// `None` for beats, which go together.
@@ -135,7 +135,7 @@ impl ShardBeats {
         let mut beats = ShardBeats::default();
         let shards = u16::try_from(shards).ok().filter(|n| *n <= SHARDS_MAX);
         let (Some(shards), true) = (shards, alive.len() <= beats.alive.len()) else {
-            return Err(malformed("beats of too many shards"));
+            return Err(malformed("heartbeats for too many shards"));
         };
         beats.alive[..alive.len()].copy_from_slice(alive);
         let last = beats.alive.iter().rposition(|byte| *byte != 0);
@@ -143,7 +143,7 @@ impl ShardBeats {
         if last.is_some_and(|last| {
             last * 8 + beats.alive[last].ilog2() as usize >= usize::from(shards)
         }) {
-            return Err(malformed("a beat of a shard that there is not"));
+            return Err(malformed("a heartbeat from a nonexistent shard"));
         }
         Ok(beats)
     }
@@ -203,7 +203,10 @@ fn push_beat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
 fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
     let beats = bytes.chunks_exact(BEAT_LEN);
     if !beats.remainder().is_empty() || beats.len() > BATCH_MESSAGES {
-        return Err(malformed(format!("{} bytes of beats", bytes.len())));
+        return Err(malformed(format!(
+            "invalid length of packed heartbeats: {} bytes",
+            bytes.len()
+        )));
     }
     envelopes.reserve(beats.len());
     for beat in beats {
@@ -215,7 +218,7 @@ fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiErro
         };
         let [group, from, to, term, commit] = std::array::from_fn(number);
         if from == 0 || to == 0 {
-            return Err(malformed("a beat from or to nobody"));
+            return Err(malformed("a heartbeat without a sender or receiver"));
         }
         let body = match kind {
             BEAT | BEAT_QUIESCE => Body::Beat {
@@ -226,7 +229,7 @@ fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiErro
                 commit,
                 quiesced: kind == BEAT_QUIESCED,
             },
-            _ => return Err(malformed("a beat of an unknown kind")),
+            _ => return Err(malformed("a heartbeat of an unknown kind")),
         };
         envelopes.push(Envelope {
             group,
@@ -245,7 +248,7 @@ fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiErro
 /// `MALFORMED_MESSAGE`: no body, nobody as sender or receiver, a frame that is not whole or not next.
 pub(super) fn from_wire(message: pb::RaftMessage) -> Result<Envelope, ApiError> {
     if message.from == 0 || message.to == 0 {
-        return Err(malformed("a message from or to nobody"));
+        return Err(malformed("a message without a sender or receiver"));
     }
     let body = match message
         .body
@@ -287,12 +290,12 @@ fn append_from_wire(append: pb::Append) -> Result<Append, ApiError> {
     for frame in append.frames {
         if frame.header.len() != FRAME_HEADER_LEN {
             return Err(malformed(format!(
-                "a frame's header of {} bytes",
+                "invalid frame header of {} bytes",
                 frame.header.len()
             )));
         }
         let header = FrameHeader::decode(&frame.header)
-            .map_err(|fault| malformed(format!("a frame's header: {fault}")))?;
+            .map_err(|fault| malformed(format!("invalid frame header: {fault}")))?;
         header
             .check_payload(&frame.payload)
             .map_err(|fault| malformed(format!("entry {}: {fault}", header.index)))?;

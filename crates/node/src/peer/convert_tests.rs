@@ -294,8 +294,8 @@ fn refused_frame(change: impl FnOnce(&mut pb::Frame), why: &str) {
 #[test]
 fn forged_messages_are_refused() {
     refused_message(|m| m.body = None, "without a body");
-    refused_message(|m| m.from = 0, "nobody");
-    refused_message(|m| m.to = 0, "nobody");
+    refused_message(|m| m.from = 0, "without a sender or receiver");
+    refused_message(|m| m.to = 0, "without a sender or receiver");
     refused_frame(|f| f.header = Bytes::new(), "header of 0 bytes");
     refused_frame(
         |f| f.header = Bytes::from(vec![0; 65]),

@@ -102,7 +102,7 @@ impl Hello {
             return Err(ApiError::new(
                 Reason::WrongReceiver,
                 format!(
-                    "this is broker {receiver}, meant was broker {}",
+                    "this is broker {receiver}, but the sender expected broker {}",
                     hello.receiver_broker_id
                 ),
             )
@@ -114,18 +114,27 @@ impl Hello {
                 .ok()
                 .filter(|&shard| shard < SHARDS_MAX)
                 .map(LaneId::Bulk)
-                .ok_or_else(|| malformed(format!("a hello of shard {}", hello.shard)))?,
-            _ => return Err(malformed("a hello without a lane")),
+                .ok_or_else(|| malformed(format!("invalid shard {} in a hello", hello.shard)))?,
+            _ => {
+                return Err(malformed(
+                    "the hello message does not specify a stream type",
+                ));
+            }
         };
         if hello.broker_id < 1 {
-            return Err(malformed(format!("a hello of broker {}", hello.broker_id)));
+            return Err(malformed(format!(
+                "invalid broker ID {} in a hello",
+                hello.broker_id
+            )));
         }
         let texts = [&hello.cluster_id, &hello.rack, &hello.peer_address];
         if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
-            return Err(malformed("a hello with a text that is too long"));
+            return Err(malformed(
+                "the hello message contains a string that is too long",
+            ));
         }
         let directory = Uuid::from_slice(&hello.directory_id)
-            .map_err(|_| malformed("a hello without the 16 bytes of a directory id"))?;
+            .map_err(|_| malformed("the hello message has no 16-byte directory ID"))?;
         let hello = Hello {
             cluster_id: hello.cluster_id,
             broker_id: hello.broker_id,
@@ -152,7 +161,7 @@ fn common_version(min: u32, max: u32, newest: u32) -> Result<u32, ApiError> {
         return Err(ApiError::new(
             Reason::UnsupportedVersion,
             format!(
-                "the peer speaks versions {min} to {max} of the protocol between brokers, this broker {VERSION_MIN} to {newest}"
+                "the peer supports versions {min} to {max} of the inter-broker protocol, but this broker supports {VERSION_MIN} to {newest}"
             ),
         ));
     }

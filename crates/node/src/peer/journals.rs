@@ -47,7 +47,7 @@ impl Journals {
         match before {
             Some(known) if (1..known.cycle).contains(&hello.recovered_cycle) => {
                 let why = format!(
-                    "the data directory is an older copy: its journal ends with cycle {}, and its broker had synced cycle {}",
+                    "the data directory is an older copy: its journal ends with group commit {}, but its broker had synced group commit {}",
                     hello.recovered_cycle, known.cycle
                 );
                 Err(ApiError::new(Reason::DirectoryIsOlder, why))

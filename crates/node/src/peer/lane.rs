@@ -192,7 +192,7 @@ impl Lane {
                     group = message.group,
                     bytes = cost.bytes,
                     frames = cost.frames,
-                    "a message that no broker takes"
+                    "dropping a peer message that exceeds the size limit"
                 );
             }
             if fits && !queue.down && !impossible {

@@ -244,14 +244,14 @@ impl Line {
         };
         tokio::time::timeout(HELLO_TIMEOUT, exchange)
             .await
-            .map_err(|_| unreachable(&self.address, "no answer to a hello in time"))?
+            .map_err(|_| unreachable(&self.address, "the handshake timed out"))?
     }
 
     fn check_accepted(&self, first: Option<pb::PeerAnswer>) -> Result<pb::PeerAccepted, ApiError> {
         let accepted = match first.and_then(|answer| answer.answer) {
             Some(Answer::Accepted(accepted)) => accepted,
             Some(Answer::Goodbye(goodbye)) => return Err(unreachable(&self.address, goodbye.why)),
-            None => return Err(unreachable(&self.address, "no answer to a hello")),
+            None => return Err(unreachable(&self.address, "no response to the handshake")),
         };
         if accepted.broker_id != self.broker {
             return Err(ApiError::new(
@@ -296,7 +296,7 @@ impl Line {
         };
         let why = tokio::select! {
             (why, _, _) = select_all(ends) => why,
-            () = dead => unreachable(&self.address, "the connection beside this one ended"),
+            () = dead => unreachable(&self.address, "the priority connection closed"),
         };
         drop(established.connection);
         if self.purpose == Use::Prompt {
@@ -341,7 +341,7 @@ impl Line {
                 // Only a broker gives a reason.
                 let what = match reason {
                     Some(_) => "refused by a peer",
-                    None => "the connection to a peer broke, or no broker answers there",
+                    None => "the connection to a peer broke, or no broker responds at its address",
                 };
                 tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "{what}");
             }
@@ -361,7 +361,7 @@ async fn end_of(mut answers: Answers, address: &str) -> ApiError {
         Ok(Some(pb::PeerAnswer {
             answer: Some(Answer::Goodbye(goodbye)),
         })) => unreachable(address, goodbye.why),
-        Ok(_) => unreachable(address, "it ended the stream"),
+        Ok(_) => unreachable(address, "the peer ended the stream"),
         Err(status) => ApiError::from_status(&status),
     }
 }

@@ -237,8 +237,9 @@ impl Peers {
         listener: Listener,
     ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, ApiError> {
         let started = self.shared.started.read().clone();
-        let started =
-            started.ok_or_else(|| ApiError::new(Reason::Internal, "peers are not started"))?;
+        let started = started.ok_or_else(|| {
+            ApiError::new(Reason::Internal, "the peer transport has not been started")
+        })?;
         Ok(server::serve(self.clone(), started.handler, listener))
     }
 
@@ -422,7 +423,7 @@ impl Peers {
         link.ok_or_else(|| {
             ApiError::new(
                 Reason::UnknownBroker,
-                format!("broker {broker} is not known here"),
+                format!("broker {broker} is not known to this broker"),
             )
         })
     }
@@ -688,7 +689,7 @@ async fn call<R>(
                     }
                     tonic::Code::Unimplemented => unreachable(
                         address,
-                        "who listens there does not talk to brokers; is it the address of listen.peer?",
+                        "the listener does not speak the peer protocol; is it the address of listen.peer?",
                     ),
                     _ => error,
                 })
@@ -698,7 +699,7 @@ async fn call<R>(
     tokio::time::timeout(timeout, work).await.map_err(|_| {
         ApiError::new(
             Reason::Timeout,
-            format!("the broker at {address} did not answer within {timeout:?}"),
+            format!("the broker at {address} did not respond within {timeout:?}"),
         )
     })?
 }

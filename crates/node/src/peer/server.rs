@@ -93,7 +93,12 @@ impl Service {
         };
         let first = tokio::time::timeout(HELLO_TIMEOUT, first)
             .await
-            .map_err(|_| ApiError::new(Reason::HandshakeRequired, "no hello in time"))?
+            .map_err(|_| {
+                ApiError::new(
+                    Reason::HandshakeRequired,
+                    "timed out waiting for the hello message",
+                )
+            })?
             .map_err(|status| ApiError::from_status(&status))?;
         let pb::PeerMessage { message, checksum } = first.unwrap_or_default();
         let Some(Message::Hello(hello)) = message else {
@@ -134,7 +139,7 @@ impl PeerService for Service {
             }
             error.to_status()
         })?;
-        tracing::debug!(broker = hello.broker_id, lane = ?hello.lane, boot = hello.boot, "a peer's stream");
+        tracing::debug!(broker = hello.broker_id, lane = ?hello.lane, boot = hello.boot, "accepted a peer stream");
         let (answers, out) = mpsc::channel(ANSWERS);
         let accepted = Answer::Accepted(self.peers.accepted(version));
         // There is room: it is the first.
@@ -197,12 +202,12 @@ impl Receiver {
             };
             tokio::select! {
                 biased;
-                () = &mut closed => break Some(goodbye("the broker stops")),
-                () = self.session.replaced.notified() => break Some(goodbye("another stream took its place")),
+                () = &mut closed => break Some(goodbye("the broker is shutting down")),
+                () = self.session.replaced.notified() => break Some(goodbye("the stream was replaced by a newer one")),
                 // One that was removed while it hung learns it from the refusal of its next hello.
                 true = is_due => {
                     if let Err(error) = self.service.handler.hello(&self.hello) {
-                        tracing::info!(broker = from, %error, "a peer's stream is ended");
+                        tracing::info!(broker = from, %error, "closing a peer stream");
                         break Some(Err(error.to_status()));
                     }
                 }
@@ -211,7 +216,7 @@ impl Receiver {
                 message = next => match message {
                     Ok(Some(message)) => {
                         if let Err(error) = self.take(message) {
-                            tracing::warn!(broker = from, %error, "a peer's stream is ended");
+                            tracing::warn!(broker = from, %error, "closing a peer stream");
                             self.service.peers.counters().malformed();
                             break Some(Err(error.to_status()));
                         }
@@ -236,12 +241,15 @@ impl Receiver {
         let bytes = match message.message {
             Some(Message::Batch(bytes)) => bytes,
             Some(Message::Hello(_)) => {
-                return Err(ApiError::new(Reason::HandshakeRequired, "a second hello"));
+                return Err(ApiError::new(
+                    Reason::HandshakeRequired,
+                    "received a second hello message",
+                ));
             }
             None => return Err(malformed("a message of an unknown kind")),
         };
         if self.has_checksums && message.checksum.is_none() {
-            return Err(malformed("a message has lost its checksum"));
+            return Err(malformed("a message is missing its checksum"));
         }
         let batch = convert::read_batch(bytes, message.checksum)?;
         if !batch.messages.is_empty() {

@@ -50,7 +50,7 @@ impl Session {
         }
         let rights = self.core().metadata.rights();
         let login = match self.caller.user() {
-            None => Err("log in first".to_owned()),
+            None => Err("authentication is required".to_owned()),
             Some(user) => match user.is_over(&rights) {
                 Some(why) => Err(why),
                 None => Ok(user),
@@ -243,7 +243,7 @@ impl Session {
             let decided = match control.is_super(&user.name) || may_all() {
                 true => Ok(()),
                 false => Err(format!(
-                    "{} may not read every topic that begins with `{begins}`, as the pattern `{pattern}` may find",
+                    "{} may not read every topic that begins with `{begins}`, which the pattern `{pattern}` could match",
                     user.name
                 )),
             };
@@ -274,7 +274,7 @@ impl Session {
             let allowed = self.allow(Operation::IdempotentWrite, Resource::Cluster);
             return allowed.map_err(|mut refused| {
                 if refused.reason == Some(Reason::PermissionDenied) {
-                    refused.message = format!("{} may write to no topic", user.name);
+                    refused.message = format!("{} is not allowed to write to any topic", user.name);
                 }
                 refused
             });

@@ -34,7 +34,7 @@ impl Session {
             Answer::Failed(error) => Err(convert::error(&error)),
             _ => Err(ApiError::new(
                 Reason::Internal,
-                "the coordinator answered something else",
+                "unexpected response from the coordinator",
             )),
         }
     }

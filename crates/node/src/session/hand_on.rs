@@ -108,7 +108,7 @@ impl Session {
         timeout: Duration,
     ) -> Result<C::Answer, ApiError> {
         let peers = self.core().cluster.peers().ok_or_else(|| {
-            ApiError::new(Reason::UnknownBroker, "there are no other brokers here")
+            ApiError::new(Reason::UnknownBroker, "no other brokers are available")
         })?;
         let mut question = self.handed_on(request);
         if let Some((alias, _)) = ALIASES.iter().find(|(_, name)| *name == C::NAME) {
@@ -189,7 +189,7 @@ impl Session {
     ) -> Result<C::Answer, ApiError> {
         let peers = self.core().cluster.peers();
         let peers = peers.ok_or_else(|| {
-            ApiError::new(Reason::NoCoordinator, "there are no other brokers here")
+            ApiError::new(Reason::NoCoordinator, "no other brokers are available")
         })?;
         let answer = peers.ask_within(broker, self.handed_on(request), COORDINATOR_ANSWERS_WITHIN);
         decode(answer.await?)

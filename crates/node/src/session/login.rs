@@ -60,7 +60,7 @@ impl Session {
 
     /// Writes down that somebody asks without a login, where one is needed.
     pub fn note_no_login(&self) {
-        let why = "it sends requests without a login; clients need a user and a password";
+        let why = "the client sends requests without a login; clients need a user and a password";
         self.note_login("", "refused", why);
     }
 
@@ -82,7 +82,7 @@ impl Session {
     /// `UNAUTHENTICATED`, after a while.
     pub async fn log_in(&self, user: &str, password: &str, must: bool) -> Result<(), ApiError> {
         if !self.caller.is_encrypted() {
-            let why = "a password is taken over TLS only";
+            let why = "passwords are accepted over TLS only";
             return Err(self.refuse_at_once(user, why, must));
         }
         let proven = &self.core().access.proven;
@@ -150,10 +150,10 @@ impl Session {
     /// `UNAUTHENTICATED`, after a while.
     pub async fn log_in_by_token(&self, token: &str, must: bool) -> Result<i64, ApiError> {
         let Some(tokens) = &self.core().access.tokens else {
-            return Err(self.refuse_at_once("", "tokens are not taken here", must));
+            return Err(self.refuse_at_once("", "token authentication is not configured", must));
         };
         if !self.caller.is_encrypted() {
-            return Err(self.refuse_at_once("", "a token is taken over TLS only", must));
+            return Err(self.refuse_at_once("", "tokens are accepted over TLS only", must));
         }
         match tokens.check(token) {
             Ok(bearer) => {

@@ -46,7 +46,7 @@ impl Said {
     /// An error ends a membership; that a coordinator moves is no failure of the member.
     pub fn failure(error: &ApiError) -> Said {
         Said::Last(match error.reason {
-            Some(Reason::NoCoordinator) => go_away("the group's coordinator moves"),
+            Some(Reason::NoCoordinator) => go_away("the group's coordinator is moving"),
             _ => convert::failure(error),
         })
     }
@@ -170,7 +170,7 @@ impl Member {
     pub async fn next(&mut self) -> Said {
         let Some(message) = self.told.next().await else {
             // It stepped down, or this member did not listen for too long.
-            return Said::Last(go_away("the group's coordinator moves"));
+            return Said::Last(go_away("the group's coordinator is moving"));
         };
         let last = matches!(message, Message::End(_));
         match convert::message(self.session.core(), message, self.handle.term) {
@@ -215,7 +215,7 @@ impl Member {
             Some(join_request::Kind::Hello(_)) | None => {
                 return Err(ApiError::new(
                     Reason::HandshakeRequired,
-                    "a hello is sent once, and then heartbeats",
+                    "only heartbeats may follow the hello",
                 ));
             }
         };

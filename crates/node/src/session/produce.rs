@@ -141,24 +141,24 @@ impl Core {
         if header.is_control() {
             return Err(ApiError::invalid(
                 "batch",
-                "control batches are the broker's own",
+                "only the broker can write control batches",
             ));
         }
         if header.is_transactional() && sending.transaction().is_none() {
-            let why = "a batch of a transaction without its transactional id";
+            let why = "a transactional batch requires a transactional id";
             return Err(ApiError::invalid("batch", why));
         }
         if header.timestamp_type() == TimestampType::LogAppendTime {
             return Err(ApiError::invalid(
                 "batch",
-                "a producer's batch carries create time; the topic decides about log append time",
+                "a producer's batch must use create time; log append time is a topic setting",
             ));
         }
         let is_copy = sending == Sending::AtItsOffset;
         if is_copy && header.producer().is_some() {
             return Err(ApiError::invalid(
                 "batch",
-                "a copied batch has no producer id",
+                "a copied batch must have no producer id",
             ));
         }
         let inspect = if is_copy {

@@ -98,7 +98,7 @@ impl Session {
             Answer::Producer(producer) => Ok(producer),
             _ => Err(ApiError::new(
                 Reason::Internal,
-                "an answer without a producer",
+                "the coordinator's response has no producer",
             )),
         }
     }
@@ -346,7 +346,7 @@ impl Session {
             Answer::List(found) => found.into_iter().next(),
             _ => None,
         };
-        let why = "nobody has this transactional id";
+        let why = "no producer has this transactional ID";
         found.ok_or_else(|| ApiError::new(Reason::UnknownTransactionalId, why))
     }
 

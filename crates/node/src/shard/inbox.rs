@@ -143,19 +143,22 @@ impl Inbox {
         if state.peer_bytes > 0
             && bytes.is_some_and(|bytes| state.peer_bytes + bytes > PEER_BYTES_MAX)
         {
-            let error = ApiError::new(Reason::Overloaded, "other brokers' entries wait");
+            let error = ApiError::new(
+                Reason::Overloaded,
+                "too many entries from other brokers are queued",
+            );
             return Err(Box::new(Undone { work, error }));
         }
         if state.burst.beats + beats > BEATS_MAX {
-            let error = ApiError::new(Reason::Overloaded, "other brokers' beats wait");
+            let error = ApiError::new(
+                Reason::Overloaded,
+                "too many heartbeats from other brokers are queued",
+            );
             return Err(Box::new(Undone { work, error }));
         }
         if !work.is_internal() && state.len() >= INBOX_ITEMS_MAX {
-            let error = ApiError::new(
-                Reason::Overloaded,
-                "the partition's shard has too much to do",
-            )
-            .with_retry_after(std::time::Duration::from_millis(50));
+            let error = ApiError::new(Reason::Overloaded, "the partition's shard is overloaded")
+                .with_retry_after(std::time::Duration::from_millis(50));
             return Err(Box::new(Undone { work, error }));
         }
         state.peer_bytes += bytes.unwrap_or(0);

@@ -135,7 +135,7 @@ impl Outside for Surroundings {
 
     fn retains(&mut self, hosted: &Hosted, from: i64, revision: u64) {
         let replica = hosted.partition.replica;
-        tracing::info!(%replica, from, revision, "retention moves the log start");
+        tracing::info!(%replica, from, revision, "retention is advancing the log start offset");
     }
 
     fn set_lead(&mut self, hosted: &Hosted, lead: Lead) {
@@ -214,17 +214,19 @@ impl Outside for Surroundings {
     fn failed(&mut self, hosted: &Hosted, replica: ReplicaId, fault: Fault) {
         match fault {
             Fault::Message(node, why) => {
-                tracing::debug!(%replica, node, %why, "a message is dropped");
+                tracing::debug!(%replica, node, %why, "dropped a message");
             }
             Fault::WrongBroker(node, broker, from) => {
-                tracing::warn!(%replica, node, from, broker, "a message from the wrong broker is dropped");
+                tracing::warn!(%replica, node, from, broker, "dropped a message from the wrong broker");
             }
             Fault::Close(error) => {
                 tracing::debug!(%replica, %error, "closing the active segment for a snapshot");
             }
-            Fault::Install(why) => tracing::warn!(%replica, %why, "a snapshot was pulled in vain"),
-            Fault::Roll(error) => tracing::warn!(%replica, %error, "rolling by age"),
-            Fault::Reopen(error) => tracing::error!(%replica, %error, "opening the group again"),
+            Fault::Install(why) => {
+                tracing::warn!(%replica, %why, "could not install a received snapshot")
+            }
+            Fault::Roll(error) => tracing::warn!(%replica, %error, "rolling a segment by age"),
+            Fault::Reopen(error) => tracing::error!(%replica, %error, "reopening the Raft group"),
             Fault::Compact(why) => {
                 let error = refused(&self.cluster, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "compaction was not proposed");

@@ -38,7 +38,7 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
             high_watermark,
         } => ApiError::new(
             Reason::OffsetOutOfRange,
-            format!("can't trim to {target}: the records are {log_start}..{high_watermark}"),
+            format!("cannot trim to {target}: the records are {log_start}..{high_watermark}"),
         )
         .with("log_start", log_start)
         .with("high_watermark", high_watermark),
@@ -50,9 +50,10 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
             format!("the batch begins at offset {base_offset}, the log ends at {end_offset}"),
         )
         .with("end_offset", end_offset),
-        Refusal::NoSuccessor => {
-            ApiError::new(Reason::NotInSync, "no other replica could take over now")
-        }
+        Refusal::NoSuccessor => ApiError::new(
+            Reason::NotInSync,
+            "no other replica can currently take over leadership",
+        ),
         Refusal::Released => match partition.check_open() {
             Ok(()) => not_leader(Some(partition.lead())),
             Err(error) => error,
@@ -70,7 +71,7 @@ fn transaction_error(header: &BatchHeader, fault: TransactionFault) -> ApiError 
         ),
         TransactionFault::Outside => (
             Reason::InvalidTransactionState,
-            "the producer has a transaction open here, and the batch belongs to none",
+            "the producer has an open transaction in this partition, but the batch is not transactional",
         ),
         TransactionFault::TooMany => (
             Reason::Overloaded,
@@ -89,18 +90,18 @@ fn sequence_error(header: &BatchHeader, check: SequenceCheck) -> ApiError {
     let error = match check {
         SequenceCheck::OutOfOrder { expected } => ApiError::new(
             Reason::OutOfOrderSequence,
-            format!("producer {id} sent sequence {sequence}, next is {expected}"),
+            format!("producer {id} sent sequence {sequence}, expected {expected}"),
         )
         .with("expected_sequence", expected),
         SequenceCheck::Skipped => ApiError::new(
             Reason::OutOfOrderSequence,
             format!(
-                "producer {id} wrote batches behind sequence {sequence}, and maybe never this one"
+                "producer {id} wrote batches after sequence {sequence}, and this batch may never have been written"
             ),
         ),
         SequenceCheck::Fenced { current_epoch } => ApiError::new(
             Reason::ProducerFenced,
-            format!("producer {id} has epoch {current_epoch}, this is {epoch}"),
+            format!("producer {id} has epoch {current_epoch}, but the batch has epoch {epoch}"),
         )
         .with("current_epoch", current_epoch),
         SequenceCheck::TooOld => ApiError::new(
@@ -109,7 +110,9 @@ fn sequence_error(header: &BatchHeader, check: SequenceCheck) -> ApiError {
         ),
         _ => ApiError::new(
             Reason::UnknownProducer,
-            format!("producer {id} is not known here and sequence {sequence} is not its first"),
+            format!(
+                "producer {id} is unknown to this partition and sequence {sequence} is not its first"
+            ),
         ),
     };
     error.with("producer_id", id)

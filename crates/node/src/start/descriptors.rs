@@ -53,7 +53,7 @@ impl Descriptors {
                 limit,
                 open_files_max,
                 clients = self.for_clients(),
-                "the process may open few files: segments are closed and opened again, which costs time where many partitions are written, and connections wait beyond so many. Raise the hard limit (LimitNOFILE=, --ulimit nofile=)"
+                "the limit of open files is low: segments must be closed and reopened, which slows writes to many partitions, and excess connections wait. Raise the hard limit (LimitNOFILE=, --ulimit nofile=)"
             );
         }
         StoreOptions {

@@ -40,7 +40,7 @@ pub(super) fn known_cluster(
     let founding = images::founding(log)?;
     if cluster_id_found.is_none() && founding.is_none() && !is_whole {
         // The seeds know, and whoever founded finds the same entry again.
-        tracing::warn!("damage hides which cluster the metadata log is of");
+        tracing::warn!("the metadata log is damaged, and its cluster ID cannot be read");
     }
     let computed = founding
         .as_ref()

@@ -124,7 +124,7 @@ impl RunningNode {
         if !in_cluster && brokers > 1 {
             tracing::error!(
                 brokers,
-                "this broker belongs to a cluster and can't reach the others: cluster.seeds is empty"
+                "this broker belongs to a cluster and cannot reach the other brokers: cluster.seeds is empty"
             );
         }
         running.tasks.extend([
@@ -182,7 +182,7 @@ async fn housekeep(core: Arc<Core>) {
         }
         let confirmed = core.confirm(CONFIRM_WAIT).await;
         if let Err(error) = &confirmed {
-            tracing::warn!(%error, "retention waits");
+            tracing::warn!(%error, "retention is postponed until the metadata is confirmed");
         }
         let is_confirmed = confirmed.is_ok();
         core.shards.housekeep(confirmed.ok());
@@ -203,7 +203,7 @@ async fn look_at_disk(core: &Core, was_full: bool) -> bool {
     let is_full = is_full.unwrap_or(was_full);
     match (was_full, is_full) {
         (false, true) => tracing::error!("{DISK_IS_FULL}"),
-        (true, false) => tracing::info!("the disk has space again: records are taken"),
+        (true, false) => tracing::info!("the disk has space again: records are accepted"),
         _ => {}
     }
     is_full

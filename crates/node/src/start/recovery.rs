@@ -57,7 +57,7 @@ const ALONE_WAIT: Duration = Duration::from_secs(2);
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
 /// Why replicas that are not there may have been.
-const LOGS_LOST: &str = "damage took the lists of logs, and maybe this log";
+const LOGS_LOST: &str = "the list of logs was lost to damage, and this log may have been lost too";
 
 /// What is made before the metadata are read.
 struct Basis {
@@ -487,7 +487,7 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
     core.lifecycle.wait_for(None);
     known?;
     if let Err(error) = core.confirm(CONFIRM_WAIT).await {
-        tracing::warn!(%error, "serving with metadata that may be out of date; what they don't have is not denied");
+        tracing::warn!(%error, "serving with metadata that may be out of date; unknown resources are not reported as nonexistent");
     }
     if core.cluster.peers().is_none() {
         let all_lead = async {
@@ -569,10 +569,10 @@ async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened
     if opened.report.ends_lost {
         match alone {
             true => tracing::error!(
-                "records that were acknowledged last may be missing; what is left is served"
+                "the last acknowledged records may be missing; serving the remaining data"
             ),
             false => tracing::error!(
-                "replicas may lack what they acknowledged last; they take part when they have it from the others"
+                "replicas may lack their last acknowledged records; they will rejoin after repair from their peers"
             ),
         }
     }

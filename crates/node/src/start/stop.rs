@@ -49,11 +49,13 @@ impl RunningNode {
             .await
             .is_err()
         {
-            tracing::warn!("not everything could be handed over; the rest is elected anew");
+            tracing::warn!(
+                "not all leadership could be transferred; the remaining partitions will hold elections"
+            );
         }
         let told = tokio::time::timeout(TELL_WAIT, core.lifecycle.all_aware()).await;
         if told.is_err() {
-            tracing::debug!("some who wrote here did not ask again");
+            tracing::debug!("some producers were not redirected before shutdown");
         }
     }
 

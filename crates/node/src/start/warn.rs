@@ -19,7 +19,7 @@ fn failed_writes(core: &Core) -> Option<String> {
     let failed = core.store.failed_writes();
     let (count, error) = (failed.len(), failed.first()?);
     Some(format!(
-        "the last write to {count} of its replicas has failed: {error}. Each write tries again; see dmesg, and {WHY_FORBIDDEN}"
+        "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {WHY_FORBIDDEN}"
     ))
 }
 
@@ -37,6 +37,6 @@ fn batch_size(core: &Core) -> Option<String> {
         core.defaults.max_message_bytes,
     );
     Some(format!(
-        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {most}: where it leads, it refuses batches above {default} bytes. Give all brokers the same limit"
+        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {most}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"
     ))
 }

@@ -116,11 +116,17 @@ async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransac
                 for (part, error) in parts.into_iter().zip(answer.errors) {
                     match error.reason.is_empty() {
                         true => done.push(part),
-                        false => tracing::debug!(?part, ?error, "a transaction has not ended here"),
+                        false => tracing::debug!(
+                            ?part,
+                            ?error,
+                            "could not end a transaction in a participant"
+                        ),
                     }
                 }
             }
-            Err(error) => tracing::debug!(%error, "parts of a transaction have not ended"),
+            Err(error) => {
+                tracing::debug!(%error, "could not send a transaction's outcome to a leader")
+            }
         }
     }
     done

@@ -102,10 +102,10 @@ impl Transactions {
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     if let Err(error) = self.end_alone(partition, &producer).await {
-                        tracing::debug!(%error, "a transaction that hangs is still open");
+                        tracing::debug!(%error, "could not abort a hanging transaction");
                     }
                 }
-                Err(error) => tracing::debug!(%error, "whose a transaction is"),
+                Err(error) => tracing::debug!(%error, "could not determine a transaction's owner"),
             }
         }
     }
@@ -182,7 +182,7 @@ impl Transactions {
             parts: request.part.into_iter().collect(),
         };
         let part = parts_of(&parts).map_err(malformed)?.pop();
-        let part = part.ok_or_else(|| malformed("a question about no partition"))?;
+        let part = part.ok_or_else(|| malformed("the request names no partition"))?;
         let handle = coordinator_of(producer).and_then(|number| self.running.at(number));
         let handle = handle.ok_or_else(moving::<Rules>)?;
         let input = |call| Input::Owner {
@@ -194,7 +194,7 @@ impl Transactions {
             Answer::Owner(id) => Ok(pb::OwnerOfTransactionResponse {
                 transactional_id: id.map(|id| id.to_string()),
             }),
-            _ => Err(malformed("an answer without an owner")),
+            _ => Err(malformed("the response has no owner")),
         }
     }
 }

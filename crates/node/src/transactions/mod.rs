@@ -54,7 +54,7 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 impl Coordinator for Rules {
     type Answer = Answer;
     type Reply = Option<oneshot::Sender<Answer>>;
-    const OF: &'static str = "the transactional id";
+    const OF: &'static str = "the transactional ID";
 }
 
 type Ask = machines::Ask<Rules>;
@@ -183,7 +183,7 @@ impl Transactions {
             tracing::warn!(
                 transactional_id = name,
                 max_ms = self.settings.timeout_max_ms,
-                "a producer's transaction time-out is refused: it must be from 1 ms to transactions.max_timeout (Kafka's transaction.max.timeout.ms)"
+                "rejected a producer's transaction timeout: it must be from 1 ms to transactions.max_timeout (Kafka's transaction.max.timeout.ms)"
             );
         }
     }
@@ -222,7 +222,7 @@ impl Transactions {
         for handle in running.ok_or_else(moving::<Rules>)? {
             match handle.call(|call| Input::List { call, listed }).await? {
                 Answer::List(views) => all.extend(views),
-                _ => return Err(malformed("an answer without transactional ids")),
+                _ => return Err(malformed("the response has no transactional IDs")),
             }
         }
         Ok(all)
@@ -272,7 +272,7 @@ impl Transactions {
         };
         match self.ask(&name, input).await? {
             Answer::Number(number) => Ok(number),
-            _ => Err(malformed("an answer without a number")),
+            _ => Err(malformed("the response has no transaction number")),
         }
     }
 }
@@ -285,15 +285,15 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
     let (reason, why) = match why {
         Refusal::UnknownId => (
             Reason::UnknownTransactionalId,
-            "nobody has this transactional id",
+            "no producer has this transactional ID",
         ),
         Refusal::OtherProducer => (
             Reason::UnknownTransactionalId,
-            "the transactional id is another producer's",
+            "the transactional ID belongs to another producer",
         ),
         Refusal::Fenced => (
             Reason::ProducerFenced,
-            "another producer has this transactional id now",
+            "another producer has taken over this transactional ID",
         ),
         Refusal::TimedOut => {
             let why = "the transaction was aborted: it took too long, or an administrator ended it";
@@ -309,21 +309,23 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
         ),
         Refusal::Concurrent => (
             Reason::ConcurrentTransactions,
-            "the last transaction of this id is still being ended",
+            "the previous transaction with this ID is still completing",
         ),
         Refusal::Timeout => {
             let max = Duration::from_millis(settings.timeout_max_ms.into());
-            let why = format!("from 1 ms to {max:?}, which is transactions.max_timeout");
+            let why = format!(
+                "the transaction timeout must be from 1 ms to {max:?}, which is transactions.max_timeout"
+            );
             return ApiError::invalid("transaction_timeout_ms", why);
         }
         // Asking again does not help.
         Refusal::TooManyParts => {
-            let why = format!("a transaction has at most {PARTS_MAX} partitions");
+            let why = format!("a transaction can include at most {PARTS_MAX} partitions");
             return ApiError::new(Reason::InvalidTransactionState, why).with("limit", PARTS_MAX);
         }
         Refusal::TooManyIds => (
             Reason::Overloaded,
-            "the coordinator has too many transactional ids",
+            "the coordinator has too many transactional IDs",
         ),
         Refusal::NoIds => return moving::<Rules>(),
     };

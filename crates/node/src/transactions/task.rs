@@ -196,7 +196,7 @@ async fn producer_ids(core: &Core, partition: i32, count: usize) -> Vec<i64> {
                 ids.push(PRODUCERS_FROM | id << COORDINATOR_BITS | coordinator);
             }
             Err(error) => {
-                tracing::debug!(%error, "no producer id for a transaction");
+                tracing::debug!(%error, "cannot allocate a producer ID for a transaction");
                 break;
             }
         }

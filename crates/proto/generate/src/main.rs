@@ -62,7 +62,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         if fs::read(file.path())? != fs::read(committed.join(file.file_name())).unwrap_or_default()
         {
             eprintln!(
-                "{} is not what /proto says: cargo run --manifest-path crates/proto/generate/Cargo.toml",
+                "{} does not match /proto: cargo run --manifest-path crates/proto/generate/Cargo.toml",
                 file.file_name().display()
             );
             code = ExitCode::FAILURE;

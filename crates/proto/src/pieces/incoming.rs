@@ -152,7 +152,7 @@ where
     /// The body is over, and nobody said how it went.
     fn ended(&self) -> Result<Option<T>, Status> {
         let why = format!(
-            "the stream ended without a status, HTTP says {}",
+            "the stream ended without a status (HTTP status {})",
             self.status
         );
         Err(match self.status {
@@ -184,13 +184,13 @@ where
         let length = u32::from_be_bytes(length) as usize;
         if flag != 0 {
             return Err(Status::unimplemented(
-                "a message is compressed, and nobody asked for that",
+                "compressed messages are not supported",
             ));
         }
         if length > self.bytes_max {
             let most = self.bytes_max;
             return Err(Status::out_of_range(format!(
-                "a message has {length} bytes, and at most {most} are taken"
+                "a message has {length} bytes, but at most {most} are allowed"
             )));
         }
         if self.received.len < PREFIX_BYTES + length {

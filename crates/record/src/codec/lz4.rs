@@ -78,7 +78,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     }
     let out = output.finish();
     if frame.content_len.is_some_and(|len| len != out.len() as u64) {
-        return Err(damaged("the content has another size than claimed"));
+        return Err(damaged("the content size differs from the declared size"));
     }
     if frame.content_checksum && input.word()? != xxh32(&out, 0) {
         return Err(damaged("the content's checksum is wrong"));
@@ -107,7 +107,7 @@ impl Frame {
         let [flags, block] = input.array::<2>()?;
         // Version 1, no reserved bit; dictionaries, flag 0, are nothing that batches could share.
         if flags & 0b1100_0011 != 0b0100_0000 || block & 0b1000_1111 != 0 {
-            return Err(damaged("an unknown version or flag of the frame"));
+            return Err(damaged("unknown frame version or flag"));
         }
         let max_block_len = match block >> 4 {
             size @ 4..=7 => 1 << (8 + 2 * size),

@@ -67,7 +67,9 @@ fn block(
         return Err(Codec::Snappy.too_large(limit));
     }
     if len > compressed.len().saturating_mul(MAX_RATIO) {
-        return Err(Codec::Snappy.damaged("its length can't come of so few bytes"));
+        return Err(
+            Codec::Snappy.damaged("the declared length is too large for the compressed size")
+        );
     }
     let at = out.len();
     out.resize(at + len, 0);

@@ -98,7 +98,7 @@ impl<O: Outside> Replica<O> {
             return;
         }
         if let Some(successor) = self.successor(None) {
-            tracing::warn!(replica = %self.id(), %error, "entries can't be written here: the lead goes to another replica");
+            tracing::warn!(replica = %self.id(), %error, "cannot write entries; transferring leadership to another replica");
             self.left_for_disk = Some((since, times + 1));
             self.group.transfer(successor);
         }

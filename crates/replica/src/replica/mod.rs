@@ -369,7 +369,7 @@ impl<O: Outside> Replica<O> {
     fn open_again(&mut self, outside: &mut O) {
         match Group::open(self.group.options(), Arc::clone(self.log())) {
             Ok(group) => {
-                tracing::info!(replica = %self.id(), "the replica takes part again");
+                tracing::info!(replica = %self.id(), "the replica rejoined its Raft group");
                 self.group = group;
             }
             Err(error) => self.failed(Fault::Reopen(error), outside),

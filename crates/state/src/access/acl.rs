@@ -41,7 +41,7 @@ fn check_text(field: &str, text: &str) -> Result<(), ApiError> {
         true => Ok(()),
         false => Err(ApiError::invalid(
             field,
-            format!("`{field}` has 1 to {TEXT_BYTES_MAX} visible characters"),
+            format!("`{field}` must have 1 to {TEXT_BYTES_MAX} visible characters"),
         )),
     }
 }
@@ -56,7 +56,7 @@ impl Acl {
             return Ok(());
         };
         let why = format!(
-            "`{}` is the subject of a certificate, and nobody is called so: who shows it is called by its common name (CN), `{name}`",
+            "`{}` is a certificate subject, not a username; use its common name (CN), `{name}`",
             self.user
         );
         Err(ApiError::invalid("user", why))
@@ -88,12 +88,12 @@ impl Acl {
         check_text("host", &acl.host)?;
         if acl.host != ANY {
             let address: Result<IpAddr, _> = acl.host.parse();
-            let wrong = |_| ApiError::invalid("host", "a host is an IP address, or *");
+            let wrong = |_| ApiError::invalid("host", "the host must be an IP address, or *");
             acl.host = address.map_err(wrong)?.to_canonical().to_string();
         }
         let is_cluster = acl.name == CLUSTER && acl.pattern == AclPattern::Literal;
         if acl.resource == AclResource::Cluster && !is_cluster {
-            let why = format!("the cluster is called `{CLUSTER}`");
+            let why = format!("the cluster resource must be named `{CLUSTER}`");
             return Err(ApiError::invalid("name", why));
         }
         Ok(acl)

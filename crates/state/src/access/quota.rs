@@ -51,13 +51,13 @@ impl Limits {
 pub fn read_quota(told: &v1::Quota) -> Result<(Entity, Limits), ApiError> {
     let names = [("user", &told.user), ("client_id", &told.client_id)];
     if names.iter().all(|(_, name)| name.is_none()) {
-        let why = "a limit is for a user, a client id, or both";
+        let why = "a quota requires a user, a client ID, or both";
         return Err(ApiError::invalid("user", why));
     }
     for (field, name) in names {
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if !name.as_ref().is_none_or(fits) {
-            let why = format!("a name has 1 to {NAME_BYTES_MAX} bytes");
+            let why = format!("a name must have 1 to {NAME_BYTES_MAX} bytes");
             return Err(ApiError::invalid(field, why));
         }
     }
@@ -67,7 +67,7 @@ pub fn read_quota(told: &v1::Quota) -> Result<(Entity, Limits), ApiError> {
         ("request_micros", told.request_micros),
     ];
     if let Some((field, _)) = limits.iter().find(|(_, limit)| *limit == Some(0)) {
-        let why = "a limit is at least 1; to let somebody do nothing, deny it";
+        let why = "a quota must be at least 1; use a deny ACL to block access";
         return Err(ApiError::invalid(*field, why));
     }
     let entity = Entity {

@@ -37,7 +37,7 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
         false => Err(ApiError::invalid(
             "name",
             format!(
-                "a user's name has 1 to {NAME_BYTES_MAX} letters, digits and signs of ASCII, none of them `:`, `,` or `=`"
+                "a username must have 1 to {NAME_BYTES_MAX} visible ASCII characters, excluding `:`, `,` and `=`"
             ),
         )),
     }
@@ -55,7 +55,7 @@ pub fn check_credential(credential: &ScramCredential) -> Result<(), ApiError> {
     };
     if !ITERATIONS.contains(&credential.iterations) {
         let (least, most) = (ITERATIONS.start(), ITERATIONS.end());
-        let why = format!("a password is hashed {least} to {most} times");
+        let why = format!("the SCRAM iteration count must be from {least} to {most}");
         return Err(ApiError::invalid("iterations", why));
     }
     let keys = [&credential.stored_key, &credential.server_key];

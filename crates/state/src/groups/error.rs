@@ -19,11 +19,11 @@ pub enum Error {
     Fenced(&'static str),
     #[error("another consumer joined with the same instance id")]
     InstanceFenced,
-    #[error("the application did not poll for {since_ms} ms, {max_ms} are allowed")]
+    #[error("the application did not poll for {since_ms} ms; the maximum is {max_ms} ms")]
     PollTimeout { since_ms: i64, max_ms: i64 },
     #[error("the member does not hold this partition at its epoch")]
     NotAssigned,
-    #[error("offset {committed} is committed, which is higher")]
+    #[error("a higher offset, {committed}, is already committed")]
     CommitBehind { committed: i64 },
     #[error("offset {offset} is beyond the partition's end, {end}")]
     BeyondEnd { offset: i64, end: i64 },
@@ -35,17 +35,17 @@ pub enum Error {
     Full { what: &'static str, limit: usize },
     #[error("the group uses the assignor `{0}`")]
     InconsistentAssignor(&'static str),
-    #[error("the group's members share partitions out by another protocol")]
+    #[error("the group's members use a different assignment protocol")]
     OtherProtocol,
-    #[error("the group is in round {0}")]
+    #[error("the group is in generation {0}")]
     Generation(i32),
     #[error(
-        "the group's log has records that can't be read; `timberline group repair {0}` goes on without them"
+        "the group's log has unreadable records; run `timberline group repair {0}` to continue without them"
     )]
     Damaged(String),
-    #[error("the group's members gather for the next round")]
+    #[error("the group is rebalancing")]
     Rebalancing,
-    #[error("the pattern is refused: {0}")]
+    #[error("invalid subscription pattern: {0}")]
     InvalidPattern(String),
     #[error("{why}")]
     Invalid { field: &'static str, why: String },

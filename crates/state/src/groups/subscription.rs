@@ -27,7 +27,7 @@ impl Subscription {
     pub fn new(topics: Vec<String>, pattern: Option<String>) -> Result<Subscription, Error> {
         let pattern = pattern.filter(|pattern| !pattern.is_empty());
         if topics.is_empty() && pattern.is_none() {
-            let why = "a subscription names topics, or has a pattern";
+            let why = "a subscription must have topics or a pattern";
             return Err(Error::invalid("subscription", why));
         }
         if topics.len() > limits::TOPICS_NAMED_MAX {
@@ -36,7 +36,7 @@ impl Subscription {
         }
         let wrong = |name: &&String| name.is_empty() || name.len() > limits::ID_LEN_MAX;
         if topics.iter().find(wrong).is_some() {
-            let why = format!("a topic's name has 1 to {} bytes", limits::ID_LEN_MAX);
+            let why = format!("a topic name must have 1 to {} bytes", limits::ID_LEN_MAX);
             return Err(Error::invalid("subscription.topics", why));
         }
         if let Some(pattern) = &pattern {

@@ -142,7 +142,7 @@ fn integer(text: &str, low: i64, high: i64) -> Result<i64, String> {
         .map_err(|_| format!("`{text}` is not a whole number"))?;
     if value < low || value > high {
         return Err(format!(
-            "{value} is out of range, allowed are {low} to {high}"
+            "{value} is out of range; it must be from {low} to {high}"
         ));
     }
     Ok(value)
@@ -154,7 +154,7 @@ fn one_of(text: &str, served: &[&str], later: &[&str]) -> Result<(), String> {
     }
     let known = served.join(", ");
     if later.contains(&text) {
-        return Err(format!("`{text}` is not served yet, only {known}"));
+        return Err(format!("`{text}` is not supported yet, only {known}"));
     }
     Err(format!("`{text}` is not one of {known}"))
 }
@@ -172,7 +172,7 @@ fn only_false(text: &str) -> Result<(), String> {
 pub const KEYS: &[Key] = &[
     Key {
         name: "cleanup.policy",
-        documentation: "delete: old segments go by retention. compact: of each key the newest record stays; below feature level 5 all do. Or both.",
+        documentation: "delete: retention removes old segments. compact: the newest record of each key is kept (below feature level 5, all records). The two can be combined.",
         default: |_| "delete".to_owned(),
         check: |text, _| {
             let served = ["delete", COMPACT, "compact,delete", "delete,compact"];
@@ -181,19 +181,19 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "compression.gzip.level",
-        documentation: "Accepted, and changes nothing: batches are stored as they were sent.",
+        documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
         default: |_| (-1).to_string(),
         check: |text, _| integer(text, -1, 9).map(drop),
     },
     Key {
         name: "compression.lz4.level",
-        documentation: "As compression.gzip.level.",
+        documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
         default: |_| 9.to_string(),
         check: |text, _| integer(text, 1, 17).map(drop),
     },
     Key {
         name: "compression.type",
-        documentation: "Accepted, and changes nothing: batches are stored as they were sent.",
+        documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
         default: |_| "producer".to_owned(),
         check: |text, _| {
             let known = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
@@ -202,49 +202,49 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "compression.zstd.level",
-        documentation: "As compression.gzip.level.",
+        documentation: "Accepted for compatibility; has no effect because batches are stored as sent.",
         default: |_| 3.to_string(),
         check: |text, _| integer(text, -131_072, 22).map(drop),
     },
     Key {
         name: "delete.retention.ms",
-        documentation: "How long tombstones and markers of transactions stay after all replicas have compacted up to them, in ms.",
+        documentation: "How long tombstones and transaction markers are kept after all replicas have compacted up to them, in ms.",
         default: |_| TOMBSTONE_MS.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "file.delete.delay.ms",
-        documentation: "As segment.index.bytes.",
+        documentation: "Accepted for compatibility; has no effect.",
         default: |_| 60_000.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "flush.messages",
-        documentation: "Accepted, and changes nothing: every record is synced before it is acknowledged.",
+        documentation: "Accepted for compatibility; has no effect because every record is synced before it is acknowledged.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
         name: "flush.ms",
-        documentation: "As flush.messages.",
+        documentation: "Accepted for compatibility; has no effect because every record is synced before it is acknowledged.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "follower.replication.throttled.replicas",
-        documentation: "Accepted, and changes nothing: cluster.transfer_rate bounds what new replicas are sent.",
+        documentation: "Accepted for compatibility; has no effect. Use cluster.transfer_rate to throttle new replicas.",
         default: |_| String::new(),
         check: |_, _| Ok(()),
     },
     Key {
         name: "index.interval.bytes",
-        documentation: "As segment.index.bytes.",
+        documentation: "Accepted for compatibility; has no effect.",
         default: |_| 4096.to_string(),
         check: |text, _| integer(text, 0, i64::from(i32::MAX)).map(drop),
     },
     Key {
         name: "leader.replication.throttled.replicas",
-        documentation: "As follower.replication.throttled.replicas.",
+        documentation: "Accepted for compatibility; has no effect. Use cluster.transfer_rate to throttle new replicas.",
         default: |_| String::new(),
         check: |_, _| Ok(()),
     },
@@ -262,7 +262,7 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "max.compaction.lag.ms",
-        documentation: "A record of this age, in ms, is compacted however little is dirty; its segment is closed for that.",
+        documentation: "Age in ms at which a record is compacted regardless of the dirty ratio. Its segment is closed if necessary.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
@@ -274,25 +274,25 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "message.timestamp.after.max.ms",
-        documentation: "Only values of more than a hundred years are served, which mean no limit: a record may have any time.",
+        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.before.max.ms",
-        documentation: "As message.timestamp.after.max.ms.",
+        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.difference.max.ms",
-        documentation: "As message.timestamp.after.max.ms.",
+        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.type",
-        documentation: "Whose clock stamps records: CreateTime, the producer's, or LogAppendTime, the broker's.",
+        documentation: "Source of record timestamps: CreateTime (the producer's clock) or LogAppendTime (the broker's clock).",
         default: |_| "CreateTime".to_owned(),
         check: |text, _| one_of(text, &["CreateTime", "LogAppendTime"], &[]),
     },
@@ -307,19 +307,19 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "min.compaction.lag.ms",
-        documentation: "Records are not compacted for so long after they were appended, in ms.",
+        documentation: "Minimum time between appending a record and compacting it, in ms.",
         default: |_| 0.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "min.insync.replicas",
-        documentation: "Accepted up to a majority of the topic's replicas, and changes nothing: a record is acknowledged when a majority has it synced.",
+        documentation: "Values up to a majority of the replicas are accepted but have no effect: a record is acknowledged once a majority has synced it.",
         default: |_| "1".to_owned(),
         check: |text, _| integer(text, 1, i64::from(i8::MAX)).map(drop),
     },
     Key {
         name: "preallocate",
-        documentation: "As segment.index.bytes.",
+        documentation: "Accepted for compatibility; has no effect.",
         default: |_| false.to_string(),
         check: |text, _| boolean(text),
     },
@@ -343,49 +343,49 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "retention.bytes",
-        documentation: "Bytes of a partition that are kept, whole segments at a time; -1: unlimited.",
+        documentation: "Bytes retained per partition, enforced by deleting whole segments. -1 means unlimited.",
         default: |defaults| unlimited(defaults.retention_bytes),
         check: |text, _| integer(text, -1, i64::MAX).map(drop),
     },
     Key {
         name: "retention.ms",
-        documentation: "How long records are kept, in ms: a segment goes when its newest record is older; -1, or more than a hundred years: for ever.",
+        documentation: "How long records are kept, in ms. A segment is deleted when its newest record is older than this. -1 or more than 100 years means unlimited.",
         default: |defaults| unlimited(defaults.retention_ms),
         check: |text, _| integer(text, -1, i64::MAX).map(drop),
     },
     Key {
         name: "segment.bytes",
-        documentation: "A segment file is closed when it would grow beyond this.",
+        documentation: "Maximum segment size in bytes.",
         default: |defaults| defaults.segment_bytes.to_string(),
         check: |text, _| integer(text, 1 << 20, (1 << 31) - 1).map(drop),
     },
     Key {
         name: "segment.index.bytes",
-        documentation: "Accepted, and changes nothing: files are laid out otherwise.",
+        documentation: "Accepted for compatibility; has no effect because the storage format differs from Kafka's.",
         default: |_| 10_485_760.to_string(),
         check: |text, _| integer(text, 4, i64::from(i32::MAX)).map(drop),
     },
     Key {
         name: "segment.jitter.ms",
-        documentation: "As segment.index.bytes.",
+        documentation: "Accepted for compatibility; has no effect.",
         default: |_| 0.to_string(),
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "segment.ms",
-        documentation: "A segment older than this, or than retention.ms, in ms, is closed even if it is not full.",
+        documentation: "Age in ms at which a segment is closed even if it is not full. A lower retention.ms takes precedence.",
         default: |defaults| defaults.segment_ms.to_string(),
         check: |text, _| integer(text, 1, i64::MAX).map(drop),
     },
     Key {
         name: "segment.reuse",
-        documentation: "Whether deleted segments become new ones, which is faster. Then deleted records stay on the disk, unreadable, until they are overwritten or the new segment is closed.",
+        documentation: "Whether files of deleted segments are reused for new ones, which is faster. Deleted records then remain on disk, unreadable, until they are overwritten or the new segment is closed.",
         default: |_| true.to_string(),
         check: |text, _| one_of(text, &["true", "false"], &[]),
     },
     Key {
         name: "unclean.leader.election.enable",
-        documentation: "Only false is served: who lacks acknowledged records is never elected.",
+        documentation: "Only false is supported: a replica that lacks acknowledged records is never elected.",
         default: |_| false.to_string(),
         check: |text, _| only_false(text),
     },
@@ -417,7 +417,7 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
     if NOT_SERVED.contains(&name) {
         return Err(refuse(
             name,
-            format!("configuration key `{name_shown}` is not served yet"),
+            format!("configuration key `{name_shown}` is not supported yet"),
         ));
     }
     let message = match nearest(name, KEYS.iter().map(|key| key.name)) {
@@ -440,7 +440,7 @@ pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), Api
     Err(refuse(
         name,
         format!(
-            "{name}: records are acknowledged when a majority has them, which is {majority} of {replicas}; {wanted} is more"
+            "{name}: records are acknowledged when a majority has them, which is {majority} of {replicas}; {wanted} cannot be guaranteed"
         ),
     ))
 }
@@ -542,7 +542,7 @@ mod tests {
             ("retention.ms", "soon", "whole number"),
             ("retention.ms", huge.as_str(), "longer"),
             ("retension.ms", "1", "`retention.ms`"),
-            ("remote.storage.enable", "true", "not served yet"),
+            ("remote.storage.enable", "true", "not supported yet"),
             ("cleanup.policy", "squeeze", "not one of"),
             ("compression.type", "rar", "not one of"),
             ("min.insync.replicas", "0", "range"),

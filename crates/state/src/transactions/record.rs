@@ -60,7 +60,7 @@ pub(super) fn apply(
     all: &mut BTreeMap<Arc<str>, TransactionalId>,
     bytes: &[u8],
 ) -> Result<(), &'static str> {
-    let record = pb::TransactionRecord::decode(bytes).map_err(|_| "bytes that are no record")?;
+    let record = pb::TransactionRecord::decode(bytes).map_err(|_| "undecodable record")?;
     let name = record.transactional_id;
     match record.change {
         // An image of nothing.
@@ -74,22 +74,26 @@ pub(super) fn apply(
             let parts = parts_of(&parts)?;
             let one = all.get_mut(&*name);
             let one = one.filter(|one| one.phase == Phase::Open);
-            one.ok_or("parts of a transaction that is not open")?
+            one.ok_or("participants added to a transaction that is not open")?
                 .parts
                 .extend(parts);
         }
         Some(Change::Forgotten(_)) => {
-            all.remove(&*name).ok_or("an id that is not known ends")?;
+            all.remove(&*name)
+                .ok_or("expiry of an unknown transactional ID")?;
         }
     }
     Ok(())
 }
 
 fn one_of(state: pb::TransactionState) -> Result<TransactionalId, &'static str> {
-    let producer = state.producer.as_ref().ok_or("an id without a producer")?;
+    let producer = state
+        .producer
+        .as_ref()
+        .ok_or("a transactional ID without a producer")?;
     let producer = identity_of(producer)?;
     let optional = |told: &Option<pb::ProducerIdentity>| told.as_ref().map(identity_of).transpose();
-    let timeout_ms = u32::try_from(state.timeout_ms).map_err(|_| "a time-out that is none")?;
+    let timeout_ms = u32::try_from(state.timeout_ms).map_err(|_| "invalid transaction timeout")?;
     let phase = match pb::TransactionPhase::try_from(state.phase) {
         Ok(pb::TransactionPhase::Idle) => Phase::Idle,
         Ok(pb::TransactionPhase::Open) => Phase::Open,
@@ -127,7 +131,7 @@ pub fn identity_to(identity: Identity) -> pb::ProducerIdentity {
 pub fn identity_of(told: &pb::ProducerIdentity) -> Result<Identity, &'static str> {
     let epoch = i16::try_from(told.epoch).ok();
     let epoch = epoch.filter(|epoch| *epoch >= 0 && told.id >= 0);
-    let epoch = epoch.ok_or("a producer that is none")?;
+    let epoch = epoch.ok_or("invalid producer ID or epoch")?;
     Ok(Identity { id: told.id, epoch })
 }
 
@@ -154,7 +158,7 @@ pub fn parts_of(told: &pb::TransactionParts) -> Result<Vec<Part>, &'static str> 
         true => Ok(Part::Offsets(part.partition)),
         false => Uuid::from_slice(&part.topic_id)
             .map(|topic| Part::Records(topic, part.partition))
-            .map_err(|_| "a topic id has 16 bytes"),
+            .map_err(|_| "a topic ID must have 16 bytes"),
     };
     told.parts.iter().map(part).collect()
 }

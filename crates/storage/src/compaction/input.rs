@@ -85,7 +85,7 @@ impl Input {
         if self.is_at_end() && self.before.is_some_and(|(_, _, chain)| chain != last_chain) {
             segment.add_damage(
                 self.file
-                    .as_damage("it does not end with the frame that the table names"),
+                    .as_damage("the last frame does not match the checkpoint table"),
             );
             return Err(self.damaged(log));
         }

@@ -53,7 +53,7 @@ impl Log {
             .lag_ms_max
             .map(|lag_ms| self.roll_within(ages, lag_ms))
         {
-            tracing::debug!(%error, "the active file was not closed for compaction");
+            tracing::debug!(%error, "could not roll the active segment for compaction");
         }
         let own = self.compaction_report();
         let (state, last) = (own.state, own.state.decision);

@@ -59,8 +59,9 @@ impl Log {
             .iter()
             .filter(|file| file.segment.kept.is_some())
         {
-            file.segment
-                .add_damage(file.as_damage("most replicas have other records after compaction"));
+            file.segment.add_damage(
+                file.as_damage("most replicas have different records after compaction"),
+            );
         }
     }
 

@@ -68,7 +68,7 @@ impl Decision {
 
     fn read(reader: &mut Reader<'_>) -> Result<Decision, Malformed> {
         if reader.u32()? != RULE {
-            return Err(Malformed("an unknown rule of compaction"));
+            return Err(Malformed("unknown compaction rule"));
         }
         let goal = read_goal(reader)?;
         let mut next = || {

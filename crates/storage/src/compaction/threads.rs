@@ -161,7 +161,7 @@ pub(crate) fn run(store: &Store) {
                 Some(Ok(true)) => has_worked = true,
                 Some(Ok(false)) => return,
                 Some(Err(error)) => {
-                    tracing::warn!(%replica, %error, "compaction failed, and is tried again");
+                    tracing::warn!(%replica, %error, "compaction failed and will be retried");
                     all.failures.fetch_add(1, Ordering::Relaxed);
                     all.schedule.lock().failed.insert(replica, Instant::now());
                 }

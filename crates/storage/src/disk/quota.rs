@@ -19,7 +19,7 @@ impl Quota {
             return error;
         }
         if !self.was_met_lately() {
-            tracing::warn!(%error, "a quota is used up: the disk counts as full");
+            tracing::warn!(%error, "disk quota exceeded; treating the disk as full");
         }
         *self.0.lock() = Some(Instant::now());
         io::Error::new(ErrorKind::StorageFull, error)

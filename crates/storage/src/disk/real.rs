@@ -233,7 +233,7 @@ impl RealFile {
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         if !self.direct_refused.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the file system has no direct reads (O_DIRECT; ext4 with data=journal has none), /proc is not mounted, or statx is not allowed: after a failed sync, recovery cannot tell what the device holds"
+                "direct reads are unavailable: the file system does not support O_DIRECT (for example, ext4 with data=journal), /proc is not mounted, or statx is not allowed; after a failed sync, recovery cannot determine which data is on the device"
             );
         }
         // Advice only: mapped and dirty pages stay.
@@ -341,7 +341,7 @@ impl DiskFile for RealFile {
                 self.set_len(before)?;
             }
             if error.kind() == ErrorKind::Unsupported {
-                let why = "the file system has no fallocate; use one such as ext4 or xfs";
+                let why = "the file system does not support fallocate; use a file system such as ext4 or xfs";
                 return Err(io::Error::new(ErrorKind::Unsupported, why));
             }
             return Err(error);

@@ -206,7 +206,7 @@ impl Ring {
                 return Ok(scan);
             };
             let what = format!(
-                "cycle {} is damaged, cycle {} proves that it was synced",
+                "group commit {} is damaged, but group commit {} proves that it was synced",
                 scan.seq + 1,
                 later.seq
             );

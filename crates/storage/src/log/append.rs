@@ -119,7 +119,8 @@ impl Log {
             EntryKind::Data | EntryKind::LogStart | EntryKind::Decision
         ) {
             return Err(Error::Refused(
-                "data, log start and decisions have calls of their own".into(),
+                "data, log start and decision entries require their dedicated append methods"
+                    .into(),
             ));
         }
         self.append_plain(term, kind, payload, now_ms)
@@ -152,7 +153,9 @@ impl Log {
     ) -> Result<Appended> {
         let payload = decision.encode();
         if decision.goal.seen > self.high_watermark() || Decision::decode(&payload).is_none() {
-            return Err(Error::Refused(format!("{decision:?} does not fit the log")));
+            return Err(Error::Refused(format!(
+                "{decision:?} is not valid for this log"
+            )));
         }
         self.append_plain(term, EntryKind::Decision, payload, now_ms)
     }
@@ -202,7 +205,11 @@ impl Log {
     ) -> Result<()> {
         let limit = match kind {
             EntryKind::Config => CONFIG_LEN_MAX,
-            EntryKind::Kept => return Err(Error::Refused("a compacted batch is no entry".into())),
+            EntryKind::Kept => {
+                return Err(Error::Refused(
+                    "a compacted batch cannot be appended as an entry".into(),
+                ));
+            }
             _ => PAYLOAD_LEN_MAX,
         };
         if payload_len > limit {
@@ -214,7 +221,7 @@ impl Log {
         self.check_writable(state)?;
         if term < state.tail.term {
             return Err(Error::Refused(format!(
-                "term {term} is behind the last entry's {}",
+                "term {term} is lower than the last entry's term {}",
                 state.tail.term
             )));
         }

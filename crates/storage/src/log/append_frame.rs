@@ -70,7 +70,7 @@ fn check_next(state: &LogState, header: &FrameHeader) -> Result<()> {
     let tail = &state.tail;
     if header.index != tail.index + 1 {
         return Err(Error::Refused(format!(
-            "entry {} is not the next behind {}",
+            "entry {} does not directly follow entry {}",
             header.index, tail.index
         )));
     }

@@ -41,7 +41,7 @@ impl Log {
     pub fn install(self: &Arc<Self>, install: Install) -> Result<()> {
         self.shared.check_poison()?;
         if !Arc::ptr_eq(install.log(), self) {
-            return Err(Error::Refused("the snapshot is another log's".into()));
+            return Err(Error::Refused("the snapshot belongs to another log".into()));
         }
         let mut state = self.state.lock();
         if state.removed {

@@ -213,7 +213,7 @@ impl Log {
                     from: before.next_offset,
                     to: end.next_offset,
                     what: format!(
-                        "{} at {pos} has no place for what is missing",
+                        "{} at {pos} has no room for the missing entries",
                         segment.name()
                     ),
                 });
@@ -257,11 +257,11 @@ impl Log {
     ) -> Result<bool> {
         self.shared.check_poison()?;
         let Some((segment, _)) = self.extent(gap.file) else {
-            return Err(Error::Refused("the file is gone".into()));
+            return Err(Error::Refused("the segment no longer exists".into()));
         };
         if segment.kept.is_some() {
             return Err(Error::Refused(
-                "a compacted file is repaired as a whole".into(),
+                "a compacted segment must be repaired as a whole".into(),
             ));
         }
         let (mut end, mut before) = (gap.pos.0, gap.before);
@@ -291,7 +291,7 @@ impl Log {
             }
         } else if before.index > committed.max(self.commit_index()) {
             return Err(Error::Refused(
-                "what is not committed is mended as a whole".into(),
+                "uncommitted entries must be repaired in one step".into(),
             ));
         }
         let file = self.file_to_mend(&segment)?;
@@ -299,7 +299,7 @@ impl Log {
         for (header, payload) in frames {
             let padding = header.frame_len() as usize - FRAME_HEADER_LEN - payload.len();
             let bufs: [&[u8]; 3] = [&header.encode(), payload, &[0; 8][..padding]];
-            let io = Error::io(format!("mending {}", segment.name()));
+            let io = Error::io(format!("repairing {}", segment.name()));
             file.write_at(pos, &bufs)
                 .map_err(|error| full_or(error, header.frame_len(), io))?;
             pos += header.frame_len();
@@ -339,7 +339,7 @@ impl Log {
         if !segment.is_missing() {
             return Ok(segment.handle(&self.shared)?.file.clone());
         }
-        let io = || Error::io(format!("making {} again", segment.name()));
+        let io = || Error::io(format!("recreating {}", segment.name()));
         if let Some(dir) = segment.path.parent() {
             self.shared.create_topic_dir(dir)?;
             self.shared.dirs.changed(dir);
@@ -364,7 +364,7 @@ impl Log {
     /// Header and footer of a file whose frames are whole. Nothing acknowledged depends on either.
     fn restore_ends(self: &Arc<Self>, segment: &Arc<Segment>, last: &LogPosition) -> Result<()> {
         let disk = &self.shared.disk;
-        let io = || Error::io(format!("mending {}", segment.name()));
+        let io = || Error::io(format!("repairing {}", segment.name()));
         let file = disk.open(&segment.path, OpenMode::Existing).map_err(io())?;
         let mut head = [0; FIRST_FRAME as usize];
         let read = file.read_at(0, &mut head).map_err(io())?;

@@ -181,7 +181,7 @@ impl Store {
         let footer = shared
             .disk
             .open(&segment.path, crate::disk::OpenMode::Existing)
-            .map_err(Error::io("reading an age"))
+            .map_err(Error::io("reading a segment's newest timestamp"))
             .and_then(|file| Footer::read(&*file, &segment.name()));
         match footer {
             Ok(Some(footer)) if footer.first == segment.first => {
@@ -189,7 +189,7 @@ impl Store {
             }
             // It ages from its last append.
             other => {
-                tracing::debug!(file = %segment.name(), ?other, "no footer tells how old the records are")
+                tracing::debug!(file = %segment.name(), ?other, "no valid footer to determine the segment's age")
             }
         }
     }

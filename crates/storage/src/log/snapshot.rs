@@ -197,7 +197,7 @@ impl Log {
         self.check_writable(&state)?;
         if index > state.tail.index {
             return Err(Error::Refused(format!(
-                "entry {index} is behind the last, {}",
+                "entry {index} is past the last entry, {}",
                 state.tail.index
             )));
         }
@@ -368,7 +368,9 @@ impl Snapshot {
     pub fn read(&self, segment: usize, pos: u64, len: usize) -> Result<Vec<u8>> {
         let (file, manifest) = self.part(segment)?;
         if pos < FIRST_FRAME || pos > manifest.end() {
-            return Err(Error::Refused(format!("position {pos} is outside")));
+            return Err(Error::Refused(format!(
+                "position {pos} is outside the segment"
+            )));
         }
         let left = (manifest.end() - pos).min(SNAPSHOT_READ_MAX as u64) as usize;
         let len = len.min(left);

@@ -62,14 +62,14 @@ impl Producers {
             producers.last_abort = Some(reader.i64()?).filter(|offset| *offset >= 0);
         }
         if (count as usize).saturating_mul(16) > reader.rest().len() {
-            return Err(Malformed("counts more producers than there are bytes"));
+            return Err(Malformed("producer count exceeds the remaining bytes"));
         }
         for _ in 0..count {
             let id = reader.i64()?;
             let epoch = reader.u32()?;
             let count = reader.count(32)?;
             if count > BATCHES_REMEMBERED {
-                return Err(Malformed("remembers too many batches"));
+                return Err(Malformed("too many batches for one producer"));
             }
             let mut marks = Vec::with_capacity(count);
             for _ in 0..count {

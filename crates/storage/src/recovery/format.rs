@@ -67,7 +67,7 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
 
 fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Uuid> {
     let mut reader = Reader::new(bytes);
-    let bad = |_| Error::corrupt(name, "not an identity of this program");
+    let bad = |_| Error::corrupt(name, "not a Timberline identity file");
     let magic = reader.raw(8).map_err(bad)?;
     let version = reader.u32().map_err(bad)?;
     let crc = reader.u32().map_err(bad)?;
@@ -103,13 +103,13 @@ fn holds_data(shared: &Shared) -> bool {
 
 fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
     report.created = true;
-    let io = |what: &str| Error::io(format!("making {}: {what}", shared.dir.display()));
+    let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let journal_bytes = journal_bytes(shared);
     let directory = shared.options.directory_id.unwrap_or_else(Uuid::new_v4);
     shared
         .disk
         .create_dir(&shared.logs_dir())
-        .map_err(io("the directory of logs"))?;
+        .map_err(io("the logs directory"))?;
     let journal = open_file(shared, &shared.dir.join(JOURNAL), OpenMode::CreateOrOpen)?;
     reserve_journal(shared, &*journal, journal_bytes)?;
     let table = Table {
@@ -140,7 +140,7 @@ pub(super) fn journal_bytes(shared: &Shared) -> u64 {
 
 /// Gives a journal its length.
 pub(super) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u64) -> Result<()> {
-    let io = || Error::io(format!("making the journal of {}", shared.dir.display()));
+    let io = || Error::io(format!("creating the journal of {}", shared.dir.display()));
     journal
         .reserve(0, bytes)
         .map_err(|e| full_or(e, bytes, io()))?;
@@ -149,7 +149,7 @@ pub(super) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u6
 
 /// Writes whose the directory is, behind everything else in it.
 pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
-    let io = |what: &str| Error::io(format!("making {}: {what}", shared.dir.display()));
+    let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let mut bytes = Vec::with_capacity(IDENTITY_LEN);
     bytes.raw(MAGIC);
     bytes.u32(VERSION);

@@ -180,7 +180,10 @@ impl<'a> Replay<'a> {
             None => {
                 // Whatever the log was is not the log any more.
                 story.row.broken = true;
-                let what = format!("{}: the row of an install is not whole", path.display());
+                let what = format!(
+                    "{}: the checkpoint row of an installed snapshot is missing or damaged",
+                    path.display()
+                );
                 self.damage.push(what);
             }
         }
@@ -561,19 +564,19 @@ fn open_file(links: &[Link], segments: &[Arc<Segment>]) -> Option<FileId> {
 
 /// Why a log is broken that is whole as far as it goes.
 fn end_lost() -> String {
-    "the journal or the checkpoint tables are lost: its last entries may be missing, which only another replica can tell"
+    "the journal or the checkpoint tables are lost: the log's last entries may be missing, which only another replica can confirm"
         .into()
 }
 
 /// Why a log is broken whose damage an earlier start met.
 fn broken_before() -> String {
-    "at an earlier start damage hid the last entry; it can't be proven without another replica"
+    "an earlier startup found the end of the log damaged; the last entry cannot be verified without another replica"
         .into()
 }
 
 /// Why a log is unproven whose damage an earlier start met.
 fn unproven_before() -> String {
-    "at an earlier start damage took terms or config entries; another replica must tell of them"
+    "an earlier startup found terms or config entries damaged; they must be restored from another replica"
         .into()
 }
 

@@ -282,7 +282,7 @@ impl Walker<'_> {
             self.jump(next.first);
         } else {
             self.broken = Some(format!(
-                "{what}; the last entry can't be proven without another replica"
+                "{what}; the last entry cannot be verified without another replica"
             ));
             return Ok(false);
         }
@@ -331,7 +331,7 @@ impl Walker<'_> {
                 self.terms = TermRuns::at(index, term);
             }
         }
-        let lost = || format!("entries behind {} up to {index} can't be read", from.index);
+        let lost = || format!("entries after {} up to {index} cannot be read", from.index);
         self.unproven.get_or_insert_with(lost);
     }
 

@@ -45,7 +45,8 @@ pub(crate) fn newest_files(folder: &Folder) -> Result<Option<(u64, FileId)>> {
 impl Manifest {
     pub(crate) fn load(folder: &Folder, id: FileId) -> Result<Manifest> {
         let bytes = folder.io.wait(folder.clone().get(id.manifest()))??;
-        serde_json::from_slice(&bytes).map_err(|_| folder.damaged(&id.manifest(), "can't be read"))
+        serde_json::from_slice(&bytes)
+            .map_err(|_| folder.damaged(&id.manifest(), "cannot be parsed"))
     }
 }
 
@@ -150,7 +151,7 @@ impl Chain {
         let replaces = merge.replaces.clone();
         let (replaces, run) = match merge.join() {
             Err(error @ Error::SnapshotDamaged { .. }) => {
-                tracing::warn!(%error, "the whole state is uploaded again from the local store");
+                tracing::warn!(%error, "uploading the full state from the local store");
                 let id = self.next_id();
                 let newest = self.runs.last().map_or(id, |run| run.newest);
                 let all = run::write(&self.folder, id, newest, |put| {
@@ -182,7 +183,7 @@ impl Chain {
             match self.collect() {
                 Ok(()) => self.has_garbage = false,
                 Err(error) => {
-                    tracing::warn!(%error, "old snapshots are deleted at the next checkpoint")
+                    tracing::warn!(%error, "could not delete old snapshots; retrying at the next checkpoint")
                 }
             }
         }

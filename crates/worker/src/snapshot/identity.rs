@@ -34,7 +34,7 @@ impl Identity {
                     let found =
                         serde_json::from_slice(&bytes).map_err(|_| Error::SnapshotDamaged {
                             path: path.to_string(),
-                            problem: "can't be read",
+                            problem: "cannot be parsed",
                         })?;
                     if *self == found {
                         return Ok(());
@@ -65,13 +65,12 @@ impl Identity {
             format!("they belong to the job {job:?}. Give each job its own location")
         } else if *topic_id != self.topic_id {
             format!(
-                "they are of the topic {topic} with id {topic_id}, not of {} with id {}. Choose an empty location",
+                "they hold the state of the topic {topic} with ID {topic_id}, not of {} with ID {}. Choose an empty location",
                 self.topic, self.topic_id
             )
         } else if !accepts_partitions {
             format!(
-                "they are of {partitions} partitions, and with {} some keys are in other partitions than their state. \
-                 Set `accept_added_partitions` if the job can bear that",
+                "they hold the state of {partitions} partitions, and with {} some keys no longer map to the partition that has their state. Set `accept_added_partitions` if the job can tolerate that",
                 self.partitions
             )
         } else {

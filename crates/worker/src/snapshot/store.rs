@@ -109,7 +109,7 @@ pub(super) async fn request<T>(
         Ok(Ok(answer)) => Ok(Some(answer)),
         Ok(Err(object_store::Error::NotFound { .. })) => Ok(None),
         Ok(Err(error)) => Err(failed(path, error)),
-        Err(_) => Err(failed(path, format!("no answer within {timeout:?}"))),
+        Err(_) => Err(failed(path, format!("no response within {timeout:?}"))),
     }
 }
 

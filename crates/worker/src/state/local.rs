@@ -71,7 +71,7 @@ impl Local {
         if is_in_use || !path.is_file() {
             return Err(failed(path, cause));
         }
-        tracing::warn!(path = %path.display(), %cause, "the local store is built again");
+        tracing::warn!(path = %path.display(), %cause, "rebuilding the local store");
         Local::replace(path)
     }
 

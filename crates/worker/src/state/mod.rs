@@ -62,7 +62,7 @@ impl Store {
             slot = self.local.get(&self.key, keep)?;
         }
         let decode = |value: &[u8]| {
-            let (version, bytes) = value.split_first().ok_or("it is empty")?;
+            let (version, bytes) = value.split_first().ok_or("the stored value is empty")?;
             S::decode(*version, bytes)
         };
         let state = slot.and_then(|slot| self.cache.value(slot)).map(decode);
@@ -95,7 +95,7 @@ impl Store {
             true => Ok(()),
             false => Err(unusable(
                 key,
-                "one event takes the cache beyond 3 GiB".into(),
+                "a single event grows the cache beyond 3 GiB".into(),
             )),
         }
     }

@@ -102,7 +102,7 @@ fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
     let patient = world.options.clone();
     for (fault, said) in [
         (&world.faults.is_full, "no space left"),
-        (&world.faults.hangs, "no answer within"),
+        (&world.faults.hangs, "no response within"),
     ] {
         let mut task = loop {
             world.options.store_timeout = Duration::from_millis(200);

@@ -64,11 +64,11 @@ impl EndToEndLoad {
         }
         if self.size < SIZE_MIN {
             return wrong(
-                "the size must be at least 24 bytes: each value carries its number and due time",
+                "the size must be at least 24 bytes: each value must hold a sequence number and its scheduled send time",
             );
         }
         if !self.rate.is_finite() || self.rate <= 0.0 {
-            return wrong("the rate must be more than 0 records a second");
+            return wrong("the rate must be more than 0 records per second");
         }
         Ok(())
     }

@@ -72,7 +72,7 @@ impl ProduceLoad {
             .is_some_and(|rate| !rate.is_finite() || rate <= 0.0)
         {
             return Err(Error::Invalid(
-                "the rate must be more than 0 records a second".to_owned(),
+                "the rate must be more than 0 records per second".to_owned(),
             ));
         }
         Ok(())

@@ -290,15 +290,17 @@ fn check(options: &LastResortOptions) -> Result<()> {
         LastResortOf::Cluster => REPLICAS,
     };
     if brokers < needed {
-        return invalid(format!("it takes at least {needed} brokers, not {brokers}"));
+        return invalid(format!(
+            "the drill requires at least {needed} brokers, not {brokers}"
+        ));
     }
     if options.partitions < 1 || options.size < SIZE_MIN {
         return invalid(format!(
-            "it takes at least one partition, and values of at least {SIZE_MIN} bytes"
+            "the drill requires at least one partition and values of at least {SIZE_MIN} bytes"
         ));
     }
     if !options.rate.is_finite() || options.rate < 0.0 {
-        return invalid("the rate must be a number of records a second".to_owned());
+        return invalid("the rate must be a number of records per second".to_owned());
     }
     Ok(())
 }
@@ -528,7 +530,7 @@ impl Stage {
     /// A dead broker comes back with the directory that it had. Returns which, and whether it was refused.
     async fn bring_back(&mut self, struck: &Struck) -> Result<(i32, bool)> {
         let Some(&broker) = struck.victims.first() else {
-            return Err(Error::Invalid("nobody was struck".to_owned()));
+            return Err(Error::Invalid("no broker was killed".to_owned()));
         };
         self.cluster.restart(broker)?;
         let since = Instant::now();

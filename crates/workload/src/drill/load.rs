@@ -79,7 +79,7 @@ impl Fate {
             Fate::Program(told) => match told.await {
                 Ok(fate) => fate.map_err(Error::ClientProgram),
                 Err(_) => Err(Error::ClientProgram(
-                    "it ended and did not tell the fate of a record".to_owned(),
+                    "the client exited without reporting a record's outcome".to_owned(),
                 )),
             },
         }
@@ -206,7 +206,7 @@ async fn send(
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "a drill keeps books of {RECORDS_MAX} records a partition; repeat it fewer times, or with a lower rate"
+        "a drill tracks at most {RECORDS_MAX} records per partition; use fewer repetitions or a lower rate"
     )))
 }
 

@@ -407,28 +407,28 @@ async fn finish_tail(client: &Client, tail: Tail, books: &mut [Books]) -> Result
 fn check(options: &DrillOptions) -> Result<f64> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.times == 0 || options.partitions < 1 {
-        return invalid("a drill has at least one repetition and one partition".to_owned());
+        return invalid("a drill requires at least one repetition and one partition".to_owned());
     }
     if !options.rate.is_finite() || options.rate < 0.0 {
-        return invalid("the rate must be a number of records a second".to_owned());
+        return invalid("the rate must be a number of records per second".to_owned());
     }
     if options.size < SIZE_MIN {
-        return invalid(format!("a value has at least {SIZE_MIN} bytes"));
+        return invalid(format!("a value must have at least {SIZE_MIN} bytes"));
     }
     if options.kind == DrillKind::DiskLoss && options.cluster.brokers < REPLICAS {
         return invalid(format!(
-            "a lost disk is made good by others: it takes at least {REPLICAS} brokers"
+            "recovering a lost disk requires at least {REPLICAS} brokers"
         ));
     }
     if options.kind == DrillKind::Resize && options.cluster.brokers < REPLICAS {
         return invalid(format!(
-            "a cluster that shrinks again has at least {REPLICAS} brokers"
+            "growing and shrinking a cluster requires at least {REPLICAS} brokers"
         ));
     }
     let racks = &options.cluster.racks;
     if options.kind == DrillKind::RackLoss && racks.len() < 3 {
         return invalid(format!(
-            "a rack can be lost where there are three, not {}: name them with --racks a,b,c",
+            "the rack-loss drill requires at least three racks, not {}: specify them with --racks a,b,c",
             racks.len()
         ));
     }
@@ -561,7 +561,7 @@ impl Stage<'_> {
 
     fn victims(&self, round: u64, topic: &TopicInfo, controller: Option<i32>) -> Result<Vec<i32>> {
         let in_turn = |count: usize| ((round - 1) % count.max(1) as u64) as usize;
-        let nobody = || Error::Invalid("nobody leads anything".to_owned());
+        let nobody = || Error::Invalid("no partition has a leader".to_owned());
         match self.kind {
             DrillKind::LeaderKill | DrillKind::BrokerLoss => {
                 let chosen = match controller {
@@ -610,7 +610,7 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
         if since.elapsed() > SILENCE_PATIENCE {
             if let Some(late) = load.gaps.late_since(since) {
                 return Err(Error::Invalid(format!(
-                    "records are acknowledged {} s late, and ever later: the client can't keep up with this rate",
+                    "records are acknowledged {} s late and the delay is growing: the client cannot keep up with this rate",
                     late.as_secs()
                 )));
             }

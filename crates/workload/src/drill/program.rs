@@ -94,7 +94,9 @@ impl ClientProgram {
             .map_err(Error::io("starting the client program"))?;
         let group = child.id().and_then(|id| Pid::from_raw(id as i32));
         let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err(Error::ClientProgram("it has no input or output".to_owned()));
+            return Err(Error::ClientProgram(
+                "standard input or output is unavailable".to_owned(),
+            ));
         };
         let open = Arc::new(OpenFates(Mutex::new(Some(HashMap::new()))));
         tokio::spawn(listen(output, Arc::clone(&open)));
@@ -139,7 +141,7 @@ impl ClientProgram {
             Ok(Ok(status)) => Err(ended(status)),
             Ok(Err(error)) => Err(Error::io("the client program")(error)),
             Err(_) => Err(Error::ClientProgram(format!(
-                "it did not end within {END_PATIENCE:?} of its input's end"
+                "it did not exit within {END_PATIENCE:?} after its input was closed"
             ))),
         }
     }

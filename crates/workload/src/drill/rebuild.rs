@@ -218,9 +218,10 @@ async fn run_unboxed(
         end: filled.end,
         wrong: 0,
     };
-    let books = loaded.books.first_mut().ok_or(Error::Invalid(
-        "there are no books of the partition".to_owned(),
-    ))?;
+    let books = loaded
+        .books
+        .first_mut()
+        .ok_or(Error::Invalid("the partition has no ledger".to_owned()))?;
     read_all(&stage.client, TOPIC, 1, |_, offset, value| {
         if offset < old.end {
             old.read(value, offset);
@@ -253,19 +254,19 @@ impl RebuildReport {
 fn check(options: &RebuildOptions) -> Result<Plan> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.record_size < SIZE_MIN {
-        return invalid(format!("a value has at least {SIZE_MIN} bytes"));
+        return invalid(format!("a value must have at least {SIZE_MIN} bytes"));
     }
     if options.cluster.brokers < REPLICAS {
-        return invalid(format!("it takes at least {REPLICAS} brokers"));
+        return invalid(format!("the drill requires at least {REPLICAS} brokers"));
     }
     let record = options.record_size as u64;
     if !options.rate.is_finite() || options.rate < record as f64 {
-        return invalid("the rate must be at least a record a second".to_owned());
+        return invalid("the rate must be at least one record per second".to_owned());
     }
     let records = options.trimmed / record + options.size / record;
     if options.size < record || records > RECORDS_MAX {
         return invalid(format!(
-            "a log of 1 to {RECORDS_MAX} records can be rebuilt, not {records}"
+            "the log must contain 1 to {RECORDS_MAX} records, not {records}"
         ));
     }
     Ok(Plan {
@@ -359,7 +360,7 @@ impl Stage {
         wait_whole(&mut self.cluster, &self.observer, REPLICAS, START_PATIENCE).await?;
         let described = self.client.admin().describe_topic(TOPIC).await?;
         let Some(state) = described.partitions.first() else {
-            return Err(Error::Invalid("nobody leads the partition".to_owned()));
+            return Err(Error::Invalid("the partition has no leader".to_owned()));
         };
         let filled = Filled {
             log_start: state.log_start_offset,
@@ -450,7 +451,7 @@ impl Stage {
             let other = info.replicas.iter().rev().find(|id| **id != leader)?;
             Some((leader, *other))
         });
-        found.ok_or_else(|| Error::Invalid("nobody leads the partition".to_owned()))
+        found.ok_or_else(|| Error::Invalid("the partition has no leader".to_owned()))
     }
 
     async fn make_leader(&mut self, broker: i32) -> Result<()> {

@@ -140,7 +140,7 @@ impl Stage<'_> {
             }
             if begun.elapsed() > GONE_PATIENCE {
                 return Err(Error::Invalid(format!(
-                    "broker {id} is decommissioned and still has a part in {TOPIC}"
+                    "broker {id} is decommissioned but is still assigned to {TOPIC}"
                 )));
             }
             tokio::time::sleep(LOOK_EVERY).await;

@@ -125,7 +125,7 @@ async fn run_unboxed(
 ) -> Result<SlowLinkReport> {
     let replicas = REPLICAS.min(options.cluster.brokers);
     if replicas < 2 || options.size == 0 || options.bytes < options.size as u64 {
-        let why = "it takes 2 brokers and more, and a record";
+        let why = "the drill requires at least 2 brokers and one record";
         return Err(Error::Invalid(why.to_owned()));
     }
     let mut specs = options.cluster.plan()?;

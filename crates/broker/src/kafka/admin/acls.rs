@@ -23,7 +23,7 @@ fn check_on(client: &Client) -> Result<(), (i16, Option<String>)> {
     match client.session.config().access.mode {
         AccessMode::Off => Err((
             Code::SecurityDisabled.number(),
-            Some("rules are not looked at here: access.mode is off".to_owned()),
+            Some("ACLs are disabled: access.mode is off".to_owned()),
         )),
         _ => Ok(()),
     }
@@ -147,12 +147,15 @@ fn small(number: i32) -> i8 {
 fn read(one: create_acls::AclCreation) -> Result<Acl, ApiError> {
     let invalid = |field: &str, why: &str| Err(ApiError::invalid(field, why));
     let Some(user) = one.principal.strip_prefix(USER) else {
-        return invalid("principal", "a principal is `User:` and a name");
+        return invalid(
+            "principal",
+            "a principal must be `User:` followed by a name",
+        );
     };
     let deny = match one.permission_type {
         ALLOW => false,
         DENY => true,
-        _ => return invalid("permission", "a rule allows or denies"),
+        _ => return invalid("permission", "the permission type must be ALLOW or DENY"),
     };
     Ok(Acl {
         resource: one.resource_type.into(),

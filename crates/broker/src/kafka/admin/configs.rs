@@ -136,7 +136,7 @@ pub(in crate::kafka) async fn describe(
 fn not_here() -> ApiError {
     ApiError::new(
         Reason::NotSupported,
-        "only topics and brokers have configurations here",
+        "only topic and broker configurations are supported",
     )
 }
 
@@ -209,7 +209,7 @@ fn own(
     if !broker.is_empty() && broker.parse() != Ok(me) {
         return Err(ApiError::invalid(
             "resource_name",
-            format!("this is broker {me}: each is asked for its own configuration"),
+            format!("this is broker {me}: a broker describes only its own configuration"),
         ));
     }
     let keys = match shown.documentation {
@@ -364,9 +364,9 @@ async fn change(
     if kind != TOPIC {
         let why = match kind {
             BROKER => {
-                "a broker reads its configuration when it starts; only topics are changed here"
+                "a broker reads its configuration at startup; only topic configurations can be changed"
             }
-            _ => "only topics have a configuration that is changed here",
+            _ => "only topic configurations can be changed",
         };
         return error::both(&ApiError::new(Reason::InvalidArgument, why));
     }
@@ -441,7 +441,7 @@ pub(in crate::kafka) async fn alter_some(
         let mut seen = BTreeSet::new();
         for one in resource.configs {
             if !seen.insert(one.name.clone()) {
-                let why = format!("`{}` is named twice", one.name);
+                let why = format!("`{}` is specified more than once", one.name);
                 refused = Some((Code::InvalidRequest.number(), Some(why)));
                 break;
             }
@@ -454,7 +454,7 @@ pub(in crate::kafka) async fn alter_some(
                     key: one.name,
                     value: None,
                 }),
-                SET => refused = Some(invalid(format!("`{}` is set to nothing", one.name))),
+                SET => refused = Some(invalid(format!("`{}` cannot be set to null", one.name))),
                 APPEND | SUBTRACT if kind(&one.name) == LIST => {
                     match entries(client, place.1).await {
                         Ok(known) => {
@@ -469,7 +469,7 @@ pub(in crate::kafka) async fn alter_some(
                         Err(why) => refused = Some(error::both(&why)),
                     }
                 }
-                _ => refused = Some(invalid(format!("`{}` is no list", one.name))),
+                _ => refused = Some(invalid(format!("`{}` is not a list", one.name))),
             }
         }
         let (error_code, error_message) = match refused {

@@ -210,7 +210,7 @@ async fn same_factor(client: &Client, wish: &MovePartitionRequest) -> Result<(),
     match found.map(|one| one.replicas.len()) {
         Some(has) if has != wish.brokers.len() => {
             let why = format!(
-                "the partition has {has} replicas and would have {}, which the request rules out",
+                "the replication factor would change from {has} to {}, which the request does not allow",
                 wish.brokers.len()
             );
             Err(ApiError::new(Reason::InvalidReplicationFactor, why))

@@ -104,7 +104,7 @@ async fn change(
             USER => quota.user = name(part.entity_name.as_ref()),
             CLIENT => quota.client_id = name(part.entity_name.as_ref()),
             other => {
-                let why = format!("limits are for users and client ids, not for `{other}`");
+                let why = format!("quotas apply to users and client IDs, not to `{other}`");
                 return Err(ApiError::new(Reason::NotSupported, why));
             }
         }
@@ -121,7 +121,7 @@ async fn change(
             CONSUME => (&mut quota.consume_bytes, 1.0),
             REQUESTS => (&mut quota.request_micros, MICROS_PER_PERCENT),
             other => {
-                let why = format!("there is no limit of `{other}` here");
+                let why = format!("the quota `{other}` is not supported");
                 return Err(ApiError::new(Reason::NotSupported, why));
             }
         };

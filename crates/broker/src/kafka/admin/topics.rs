@@ -97,11 +97,11 @@ fn assigned(topic: &create_topics::CreatableTopic) -> Result<Vec<ReplicaAssignme
         .zip(&wanted)
         .all(|(number, one)| number == one.partition_index);
     if !is_dense {
-        let why = "places are for the partitions from 0 on, each once";
+        let why = "replica assignments must list each partition once, starting at 0";
         return Err(ApiError::invalid("assignments", why));
     }
     if !wanted.is_empty() && (topic.num_partitions != -1 || topic.replication_factor != -1) {
-        let why = "with places, the numbers of partitions and replicas are -1";
+        let why = "with replica assignments, the partition count and replication factor must be -1";
         return Err(ApiError::invalid("request", why));
     }
     let places = wanted.into_iter().map(|one| ReplicaAssignment {
@@ -278,7 +278,7 @@ pub(in crate::kafka) async fn grow(
         });
         let grown = match places {
             Some(places) if places.is_empty() => {
-                let why = "there are places for none of the new partitions";
+                let why = "the list of replica assignments for the new partitions is empty";
                 Err(ApiError::invalid("assignments", why))
             }
             places => {

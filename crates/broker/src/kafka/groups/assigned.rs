@@ -21,12 +21,15 @@ pub(super) fn subscription(request: &join_group::Request) -> Option<consumer::Su
 }
 
 fn rebalancing() -> ApiError {
-    let why = "there is another assignment: the member comes again";
+    let why = "the assignment has changed: the member must rejoin";
     ApiError::new(Reason::RebalanceInProgress, why)
 }
 
 fn fenced() -> ApiError {
-    ApiError::new(Reason::MemberFenced, "its session ran out, or it left")
+    ApiError::new(
+        Reason::MemberFenced,
+        "the member's session expired, or it left the group",
+    )
 }
 
 pub(super) async fn join(
@@ -37,7 +40,7 @@ pub(super) async fn join(
     let mut ways = request.protocols.iter();
     let wanted = wanted.filter(|_| ways.all(|one| REPLACEABLE.contains(&&*one.name)));
     let wanted = wanted.ok_or_else(|| {
-        let why = "the broker assigns partitions to this group's members, which another assignor can't follow";
+        let why = "this group uses broker-side assignment, which is incompatible with the member's assignor";
         ApiError::new(Reason::InconsistentAssignor, why)
     })?;
     // Who has an id is a member already, or not any more.

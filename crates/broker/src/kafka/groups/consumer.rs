@@ -188,7 +188,7 @@ async fn join(
         && client.members().runs(&name.0, instance)
     {
         let why = format!(
-            "another member runs as `{instance}`: end it first, or use another group.instance.id"
+            "another member runs as `{instance}`: stop it first, or use another group.instance.id"
         );
         return Err(ApiError::new(Reason::InstanceFenced, why).with(RUNS, true));
     }
@@ -201,7 +201,7 @@ async fn join(
 fn unknown() -> ApiError {
     ApiError::new(
         Reason::MemberFenced,
-        "this coordinator does not know the member: it joins again",
+        "this coordinator does not know the member: it must rejoin",
     )
 }
 
@@ -217,7 +217,7 @@ pub(super) async fn begin(
         Some(wanted) => {
             let known = ASSIGNORS.iter().find(|(theirs, _)| *theirs == wanted);
             known.map(|(_, ours)| *ours).ok_or_else(|| {
-                let why = format!("no assignor named `{wanted}`; there are uniform and range");
+                let why = format!("no assignor named `{wanted}`; use uniform or range");
                 ApiError::new(Reason::InconsistentAssignor, why).with_field("server_assignor")
             })?
         }
@@ -375,7 +375,7 @@ impl Consumer {
                 return Err(ApiError::from_item(&failure.error.unwrap_or_default()));
             }
             Said::Last(_) | Said::End => {
-                let why = "the group's coordinator moves";
+                let why = "the group's coordinator is moving";
                 return Err(ApiError::new(Reason::NotCoordinator, why));
             }
             Said::Next(_) => {}

@@ -115,7 +115,8 @@ pub(in crate::kafka) async fn classic(
                         true => Code::GroupIdNotFound.number(),
                         false => 0,
                     };
-                    told.error_message = Some("the group is not a classic one".to_owned());
+                    told.error_message =
+                        Some("the group does not use the classic protocol".to_owned());
                     told.group_state = DEAD.to_owned();
                     response.groups.push(told);
                     continue;
@@ -206,7 +207,7 @@ pub(in crate::kafka) async fn assigned(
             Ok(found) if found.classic_kind.is_some() => {
                 // It has another call, which clients ask then.
                 told.error_code = Code::GroupIdNotFound.number();
-                told.error_message = Some("the group is a classic one".to_owned());
+                told.error_message = Some("the group uses the classic protocol".to_owned());
             }
             Ok(found) => {
                 let epoch = i32::try_from(found.group_epoch).unwrap_or(i32::MAX);

@@ -265,7 +265,7 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     config.listen.peer = free_peer().parse().unwrap();
     let refused = Broker::start_on(config.clone(), Arc::new(disk.clone())).await;
     let why = refused.err().expect("it is refused").to_string();
-    assert!(why.contains("runs already"), "{why}");
+    assert!(why.contains("is already running"), "{why}");
     let request = once("t", 0, &value(0), None);
     put(cluster.at(leader).channel(), request).await.unwrap();
     assert_eq!(cluster.settled_leader("t", 0).await, leader);

@@ -241,7 +241,7 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     written.extend(write(&cluster, "t", 30..40).await);
     // An old directory is refused at its start, because somebody answers that knows.
     let refused = cluster.at_mut(2).start().await.unwrap_err();
-    assert!(refused.to_string().contains("given up"), "{refused}");
+    assert!(refused.to_string().contains("abandoned"), "{refused}");
     // Broker 3 gets a new disk, two more join, and all is replicated again.
     cluster.at_mut(3).lose_disk();
     cluster.at_mut(3).start().await.unwrap();

@@ -332,7 +332,7 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
     until("it is not ready", async || {
         let _ = put(well.channel(), once("t", 0, "x", None)).await;
         let (_, why) = hung.http("/readyz").await;
-        why.contains("has not turned").then_some(())
+        why.contains("has been stalled").then_some(())
     })
     .await;
     let refused = hung.admin().create_topic(create("u", 1, 3)).await;

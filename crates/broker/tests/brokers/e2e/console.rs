@@ -121,7 +121,7 @@ async fn what_is_not_there_is_404_and_what_is_wrong_is_400_with_a_reason() {
         ),
         (
             "/console/api/topics/t/records?offset=0",
-            "needs a partition",
+            "requires a partition",
         ),
         (
             "/console/api/topics/t/records?offset=0&tail=1&partition=0",
@@ -284,7 +284,7 @@ async fn a_change_comes_from_its_own_pages_and_says_what_is_wrong_with_it() {
     for body in ["", "[]", "{\"val\":\"x\"}", "{\"value\":7}"] {
         let (status, _, answer) = request(address, path, &WRITE, body).await;
         assert!(
-            status == 400 && answer.contains("not a record in JSON"),
+            status == 400 && answer.contains("invalid JSON record"),
             "{body}: {status} {answer}"
         );
     }

@@ -84,9 +84,9 @@ async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_loop_that_does_not_turn_is_told_and_one_that_does_again_is_well() {
     tokio::join!(
-        a_stalled_thread_is_told("shard-", "shard 0 has not turned for "),
-        a_stalled_thread_is_told("metadata", "the metadata thread has not turned for "),
-        a_stalled_thread_is_told("flusher", "the flusher has not turned for "),
+        a_stalled_thread_is_told("shard-", "shard 0 has been stalled for "),
+        a_stalled_thread_is_told("metadata", "the metadata thread has been stalled for "),
+        a_stalled_thread_is_told("flusher", "the flusher has been stalled for "),
     );
 }
 

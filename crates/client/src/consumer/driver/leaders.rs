@@ -122,7 +122,7 @@ impl Driver {
                 continue;
             };
             if assignment.wanted.topic_id != view.info.topic_id.0 {
-                let message = format!("topic {} was deleted and made again", view.info.name);
+                let message = format!("topic {} was deleted and recreated", view.info.name);
                 let error = ApiError::new(Reason::UnknownTopic, message).into();
                 self.topic_is_gone(id, &error);
                 continue;

@@ -94,7 +94,7 @@ impl Driver {
                 tracing::info!(reason = reason.reason, "broker is draining");
                 let error = Error::Transport {
                     address: self.routes[id.route].address.to_string(),
-                    message: format!("the broker goes away: {}", reason.reason),
+                    message: format!("the broker is closing the stream: {}", reason.reason),
                 };
                 self.on_ended(id.route, error);
             }

@@ -120,7 +120,7 @@ impl Driver {
             }
             Ok(response) => {
                 let (told, asked) = (response.results.len(), parts.len());
-                let message = format!("{told} outcomes of {asked} commits");
+                let message = format!("received {told} results for {asked} commits");
                 self.commits
                     .failed(Instant::now(), &Error::Protocol { message });
             }

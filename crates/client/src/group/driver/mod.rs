@@ -256,7 +256,7 @@ impl Driver {
             Action::Start(parts) => self.start(parts),
             Action::Lost { parts, why } => self.lose(&parts, &why),
             Action::Ended(error) => {
-                tracing::warn!(%error, group = self.options.group, "the membership is over");
+                tracing::warn!(%error, group = self.options.group, "group membership ended");
                 self.mailbox.put(|mail| mail.ended = Some(error));
             }
             Action::Left => self.gone = true,
@@ -359,7 +359,7 @@ impl Driver {
         let taken = self.stream.as_ref();
         // A stream that takes nothing is noticed by its silence.
         if taken.is_some_and(|stream| stream.up.try_send(request).is_err()) {
-            tracing::debug!("the stream to the group's coordinator takes nothing");
+            tracing::debug!("the stream to the group coordinator is full or closed");
         }
     }
 

@@ -22,7 +22,7 @@ impl Driver {
         let mut asked = Vec::with_capacity(parts.len());
         for (tp, committed) in parts {
             let Some(topic) = self.names.get(&tp.topic).cloned() else {
-                tracing::warn!(topic = %tp.topic, "a topic without a name is not read");
+                tracing::warn!(topic = %tp.topic, "skipping an assigned topic whose name is unknown");
                 continue;
             };
             match committed {

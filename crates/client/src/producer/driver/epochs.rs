@@ -35,7 +35,7 @@ impl Driver {
     }
 
     pub(super) fn on_not_initialized(&mut self, bump: Option<Epoch>, error: &Error) {
-        tracing::warn!(%error, "no producer epoch");
+        tracing::warn!(%error, "could not obtain a producer epoch");
         let about_id = matches!(
             error.reason(),
             Some(Reason::ProducerFenced | Reason::UnknownProducer | Reason::OutOfOrderSequence)

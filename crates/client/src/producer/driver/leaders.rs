@@ -61,7 +61,7 @@ impl Driver {
             Ok(view) => {
                 // More partitions, or another topic of the same name.
                 if let Err(error) = self.shared.adopt(&view) {
-                    tracing::warn!(%error, %topic, "topic not taken in");
+                    tracing::warn!(%error, %topic, "could not register the topic with the producer");
                 }
                 self.learn_slots();
                 self.apply_leaders(&view);
@@ -141,7 +141,7 @@ impl Driver {
             self.follow(slot as SlotId, leader.as_deref(), epoch);
         }
         if replaced {
-            let message = format!("topic {} was deleted and made again", view.info.name);
+            let message = format!("topic {} was deleted and recreated", view.info.name);
             let error = ApiError::new(Reason::UnknownTopic, message).into();
             self.topic_gone(&view.info.name, Some(topic_id), &error);
         }

@@ -93,9 +93,9 @@ async fn ask(
             .report
             .as_ref()
             .and_then(report_from)
-            .ok_or_else(|| malformed("an answer without a report"))?;
+            .ok_or_else(|| malformed("the response has no compaction report"))?;
         if answer.data.is_empty() && !part.is_empty() {
-            return Err(still_damaged("a batch was compacted while it was sent"));
+            return Err(still_damaged("a batch was compacted during its transfer"));
         }
         part.extend_from_slice(&answer.data);
         while let Some(frame) = take_frame(&mut part)? {
@@ -116,7 +116,7 @@ pub(crate) async fn answer(
     wanted: pb::RepairBatchesRequest,
 ) -> Result<pb::RepairBatchesResponse, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
-        .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+        .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(|| core.cluster.not_leader(topic, wanted.partition, None))?;
     blocking(move || {

@@ -78,12 +78,12 @@ impl<'a> Asked<'a> {
             let answer = pb::FramesResponse::decode(answer)
                 .map_err(|error| malformed(&error.to_string()))?;
             if answer.first_index > from {
-                let why = "what is missing was trimmed or compacted, or is said by a later image";
+                let why = "the missing entries were trimmed, compacted or replaced by a snapshot";
                 return Err(ApiError::new(Reason::OffsetOutOfRange, why));
             }
             let ended = answer.data.is_empty();
             if ended && from <= answer.last_index {
-                return Err(malformed("an answer without frames"));
+                return Err(malformed("the response has no frames"));
             }
             self.part.extend_from_slice(&answer.data);
             let mut frames = Vec::new();
@@ -125,7 +125,7 @@ pub(crate) async fn answer(
     wanted: pb::FramesRequest,
 ) -> Result<pb::FramesResponse, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
-        .map_err(|_| ApiError::invalid("topic_id", "a topic id has 16 bytes"))?;
+        .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
     let elsewhere = || core.cluster.not_leader(topic, wanted.partition, None);
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(elsewhere)?;

@@ -154,7 +154,7 @@ impl Backend {
                 }
                 Err(error) => {
                     // An empty log in its place would be all that is left of the partition.
-                    tracing::error!(%error, topic = %topic.name, number, "the survivor's log is not taken over; it is tried again at the next start");
+                    tracing::error!(%error, topic = %topic.name, number, "could not take over the surviving log; retrying at the next start");
                     return Ok(None);
                 }
             });
@@ -248,13 +248,13 @@ impl Backend {
         });
         self.shards.release(replica, then);
         let _ = released.recv();
-        tracing::warn!(%replica, %topic, number, "a replica of a partition that was recovered by force takes no part any more; its files are left alone");
+        tracing::warn!(%replica, %topic, number, "stopped an old replica of a partition after unclean recovery; its files are left alone");
         self.committed.quarantined.lock().insert(replica);
     }
 
     /// Takes a replica out of service that counts as lost. Its files go when another one has taken its place.
     fn leave(&self, topic: &Topic, number: i32, replica: ReplicaId) {
-        tracing::warn!(%replica, topic = %topic.name, number, "a replica here counts as lost, since the broker was there with another data directory: it takes no part any more");
+        tracing::warn!(%replica, topic = %topic.name, number, "stopped a replica that counts as lost because this broker ran with another data directory");
         let committed = Arc::clone(&self.committed);
         let then = Box::new(move || {
             committed.quarantined.lock().insert(replica);

@@ -40,7 +40,7 @@ impl Backend {
         tracing::info!(
             from = self.next_index,
             image,
-            "the metadata go on from an image: the entries before it are not here"
+            "resuming the metadata from a snapshot because earlier entries are missing"
         );
         self.jumps = true;
         let replayed = self.replay_from(image, true);

@@ -147,7 +147,7 @@ impl Backend {
             Ok(())
         });
         if let Err(error) = read {
-            tracing::warn!(%error, "the end of the metadata log can't be read yet");
+            tracing::warn!(%error, "the end of the metadata log cannot be read yet");
         }
         let brokers = table.brokers().iter();
         brokers
@@ -377,7 +377,7 @@ impl Backend {
     fn lack_entries(&self) {
         if !self.committed.lacks_entries.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                "entries of the metadata log are damaged, and nobody else has them: topics may be missing or as they were before, and retention deletes nothing"
+                "entries of the metadata log are damaged, and no other broker has them: topics may be missing or outdated, and retention deletes nothing"
             );
         }
     }
@@ -411,7 +411,7 @@ impl Backend {
                 "entry {index} is of a kind this version does not know; run the newer version"
             ))),
             Err(why) => {
-                tracing::debug!(index, %why, "command without effect");
+                tracing::debug!(index, %why, "a metadata command had no effect");
                 Ok(None)
             }
         }

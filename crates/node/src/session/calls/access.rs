@@ -154,13 +154,13 @@ pub(super) async fn explain(
     let decision = rights.decide(&question);
     let (acl, mut why) = match decision {
         Decision::Allowed(acl) | Decision::Denied(Some(acl)) => (Some(acl.tell()), acl.to_string()),
-        Decision::Denied(None) => (None, format!("no rule lets {user} {question}")),
+        Decision::Denied(None) => (None, format!("no ACL lets {user} {question}")),
     };
     if let (None, Some(host)) = (&acl, elsewhere(&rights, &question)) {
-        why.push_str(&format!(", but from {host}"));
+        why.push_str(&format!(", except from {host}"));
     }
     if !control.is_enforced() {
-        why.push_str("; access.mode is not enforce here, so that nothing is refused");
+        why.push_str("; access.mode is not enforce on this broker, so nothing is refused");
     }
     Ok(v1::ExplainAccessResponse {
         allowed: decision.is_allowed(),

@@ -22,7 +22,7 @@ pub(super) async fn append(
     if !(1..=BATCHES_MAX).contains(&request.batches.len()) {
         return Err(ApiError::invalid(
             "batches",
-            format!("a call carries 1 to {BATCHES_MAX} batches"),
+            format!("a call must contain 1 to {BATCHES_MAX} batches"),
         ));
     }
     let is_allowed = || core.metadata.table().feature_level() >= COMPACTION_LEVEL;
@@ -31,7 +31,7 @@ pub(super) async fn append(
     }
     if !is_allowed() {
         let why = format!(
-            "offsets can be kept from feature level {COMPACTION_LEVEL} on: see `timberline cluster level`"
+            "preserving offsets requires feature level {COMPACTION_LEVEL}: see `timberline cluster level`"
         );
         return Err(ApiError::new(Reason::NotSupported, why));
     }
@@ -46,7 +46,7 @@ pub(super) async fn append(
     if !batches.is_sorted_by(|one, next| one.header().next_offset() == next.header().base_offset) {
         return Err(ApiError::invalid(
             "batches",
-            "each batch begins where the one before it ends",
+            "each batch must begin where the previous one ends",
         ));
     }
     let (mut outcomes, mut end_offset) = (Vec::new(), 0);

@@ -46,7 +46,7 @@ pub(in crate::session) fn check_count(topics: &[TopicRef]) -> Result<(), ApiErro
     if topics.len() > TOPICS_MAX {
         return Err(ApiError::invalid(
             "topics",
-            format!("a call names at most {TOPICS_MAX} topics"),
+            format!("a request can name at most {TOPICS_MAX} topics"),
         ));
     }
     Ok(())

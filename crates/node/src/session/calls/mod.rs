@@ -49,7 +49,7 @@ macro_rules! calls {
             const NAME: &'static str = $name;
             const IS_LED: bool = is_led!($kind);
 
-            #[allow(unused_variables, reason = "a call about the cluster names nothing else")]
+            #[allow(unused_variables, reason = "cluster-level requests name no other resource")]
             fn needs(&self) -> (Operation, Resource<'_>) {
                 let $q = self;
                 (Operation::$operation, $resource)
@@ -78,7 +78,7 @@ macro_rules! calls {
                 $($name => Box::pin(answer::<$request>(session, payload)).await,)*
                 _ => Err(ApiError::new(
                     Reason::NotSupported,
-                    format!("`{name}` is nothing that this broker answers for another one"),
+                    format!("this broker does not support the forwarded call `{name}`"),
                 )),
             }
         }

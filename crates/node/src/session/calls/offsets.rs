@@ -29,7 +29,7 @@ pub(super) async fn list(
     if request.items.len() > LIST_ITEMS_MAX {
         return Err(ApiError::invalid(
             "items",
-            format!("a call carries at most {LIST_ITEMS_MAX} items"),
+            format!("a request can contain at most {LIST_ITEMS_MAX} items"),
         ));
     }
     let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
@@ -92,7 +92,7 @@ async fn ask_leaders(
                 }
             }
             Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "asking a leader for offsets"),
+            Err(error) => tracing::debug!(%error, "could not fetch offsets from a leader"),
         }
     }
 }

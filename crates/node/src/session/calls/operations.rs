@@ -55,7 +55,7 @@ pub(super) async fn cancel(
 
 fn parse(id: &str) -> Result<Uuid, ApiError> {
     Uuid::parse_str(id)
-        .map_err(|_| ApiError::invalid("operation_id", "an operation's id is a UUID"))
+        .map_err(|_| ApiError::invalid("operation_id", "an operation ID must be a UUID"))
 }
 
 /// The operation with this id as clients see it, if there is one.

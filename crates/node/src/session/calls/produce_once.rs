@@ -69,7 +69,7 @@ pub(super) async fn produce_once(
     if request.records.is_empty() || request.records.len() > RECORDS_MAX {
         return Err(ApiError::invalid(
             "records",
-            format!("a call carries 1 to {RECORDS_MAX} records"),
+            format!("a request must contain 1 to {RECORDS_MAX} records"),
         ));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
@@ -205,11 +205,13 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
             let epoch = i16::try_from(epoch)
                 .ok()
                 .filter(|epoch| *epoch >= 0)
-                .ok_or_else(|| ApiError::invalid("producer_epoch", "an epoch is 0 to 32767"))?;
+                .ok_or_else(|| {
+                    ApiError::invalid("producer_epoch", "the epoch must be between 0 and 32767")
+                })?;
             if id < 0 || base_sequence < 0 {
                 return Err(ApiError::invalid(
                     "base_sequence",
-                    "producer id and sequence count from 0",
+                    "the producer ID and sequence must not be negative",
                 ));
             }
             Ok(Some(ProducerStamp {
@@ -220,7 +222,7 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
         }
         _ => Err(ApiError::invalid(
             "base_sequence",
-            "producer_id, producer_epoch and base_sequence go together, and need a partition",
+            "producer_id, producer_epoch and base_sequence must be set together, and require a partition",
         )),
     }
 }

@@ -47,7 +47,7 @@ async fn create_at(
     if is_internal(&request.name) {
         return Err(ApiError::new(
             Reason::InvalidTopicName,
-            format!("`{}` is a name of the broker's own", request.name),
+            format!("`{}` is reserved for internal topics", request.name),
         )
         .with_field("name"));
     }
@@ -145,7 +145,7 @@ pub(super) async fn trim(
     if request.partitions.len() > topic.partition_count() {
         return Err(ApiError::invalid(
             "partitions",
-            "more partitions than the topic has",
+            "the request lists more partitions than the topic has",
         ));
     }
     let mut waiting = Vec::with_capacity(request.partitions.len());
@@ -250,14 +250,14 @@ fn check_kept<'a>(
     if core.cluster.knows_kafka() {
         return Ok(true);
     }
-    let why = "cleanup.policy=compact can be set once all brokers are of this version";
+    let why = "cleanup.policy=compact can be set once all brokers run this version";
     Err(ApiError::new(Reason::NotSupported, why))
 }
 
 /// The feature level keeps them out from now on. While one that is away can't follow, it is not let in as long as it is of that release.
 async fn keep(core: &Core) {
     if let Err(error) = core.raise_level(KEPT_LEVEL).await {
-        tracing::warn!(%error, "the feature level stays; brokers of the first release are not let in");
+        tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
     }
 }
 

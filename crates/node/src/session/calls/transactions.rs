@@ -19,7 +19,8 @@ const LISTED_MAX: usize = 10_000;
 fn identity(producer: Option<ProducerIdentity>) -> Result<Identity, ApiError> {
     let producer = producer.unwrap_or_default();
     let epoch = i16::try_from(producer.epoch).ok().filter(|one| *one >= 0);
-    let epoch = epoch.ok_or_else(|| ApiError::invalid("producer", "an epoch is 0 to 32767"))?;
+    let epoch = epoch
+        .ok_or_else(|| ApiError::invalid("producer", "the epoch must be between 0 and 32767"))?;
     Ok(Identity {
         id: producer.id,
         epoch,
@@ -38,7 +39,10 @@ pub(super) async fn begin_producer(
     request: BeginProducerRequest,
 ) -> Result<BeginProducerResponse, ApiError> {
     if request.transactional_id.is_empty() {
-        return Err(ApiError::invalid("transactional_id", "it is empty"));
+        return Err(ApiError::invalid(
+            "transactional_id",
+            "the transactional ID is empty",
+        ));
     }
     if !session.knows_epochs_of_transactions() {
         let why = "a broker of an older version is in the cluster: upgrade it first";

@@ -187,7 +187,10 @@ impl Reader {
             }
         };
         if reading.offset < 0 {
-            return Err(ApiError::invalid("offset", "an offset is not negative"));
+            return Err(ApiError::invalid(
+                "offset",
+                "an offset must not be negative",
+            ));
         }
         Ok(Reader {
             core: Arc::clone(core),
@@ -370,9 +373,9 @@ impl Reader {
         self.partition.check_open()?;
         let high_watermark = self.end();
         tracing::error!(replica = %self.partition.replica, offset, high_watermark,
-            "nothing is found below the high watermark");
+            "no data found below the high watermark");
         let why = format!(
-            "offset {offset} is below the high watermark {high_watermark}, but nothing is found there"
+            "offset {offset} is below the high watermark {high_watermark}, but no data was found"
         );
         Err(ApiError::new(Reason::Internal, why)
             .with("offset", offset)

@@ -20,7 +20,7 @@ use crate::groups::topics::Topics;
 /// An id that is empty, too long, or has characters that no terminal should get.
 pub(crate) fn check_id(field: &'static str, id: &str) -> Result<(), Error> {
     if !is_id(id) {
-        let why = format!("{field} has 1 to {ID_LEN_MAX} bytes and no control characters");
+        let why = format!("{field} must have 1 to {ID_LEN_MAX} bytes and no control characters");
         return Err(Error::invalid(field, why));
     }
     Ok(())
@@ -34,7 +34,8 @@ pub fn check_group_id(id: &str) -> Result<(), Error> {
 
 pub(super) fn check_text(field: &'static str, text: &str) -> Result<(), Error> {
     if text.len() > TEXT_LEN_MAX || text.chars().any(char::is_control) {
-        let why = format!("{field} has at most {TEXT_LEN_MAX} bytes and no control characters");
+        let why =
+            format!("{field} must have at most {TEXT_LEN_MAX} bytes and no control characters");
         return Err(Error::invalid(field, why));
     }
     Ok(())
@@ -49,7 +50,7 @@ pub(super) fn check_range(
     let value = if asked == 0 { default } else { asked };
     if !allowed.contains(&value) {
         let (low, high) = (allowed.start(), allowed.end());
-        let why = format!("{field} is {value}, allowed are {low} to {high}");
+        let why = format!("{field} is {value}, but must be from {low} to {high}");
         return Err(Error::invalid(field, why));
     }
     Ok(value)
@@ -93,7 +94,7 @@ fn check_topics(subscription: &Subscription, waits: bool, topics: &Topics) -> Re
             None if waits => {}
             None => return Err(Error::UnknownTopicNamed(name.to_string())),
             Some(topic) if topic.internal => {
-                let why = format!("`{name}` is internal: the broker keeps it for itself");
+                let why = format!("`{name}` is internal and reserved for the broker");
                 return Err(Error::invalid("subscription.topics", why));
             }
             Some(_) => {}
@@ -109,7 +110,7 @@ impl Groups {
         let new = !self.groups.contains_key(&id);
         if new {
             if join.returning.is_some() {
-                return Err(Error::Fenced("the group is not there any more"));
+                return Err(Error::Fenced("the group no longer exists"));
             }
             self.create(now, &id)?;
         }
@@ -126,7 +127,7 @@ impl Groups {
         let resumed = self.with(now, &resume.group, |group, context| {
             group.resume(link, resume, context)
         });
-        resumed.unwrap_or(Err(Error::Fenced("the group is not there any more")))
+        resumed.unwrap_or(Err(Error::Fenced("the group no longer exists")))
     }
 
     /// Makes a group that is not there. The log has it when there is something to write of it.
@@ -265,7 +266,7 @@ impl Group {
             return Err(
                 match taken.is_some_and(|instance| self.instances.contains_key(instance)) {
                     true => Error::InstanceFenced,
-                    false => Error::Fenced("its session ran out, or it left"),
+                    false => Error::Fenced("its session expired, or it left"),
                 },
             );
         };
@@ -276,7 +277,7 @@ impl Group {
             return Err(Error::Fenced("it did not release partitions in time"));
         }
         if member.instance != join.instance {
-            let why = "a member that comes back keeps its instance id";
+            let why = "a rejoining member must keep its instance ID";
             return Err(Error::invalid("instance_id", why));
         }
         Ok(slot)
@@ -324,7 +325,7 @@ impl Group {
         let slot = self.by_id.get(&resume.member).copied();
         let member = slot.and_then(|slot| Some((slot, self.members.get(&slot)?)));
         let Some((slot, member)) = member.filter(|(_, member)| !member.ousted) else {
-            return Err(Error::Fenced("its session ran out, or it left"));
+            return Err(Error::Fenced("its session expired, or it left"));
         };
         let epoch = resume.epoch.unwrap_or(member.epoch);
         if epoch > member.epoch {
@@ -349,7 +350,7 @@ impl Group {
         };
         if let Some(old) = member.link.replace(link) {
             context.links.remove(&old);
-            let why = Error::Fenced("it came back on another stream");
+            let why = Error::Fenced("it rejoined on another stream");
             context.out.tell(old, Message::End(why));
         }
         member.address = address;
@@ -554,7 +555,7 @@ impl Group {
         }
         let heard_until = member.heard_at_ms.saturating_add(member.session_ms as u64);
         if heard_until <= now {
-            return self.put_out(slot, Error::Fenced("its session ran out"), context);
+            return self.put_out(slot, Error::Fenced("its session expired"), context);
         }
         // It is told, but may not hear of it before the session ends that its last heartbeat began: until then it may read.
         member.ousted = true;

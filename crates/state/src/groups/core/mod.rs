@@ -345,7 +345,7 @@ impl Groups {
         if new {
             match question {
                 classic::api::Question::Join(_) => self.create(now, id)?,
-                _ => return Err(Error::Fenced("the group is not there any more")),
+                _ => return Err(Error::Fenced("the group no longer exists")),
             }
         }
         let asked = self.with(now, id, |group, context| group.ask(call, question, context))?;

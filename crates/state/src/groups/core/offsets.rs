@@ -19,7 +19,7 @@ type Result<T> = std::result::Result<T, Error>;
 /// More items than one call may have.
 pub(super) fn check_count(count: usize) -> Result<()> {
     if count > ITEMS_MAX {
-        let why = format!("a call has at most {ITEMS_MAX} items");
+        let why = format!("a request can have at most {ITEMS_MAX} items");
         return Err(Error::invalid("items", why));
     }
     Ok(())
@@ -51,7 +51,7 @@ impl Groups {
         let new = !self.groups.contains_key(id);
         if new {
             if member.is_some() {
-                return Err(Error::Fenced("the group is not there any more"));
+                return Err(Error::Fenced("the group no longer exists"));
             }
             let bad = |item: &CommitItem| check_item(item, &self.topics).is_err();
             if items.iter().all(bad) {
@@ -228,11 +228,11 @@ pub(super) fn check_item(item: &CommitItem, topics: &Topics) -> Result<()> {
     }
     check_place(item.tp, topics)?;
     if item.offset < 0 && !item.takes_back {
-        let why = format!("an offset is not negative, this is {}", item.offset);
+        let why = format!("the offset must not be negative, but is {}", item.offset);
         return Err(Error::invalid("offset", why));
     }
     if item.metadata.len() > METADATA_LEN_MAX {
-        let why = format!("metadata has at most {METADATA_LEN_MAX} bytes");
+        let why = format!("metadata must have at most {METADATA_LEN_MAX} bytes");
         return Err(Error::invalid("metadata", why));
     }
     Ok(())
@@ -245,7 +245,7 @@ impl Group {
         match member {
             Some((slot, member)) if epoch <= member.epoch => Ok(slot),
             Some(_) => Err(Error::Fenced("it has an epoch that it was never given")),
-            None => Err(Error::Fenced("its session ran out, or it left")),
+            None => Err(Error::Fenced("its session expired, or it left")),
         }
     }
 

@@ -73,7 +73,7 @@ impl Replay {
             (image, Record::ImageEnd) => match image.take() {
                 Some(whole) => self.state = whole,
                 None => {
-                    let what = "the end of an image that did not begin";
+                    let what = "a snapshot end without a start";
                     self.state.inconsistent.add(None, what);
                 }
             },
@@ -81,7 +81,7 @@ impl Replay {
             (image, record) => {
                 if in_image && self.state.inconsistent.count == 0 {
                     // What comes last counts, whoever said it.
-                    let what = "a part of an image that did not begin";
+                    let what = "a snapshot record without a snapshot start";
                     self.state.inconsistent.add(None, what);
                 }
                 *image = None;
@@ -145,7 +145,7 @@ fn known<'a>(
     inconsistent: &mut Inconsistencies,
 ) -> &'a mut Group {
     if !groups.contains_key(id) {
-        inconsistent.add(Some(id), "something of a group that is not there");
+        inconsistent.add(Some(id), "a record for an unknown group");
     }
     named(groups, id)
 }
@@ -167,7 +167,7 @@ impl Groups {
                 group.empty_since_ms = empty_since_ms;
                 if empty_since_ms.is_some() {
                     if !group.members.is_empty() {
-                        inconsistent.add(Some(&id), "members of a group that has none");
+                        inconsistent.add(Some(&id), "a group with members is marked as empty");
                     }
                     group.clear_members();
                     group.classic.disband();
@@ -199,7 +199,7 @@ impl Groups {
                     Some(())
                 });
                 if gone.is_none() {
-                    inconsistent.add(Some(&id), "a member goes that is not there");
+                    inconsistent.add(Some(&id), "removal of an unknown member");
                 }
             }
             Record::Grant {
@@ -244,7 +244,7 @@ impl Groups {
                 Some(group) => {
                     group.forget_offset(topic, partition);
                 }
-                None => inconsistent.add(Some(&id), "an offset goes of a group that is not there"),
+                None => inconsistent.add(Some(&id), "offset deletion for an unknown group"),
             },
             Record::GroupGone { group } => {
                 groups.remove(&group);
@@ -294,7 +294,7 @@ impl Group {
         self.see_epoch(epoch);
         let epoch = epoch.min(EPOCH_MAX);
         let Some(slot) = self.by_id.get(member).copied() else {
-            return Some("a grant to a member that is not there");
+            return Some("an assignment to an unknown member");
         };
         for tp in removed.iter() {
             // Those of a deleted topic may have gone with it.

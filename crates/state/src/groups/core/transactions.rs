@@ -87,7 +87,7 @@ impl Groups {
         }
         if !self.groups.contains_key(id) {
             if member.is_some() {
-                return Err(Error::Fenced("the group is not there any more"));
+                return Err(Error::Fenced("the group no longer exists"));
             }
             self.create(now, id)?;
         }

@@ -20,13 +20,13 @@ const IN_IMAGE: u8 = 0x80;
 /// Bytes that are no record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Malformed {
-    #[error("a record of groups ends early")]
+    #[error("a group record is truncated")]
     Short,
-    #[error("a record of groups is of version {0}, this program knows {VERSION}")]
+    #[error("a group record has version {0}, but this binary supports {VERSION}")]
     Version(u8),
-    #[error("a record of groups is of the unknown kind {0}")]
+    #[error("a group record has unknown kind {0}")]
     Kind(u8),
-    #[error("a record of groups has a wrong {0}")]
+    #[error("a group record has an invalid {0}")]
     Field(&'static str),
 }
 

@@ -29,7 +29,7 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
         if credentials.len() == before {
             let why = match known {
                 None => format!("there is no user `{}`", request.name),
-                Some(_) => format!("`{}` has no password of this kind", request.name),
+                Some(_) => format!("`{}` has no password for this mechanism", request.name),
             };
             return Err(ApiError::invalid("name", why));
         }
@@ -58,7 +58,7 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
 pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, ApiError> {
     let count = request.add.len() + request.remove.len();
     if !(1..=ACLS_IN_CALL_MAX).contains(&count) {
-        let why = format!("a call carries 1 to {ACLS_IN_CALL_MAX} rules");
+        let why = format!("a request must have 1 to {ACLS_IN_CALL_MAX} ACLs");
         return Err(ApiError::invalid("add", why));
     }
     for acl in request.add.iter().chain(&request.remove) {
@@ -68,7 +68,7 @@ pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, 
         Acl::read(acl)?.check_user()?;
     }
     if table.access().acls.len() + request.add.len() > ACLS_MAX {
-        return Err(too_many("rules", ACLS_MAX));
+        return Err(too_many("ACLs", ACLS_MAX));
     }
     Ok(Command::AlterAcls(pb::AlterAcls {
         add: request.add.clone(),
@@ -85,12 +85,12 @@ pub fn alter_quota(table: &Table, quota: Option<&Quota>) -> Result<Command, ApiE
     let (entity, _) = read_quota(quota)?;
     let known = &table.access().quotas;
     if !known.contains_key(&entity) && known.len() >= QUOTAS_MAX {
-        return Err(too_many("limits", QUOTAS_MAX));
+        return Err(too_many("quotas", QUOTAS_MAX));
     }
     Ok(Command::AlterQuota(quota.clone()))
 }
 
 fn too_many(what: &str, most: usize) -> ApiError {
-    let why = format!("a cluster has at most {most} {what}");
+    let why = format!("a cluster can have at most {most} {what}");
     ApiError::new(Reason::Overloaded, why)
 }

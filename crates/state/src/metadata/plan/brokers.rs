@@ -68,7 +68,7 @@ pub fn register_broker(
     if lives && known.is_some_and(|known| known.directory != registration.directory) {
         return Err(ApiError::new(
             Reason::BrokerIdInUse,
-            format!("broker {id} lives with another data directory"),
+            format!("broker {id} is already running with another data directory"),
         )
         .with("broker_id", id));
     }
@@ -170,7 +170,7 @@ pub fn begin_drain(
     // One that is alone has nobody to hand over to in any case.
     let is_alone = table.brokers().len() == 1;
     if leads > 0 && !is_alone && !others.any(|(_, broker)| broker.is_active()) {
-        let why = format!("no other broker is active that could lead instead of broker {id}");
+        let why = format!("no other broker is active to take over leadership from broker {id}");
         return Err(ApiError::new(Reason::NotEnoughBrokers, why).with("broker_id", id));
     }
     let operation = operation_of(id, OperationKind::Drain, operation, leads, now_ms);
@@ -257,7 +257,7 @@ pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiErro
     if level <= now {
         return Err(ApiError::invalid(
             "level",
-            format!("the feature level is {now} and only rises"),
+            format!("the feature level is {now} and can only be raised"),
         ));
     }
     let mut brokers = table.brokers().iter();
@@ -275,7 +275,7 @@ pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiErro
 /// The refusal of a broker whose directory takes no part any more.
 pub fn given_up(broker: i32) -> ApiError {
     let why = format!(
-        "the data directory of broker {broker} was given up when the cluster was recovered by force"
+        "the data directory of broker {broker} was abandoned when the cluster was recovered by force"
     );
     ApiError::new(Reason::DirectoryGivenUp, why).with("broker_id", broker)
 }

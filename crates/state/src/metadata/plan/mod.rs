@@ -81,7 +81,7 @@ pub fn check_request_id(id: &str) -> Result<(), ApiError> {
     if id.len() > REQUEST_ID_LEN_MAX {
         return Err(ApiError::invalid(
             "request_id",
-            format!("a request id has at most {REQUEST_ID_LEN_MAX} bytes"),
+            format!("a request ID must have at most {REQUEST_ID_LEN_MAX} bytes"),
         ));
     }
     Ok(())
@@ -101,10 +101,10 @@ pub fn resolve<'a>(
             .ok_or_else(|| unknown_topic_named(name)),
         Some(topic_ref::Ref::Id(bytes)) => {
             let id = topic_id(bytes)
-                .ok_or_else(|| ApiError::invalid("topic.id", "a topic id has 16 bytes"))?;
+                .ok_or_else(|| ApiError::invalid("topic.id", "a topic ID must have 16 bytes"))?;
             table.topic(id).ok_or_else(|| unknown_topic(id))
         }
-        None => Err(ApiError::invalid("topic", "name a topic by name or by id")),
+        None => Err(ApiError::invalid("topic", "specify a topic name or ID")),
     }
 }
 
@@ -138,7 +138,7 @@ pub fn resolve_all<'a>(
         return Err(ApiError::invalid(
             "topics",
             format!(
-                "these topics have {partitions} partitions, an answer has at most {partitions_max}; name fewer topics"
+                "these topics have {partitions} partitions, but a response can have at most {partitions_max}; name fewer topics"
             ),
         ));
     }
@@ -167,7 +167,7 @@ fn check_partitions(
         return Err(ApiError::invalid(
             "partitions",
             format!(
-                "a topic has 1 to {} partitions",
+                "a topic must have 1 to {} partitions",
                 bounds.topic_partitions_max
             ),
         ));
@@ -176,7 +176,7 @@ fn check_partitions(
         return Err(ApiError::invalid(
             "partitions",
             format!(
-                "the cluster has {} partitions and at most {} (limits.partitions_max)",
+                "the cluster has {} partitions and allows at most {} (limits.partitions_max)",
                 table.partition_count(),
                 bounds.partitions_max
             ),
@@ -258,7 +258,8 @@ fn assign(
         }
         for id in &one.brokers {
             if !known_broker(table, *id)?.stays() {
-                let why = format!("broker {id} is leaving, it gets no new replicas");
+                let why =
+                    format!("broker {id} is being decommissioned and cannot receive new replicas");
                 return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
             }
         }
@@ -371,13 +372,13 @@ pub fn raise_epoch(table: &Table, id: i64, epoch: i32) -> Result<Option<Command>
     if id < 0 || id >= table.next_producer_id() {
         return Err(ApiError::new(
             Reason::UnknownProducer,
-            format!("producer id {id} was never given out"),
+            format!("producer ID {id} was never issued"),
         ));
     }
     if !(0..=PRODUCER_EPOCH_MAX).contains(&epoch) {
         return Err(ApiError::invalid(
             "producer_epoch",
-            format!("an epoch is 0 to {PRODUCER_EPOCH_MAX}"),
+            format!("the epoch must be from 0 to {PRODUCER_EPOCH_MAX}"),
         ));
     }
     let Some(highest) = table.epochs().highest(id) else {
@@ -386,7 +387,7 @@ pub fn raise_epoch(table: &Table, id: i64, epoch: i32) -> Result<Option<Command>
     if epoch < highest {
         return Err(ApiError::new(
             Reason::ProducerFenced,
-            format!("producer {id} was granted epoch {highest}, this is {epoch}"),
+            format!("producer {id} was granted epoch {highest}, but the request has epoch {epoch}"),
         )
         .with("producer_id", id)
         .with("current_epoch", highest));
@@ -403,10 +404,7 @@ fn check_not_internal(topic: &Topic) -> Result<(), ApiError> {
     match name::is_internal(&topic.name) {
         true => Err(ApiError::invalid(
             "topic",
-            format!(
-                "`{}` is internal: the broker looks after it itself",
-                topic.name
-            ),
+            format!("`{}` is internal and managed by the broker", topic.name),
         )),
         false => Ok(()),
     }
@@ -445,7 +443,7 @@ pub fn add_partitions(
         let new = grown.partitions.len();
         if assignments.len() != new {
             let why = format!(
-                "there are {new} new partitions, and places for {}",
+                "there are {new} new partitions, but {} assignments",
                 assignments.len()
             );
             return Err(ApiError::invalid("assignments", why));
@@ -500,7 +498,7 @@ pub fn alter_config(
     if changes.is_empty() || changes.len() > CONFIG_CHANGES_MAX {
         return Err(ApiError::invalid(
             "changes",
-            format!("a call carries 1 to {CONFIG_CHANGES_MAX} changes"),
+            format!("a request must have 1 to {CONFIG_CHANGES_MAX} changes"),
         ));
     }
     let mut set = HashMap::new();

@@ -139,7 +139,7 @@ fn check_brokers(
     };
     if brokers.len() < least {
         let why = format!(
-            "each partition of the topic has at least {least} replica(s): name as many brokers, not {}",
+            "each partition of the topic needs at least {least} replica(s), but {} broker(s) were specified",
             brokers.len()
         );
         return Err(ApiError::new(Reason::InvalidReplicationFactor, why).with_field("brokers"));
@@ -152,7 +152,7 @@ fn check_brokers(
         }
         let broker = known_broker(table, id)?;
         if !broker.is_active() && partition.hosted_on(id).next().is_none() {
-            let why = format!("broker {id} is not active, it gets no new replicas");
+            let why = format!("broker {id} is not active and cannot receive new replicas");
             return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
         }
     }
@@ -162,7 +162,7 @@ fn check_brokers(
     if most(brokers) > most(&now) {
         return Err(ApiError::invalid(
             "brokers",
-            "one rack would have more replicas of the partition than it must",
+            "one rack would have more replicas of the partition than necessary",
         ));
     }
     Ok(())
@@ -298,7 +298,7 @@ pub fn new_leader(
         .map(|one| one.broker)
         .ok_or_else(|| no_replica(topic, number, partition, asked))?;
     if !known_broker(table, to)?.is_active() {
-        let why = format!("broker {to} is not active, it leads nothing");
+        let why = format!("broker {to} is not active and cannot become leader");
         return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", to));
     }
     Ok(to)
@@ -317,13 +317,12 @@ fn no_replica(topic: &Topic, number: i32, partition: &Partition, asked: Option<i
         // Waiting would not help.
         Some(asked) if !brokers.is_empty() => {
             let brokers = brokers.join(", ");
-            let why = format!("broker {asked} has no replica of {place}; these have: {brokers}");
+            let why = format!(
+                "broker {asked} has no replica of {place}; brokers with a replica: {brokers}"
+            );
             ApiError::invalid("broker_id", why)
         }
-        _ => ApiError::new(
-            Reason::NotInSync,
-            format!("{place} has no replica in force"),
-        ),
+        _ => ApiError::new(Reason::NotInSync, format!("{place} has no active replica")),
     }
 }
 

@@ -112,7 +112,7 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
     for &id in wish.lost {
         known_broker(table, id)?;
         if answers(id) {
-            let why = format!("broker {id} answers: it is not lost");
+            let why = format!("broker {id} responds, so it is not lost");
             return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
         }
     }
@@ -122,7 +122,7 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
         .filter(|one| !gone(one) && !answers(one.broker));
     if let Some(silent) = silent.map(|one| one.broker).next() {
         let why = format!(
-            "broker {silent} has a replica and does not answer; start it, or name it with --lost if it is gone for good"
+            "broker {silent} has a replica and does not respond; start it, or name it with --lost if it is permanently lost"
         );
         return Err(ApiError::invalid("lost", why).with("broker_id", silent));
     }
@@ -137,8 +137,8 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
     let usable = usable.filter(|left| wish.take.is_none_or(|broker| broker == left.broker));
     let Some(best) = usable.max_by_key(|left| left.rank()) else {
         let why = match wish.take {
-            Some(broker) => format!("broker {broker} has no replica that could go on"),
-            None => "no replica is left that could go on".to_owned(),
+            Some(broker) => format!("broker {broker} has no replica to recover from"),
+            None => "no replica is left to recover from".to_owned(),
         };
         return Err(ApiError::new(Reason::NoSurvivor, why));
     };
@@ -184,7 +184,7 @@ pub fn compare(taken: &Taken, left: &[Left], chains: &[u64]) -> Result<(), ApiEr
         let told = &other.told;
         let known = told.commit_chain != 0 && chain != 0;
         let why = if told.commit_index > last {
-            "lacks entries that it knows to be committed"
+            "lacks entries that are known to be committed"
         } else if known && told.commit_chain != chain {
             "has another history"
         } else {

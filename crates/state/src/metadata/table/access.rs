@@ -32,7 +32,7 @@ impl Table {
     pub(super) fn alter_acls(&mut self, alter: &pb::AlterAcls) -> Result<(), Rejected> {
         let read = |acls: &[timberline_proto::v1::Acl]| {
             let all: Result<Vec<Acl>, _> = acls.iter().map(Acl::read).collect();
-            all.map_err(|_| Rejected::Malformed("a rule of access"))
+            all.map_err(|_| Rejected::Malformed("an ACL"))
         };
         let (add, remove) = (read(&alter.add)?, read(&alter.remove)?);
         if add.is_empty() && remove.is_empty() {

@@ -78,7 +78,7 @@ impl Boot {
             return Ok(());
         }
         let why = format!(
-            "the data directory is an older copy: this is its start {}, and the cluster knows its start {}",
+            "the data directory is an older copy: its start count is {}, but the cluster has already seen start {}",
             self.number, known.number
         );
         Err(ApiError::new(Reason::DirectoryIsOlder, why))

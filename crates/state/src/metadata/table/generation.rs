@@ -90,7 +90,7 @@ impl Table {
         let (head, lost) = (directory(&begin.directory_id)?, lost_from(&begin.lost)?);
         if lost.contains_key(&head) {
             return Err(Rejected::Malformed(
-                "the directory that goes on is given up",
+                "the surviving directory is listed as abandoned",
             ));
         }
         self.generation.number = begin.generation;

@@ -142,25 +142,25 @@ pub enum Rejected {
     OperationExists,
     #[error("too many operations are open")]
     TooManyOperations,
-    #[error("the partitions do not follow the ones that exist")]
+    #[error("the new partition numbers do not follow the existing ones")]
     NotDense,
-    #[error("a replica id was given before")]
+    #[error("a replica ID was already used")]
     ReplicaIdTaken,
     #[error("the partition's replicas are being changed already")]
     ChangeInFlight,
-    #[error("the partition's replicas are not what they were when this was decided")]
+    #[error("the partition's replicas changed after the command was planned")]
     PartitionChanged,
-    #[error("the metadata are in another generation")]
+    #[error("the metadata generation has changed")]
     OtherGeneration,
-    #[error("the data directory was given up")]
+    #[error("the data directory was abandoned")]
     DirectoryGivenUp,
-    #[error("this change of the partition's replicas is not in flight")]
+    #[error("this reassignment is not in progress")]
     ChangeNotInFlight,
     #[error("the broker hosts replicas, or is not being decommissioned")]
     BrokerInUse,
-    #[error("a broker can't run at the feature level")]
+    #[error("a broker does not support the feature level")]
     FeatureLevel,
-    #[error("a producer's epoch of this height was granted")]
+    #[error("this producer epoch was already granted")]
     EpochGranted,
     #[error("malformed command: {0}")]
     Malformed(&'static str),

@@ -117,7 +117,10 @@ fn a_journal_or_an_active_file_that_is_deleted_under_a_running_store_ends_its_wr
         disk.delete_outside(&deleted).unwrap();
         let _ = log.read_blocking(&mut log.cursor(40), 4000);
         store.look_for_directory();
-        let why = format!("{} was deleted while the broker runs", deleted.display());
+        let why = format!(
+            "{} was deleted while the broker was running",
+            deleted.display()
+        );
         assert_eq!(store.poisoned(), Some(why));
     }
 }

@@ -71,7 +71,7 @@ impl Stage {
                 }
                 Err(error) => {
                     report.not_started += 1;
-                    Some(format!("it does not start: {error}"))
+                    Some(format!("the broker failed to start: {error}"))
                 }
             };
             if let Some(what) = &wrong {
@@ -131,7 +131,7 @@ impl Stage {
         match seen.wrong + lost {
             0 => Ok(()),
             _ => Err(format!(
-                "{} records are wrong, and by partition {:?} are missing",
+                "{} records are wrong; missing records per partition: {:?}",
                 seen.wrong, seen.missing
             )),
         }

@@ -119,7 +119,7 @@ impl Trial {
                 let bytes = PAGE_BYTES.min(used - page);
                 file.write_all_at(&vec![0; bytes as usize], page)
                     .map_err(io())?;
-                (format!("{bytes} bytes from {page} on zeroed"), bytes)
+                (format!("{bytes} bytes zeroed at position {page}"), bytes)
             }
             Harm::Truncate => {
                 file.set_len(place).map_err(io())?;

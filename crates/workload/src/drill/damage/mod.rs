@@ -189,7 +189,7 @@ async fn run_unboxed(
         report.errors += 1;
         report
             .findings
-            .push(format!("it did not come to its end: {error}"));
+            .push(format!("the drill did not finish: {error}"));
     }
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
@@ -200,17 +200,17 @@ fn check(options: &DamageDrillOptions) -> Result<()> {
     let brokers = options.cluster.brokers;
     if brokers != 1 && brokers < REPLICAS {
         return invalid(format!(
-            "it takes one broker, or at least {REPLICAS}, not {brokers}"
+            "the drill requires one broker, or at least {REPLICAS}, not {brokers}"
         ));
     }
     let records = options.size / RECORD_BYTES as u64;
     if options.times == 0 || !(PARTITIONS as u64..=RECORDS_MAX).contains(&records) {
         return invalid(format!(
-            "a drill has at least one trial, and {PARTITIONS} to {RECORDS_MAX} KiB"
+            "the drill requires at least one trial and a size of {PARTITIONS} to {RECORDS_MAX} KiB"
         ));
     }
     if !(1.0..=1e6).contains(&options.rate) {
-        return invalid("the load has 1 to 1,000,000 records a second".to_owned());
+        return invalid("the rate must be 1 to 1,000,000 records per second".to_owned());
     }
     Ok(())
 }
@@ -386,7 +386,7 @@ impl Stage {
             .map_err(|error| error.to_string())?;
         if let Err(error) = process.wait_ready(START_PATIENCE).await {
             report.not_started += 1;
-            return Err(format!("it does not start: {error}"));
+            return Err(format!("the broker failed to start: {error}"));
         }
         let in_sync = self.wait_whole(broker, report).await?;
         let read_from = begun + in_sync;
@@ -418,8 +418,12 @@ impl Stage {
             let missing = match (missing, http) {
                 (None, Some(http)) => match metric(http, DAMAGED).await {
                     Some(0.0) => None,
-                    Some(damaged) => Some(format!("{damaged} of its replicas are damaged")),
-                    None => Some("it does not tell whether replicas are damaged".to_owned()),
+                    Some(damaged) => {
+                        Some(format!("{damaged} of the broker's replicas are damaged"))
+                    }
+                    None => {
+                        Some("the broker does not report whether replicas are damaged".to_owned())
+                    }
                 },
                 (missing, _) => missing,
             };
@@ -432,7 +436,7 @@ impl Stage {
             }
             if begun.elapsed() > self.patience {
                 report.not_whole += 1;
-                return Err(format!("not whole after {:?}: {missing}", self.patience));
+                return Err(format!("not repaired after {:?}: {missing}", self.patience));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -447,7 +451,7 @@ impl Stage {
         };
         let scan = scanned.await.map_err(|error| {
             report.errors += 1;
-            format!("reading from its rack: {error}")
+            format!("reading from the broker's rack: {error}")
         })?;
         report.wrong += scan.wrong;
         report.lost += scan.missing() as u64;
@@ -455,11 +459,11 @@ impl Stage {
         match scan.errors.first() {
             None if scan.wrong == 0 && scan.missing() == 0 => Ok(()),
             first => Err(format!(
-                "reading from its rack: {} records are wrong, {} missing, {} errors{}",
+                "reading from the broker's rack: {} records are wrong, {} missing, {} errors{}",
                 scan.wrong,
                 scan.missing(),
                 scan.errors.len(),
-                first.map_or(String::new(), |error| format!(", the first one: {error}")),
+                first.map_or(String::new(), |error| format!(", first error: {error}")),
             )),
         }
     }
@@ -477,7 +481,7 @@ impl Stage {
         let whole = self.wait_whole(broker, &mut ignored).await;
         whole.map(drop).map_err(|what| {
             Error::Invalid(format!(
-                "broker {broker} is empty, and not filled again: {what}"
+                "broker {broker} did not rebuild its replicas from an empty directory: {what}"
             ))
         })
     }
@@ -511,7 +515,7 @@ impl Stage {
         report.lost += scan.missing() as u64 + lost;
         if lost + scan.wrong > 0 || scan.missing() > 0 {
             report.findings.push(format!(
-                "read back in the end: {} records are wrong, {} missing, {lost} of the load lost",
+                "final read: {} records are wrong, {} missing, {lost} lost from the background load",
                 scan.wrong,
                 scan.missing()
             ));
@@ -542,9 +546,9 @@ impl Stage {
                 // The places, then what that means.
                 let said = [output.stdout, output.stderr].concat();
                 let said = String::from_utf8_lossy(&said);
-                report
-                    .findings
-                    .push(format!("broker {broker} is damaged in the end: {said}"));
+                report.findings.push(format!(
+                    "broker {broker} is still damaged after the drill: {said}"
+                ));
             }
         }
         Ok(())

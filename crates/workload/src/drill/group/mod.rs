@@ -183,19 +183,19 @@ async fn run_unboxed(
 fn check(options: &GroupDrillOptions) -> Result<()> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.times == 0 || options.partitions < 1 {
-        return invalid("a drill has at least one repetition and one partition".to_owned());
+        return invalid("a drill requires at least one repetition and one partition".to_owned());
     }
     if !(2..=CONSUMERS_MAX).contains(&options.consumers) {
-        return invalid(format!("a drill has 2 to {CONSUMERS_MAX} consumers"));
+        return invalid(format!("a drill requires 2 to {CONSUMERS_MAX} consumers"));
     }
     if !options.rate.is_finite() || options.rate < f64::from(options.partitions) {
         return invalid(format!(
-            "the rate must be at least a record a second for each of the {} partitions",
+            "the rate must be at least one record per second for each of the {} partitions",
             options.partitions
         ));
     }
     if options.size < SIZE_MIN {
-        return invalid(format!("a value has at least {SIZE_MIN} bytes"));
+        return invalid(format!("a value must have at least {SIZE_MIN} bytes"));
     }
     Ok(())
 }
@@ -448,9 +448,7 @@ impl<'a> Stage<'a> {
                 return Ok(seen);
             }
             if let Some(error) = self.watch.error() {
-                return Err(Error::Invalid(format!(
-                    "a member of the group gave up: {error}"
-                )));
+                return Err(Error::Invalid(format!("a group member failed: {error}")));
             }
             self.cluster.check_alive()?;
             if since.elapsed() > SETTLE_PATIENCE {

@@ -249,7 +249,7 @@ async fn run_unboxed(
         if let Err(error) = outcome {
             notes.found(
                 Wrong::Error,
-                format!("round {round} did not come to its end: {error}"),
+                format!("round {round} did not complete: {error}"),
             );
             break;
         }
@@ -281,14 +281,16 @@ fn check(options: &MetadataDrillOptions) -> Result<()> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.times == 0 || !(1..=TOPICS_MAX).contains(&options.topics) {
         return invalid(format!(
-            "a drill has at least one round, and 1 to {TOPICS_MAX} topics at a time"
+            "the drill requires at least one round, and 1 to {TOPICS_MAX} topics at a time"
         ));
     }
     if !(1.0..=1000.0).contains(&options.rate) {
-        return invalid("a partition gets 1 to 1000 records a second".to_owned());
+        return invalid(
+            "the rate must be 1 to 1000 records per second for each partition".to_owned(),
+        );
     }
     if options.cluster.brokers < REPLICAS {
-        return invalid(format!("it takes at least {REPLICAS} brokers"));
+        return invalid(format!("the drill requires at least {REPLICAS} brokers"));
     }
     Ok(())
 }

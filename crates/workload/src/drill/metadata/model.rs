@@ -172,7 +172,7 @@ impl Model {
             life.created.surely(asked) && !deleted.is_some_and(|change| change.maybe(answered))
         };
         match self.lives(topic).iter().find(there) {
-            Some(_) => Err(format!("{topic} is there, and was denied")),
+            Some(_) => Err(format!("{topic} exists but was reported as missing")),
             None => Ok(()),
         }
     }
@@ -189,8 +189,8 @@ impl Model {
             known && life.created.maybe(answered) && !deleted.is_some_and(|one| one.surely(asked))
         });
         let mut wrong = match self.topics.contains_key(topic) {
-            true => format!("{topic} was deleted, and is said to be there"),
-            false => format!("{topic} was never made, and is said to be there"),
+            true => format!("{topic} was deleted but was reported to exist"),
+            false => format!("{topic} was never created but was reported to exist"),
         };
         for life in lives {
             let values = [
@@ -201,7 +201,7 @@ impl Model {
                 let told = told.filter(|told| !may_be(values, *told, asked, answered))?;
                 let least = least(values, asked);
                 Some(format!(
-                    "{topic} has {what} {least} or what came after it, and is said to have {told}"
+                    "{topic} has {what} {least} or a later value, but {told} was reported"
                 ))
             });
             match untrue {

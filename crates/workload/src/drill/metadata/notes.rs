@@ -203,7 +203,7 @@ impl Notes {
                 ..
             } = verdict;
             let what = format!(
-                "{what}: of {acknowledged} acknowledged records {lost} are lost, {duplicated} there twice, {altered} altered, {misplaced} elsewhere, {out_of_order} in another order; {unknown} were never sent"
+                "{what}: of {acknowledged} acknowledged records {lost} are lost, {duplicated} duplicated, {altered} altered, {misplaced} misplaced, {out_of_order} out of order; {unknown} were never sent"
             );
             self.found(Wrong::Record, what);
         }

@@ -177,7 +177,7 @@ impl Question<'_> {
 
     /// Every log begins at 0, since its retention was raised before there were records, and ends behind what was acknowledged.
     async fn ends(&self, topic: &str) {
-        let doing = format!("asking where {topic} begins and ends");
+        let doing = format!("listing the start and end offsets of {topic}");
         let lanes = self.notes.ends(topic);
         let partitions = lanes.iter().map(|((.., partition), _)| *partition);
         let items: Vec<_> = partitions
@@ -203,7 +203,7 @@ impl Question<'_> {
             }
             if first.offset != 0 || end.offset < *acknowledged {
                 let what = format!(
-                    "{doing}: partition {} begins at {} and ends at {}, and {acknowledged} records from 0 on were acknowledged",
+                    "{doing}: partition {} begins at {} and ends at {}, but {acknowledged} records were acknowledged starting at offset 0",
                     lane.2, first.offset, end.offset
                 );
                 self.notes.found(Wrong::Untrue, what);
@@ -215,14 +215,11 @@ impl Question<'_> {
         match self.client.cluster().await {
             Ok(cluster) if cluster.brokers.len() < self.brokers => {
                 let known = cluster.brokers.len();
-                let what = format!(
-                    "the cluster is said to have {known} brokers of {}",
-                    self.brokers
-                );
+                let what = format!("the cluster reports {known} of {} brokers", self.brokers);
                 self.notes.found(Wrong::Untrue, what);
             }
             Ok(_) => {}
-            Err(error) => self.notes.failed("asking who is in the cluster", &error),
+            Err(error) => self.notes.failed("listing the cluster's brokers", &error),
         }
     }
 
@@ -236,7 +233,7 @@ impl Question<'_> {
         };
         for group in committed.keys() {
             if listed.groups.iter().all(|one| one.group != *group) && self.is_kept(group) {
-                let what = format!("the list of groups: {group} has committed, and is missing");
+                let what = format!("listing groups: {group} has committed offsets but is missing");
                 self.notes.found(Wrong::Untrue, what);
             }
         }
@@ -247,7 +244,7 @@ impl Question<'_> {
         let Some((group, committed)) = committed.choose(rng) else {
             return;
         };
-        let doing = format!("asking what {group} has committed");
+        let doing = format!("fetching the committed offsets of {group}");
         let told = match self.client.admin().group_offsets(group, &[]).await {
             Ok(told) => told,
             Err(error) if is_denial(&error) => Vec::new(),
@@ -261,7 +258,7 @@ impl Question<'_> {
             let told = told.get(partition);
             if told.is_none_or(|told| told < offset) && self.is_kept(group) {
                 let what = format!(
-                    "{doing}: {offset} was acknowledged in partition {partition}, and {told:?} is said"
+                    "{doing}: {offset} was acknowledged in partition {partition}, but {told:?} was returned"
                 );
                 self.notes.found(Wrong::Untrue, what);
             }

@@ -129,8 +129,7 @@ impl Readers {
         });
         let wrong = wrong.count();
         if wrong > 0 {
-            let what =
-                format!("reading {topic} along: {wrong} records were others than are stored");
+            let what = format!("tailing {topic}: {wrong} records differed from the stored records");
             notes.found(Wrong::Error, what);
         }
     }
@@ -157,15 +156,16 @@ impl Shared {
     async fn tell_missing(&self, missing: &Gaps, group: Option<&str>) {
         let mut what = format!("reading {} along, within {REST_PATIENCE:?}", self.topic);
         for (partition, (from, count)) in missing {
-            what +=
-                &format!("; {count} records of partition {partition} from {from} on did not come");
+            what += &format!(
+                "; {count} records of partition {partition} were not received, starting at offset {from}"
+            );
         }
         if let Some(group) = group
             && let Some(client) = self.notes.client(0, ANSWER_PATIENCE).await
         {
             match client.admin().describe_group(group, true).await {
                 Ok(group) => what += &format!("; {group:?}"),
-                Err(error) => what += &format!("; its group can't be described: {error}"),
+                Err(error) => what += &format!("; cannot describe the group: {error}"),
             }
         }
         self.notes.found(Wrong::Error, what);
@@ -238,7 +238,7 @@ impl Shared {
             let position = positions.entry(batch.partition()).or_default();
             if batch.first_offset() != *position {
                 let what = format!(
-                    "a consumer of {}/{} got offset {} where {position} was next",
+                    "a consumer of {}/{} received offset {} but expected {position}",
                     self.topic,
                     batch.partition(),
                     batch.first_offset(),

@@ -190,7 +190,7 @@ async fn run_unboxed(
 ) -> Result<TransactionsReport> {
     let begun = Instant::now();
     if options.partitions < 1 || options.writers < 1 {
-        let why = "at least one writer writes to at least one partition";
+        let why = "the drill requires at least one writer and one partition";
         return Err(Error::Invalid(why.to_owned()));
     }
     let mut cluster = Cluster::start(&options.cluster)?;
@@ -297,7 +297,7 @@ impl Stage {
             }
             false => {
                 let topic = self.observer.look().await?;
-                let nobody = || Error::Invalid("nobody leads anything".to_owned());
+                let nobody = || Error::Invalid("no partition has a leader".to_owned());
                 most_leading(&topic).ok_or_else(nobody)?
             }
         };

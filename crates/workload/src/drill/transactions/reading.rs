@@ -37,7 +37,7 @@ pub(super) async fn ends(client: &Client, topic: &str, partitions: i32) -> Resul
             break;
         }
         if Instant::now() > until {
-            let why = format!("transactions do not end: {:?}", listed.transactions);
+            let why = format!("transactions are still open: {:?}", listed.transactions);
             return Err(Error::Invalid(why));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -92,7 +92,7 @@ pub(super) async fn read_back(
     while !is_read(&consumer, topic, &ends) {
         let next = tokio::time::timeout(SILENCE_PATIENCE, consumer.recv_batch()).await;
         let batch =
-            next.map_err(|_| Error::Invalid(format!("{topic} can't be read to its end")))??;
+            next.map_err(|_| Error::Invalid(format!("cannot read {topic} to its end")))??;
         for record in batch.records() {
             let record = record?;
             let value = record.value.as_deref().and_then(numbers);

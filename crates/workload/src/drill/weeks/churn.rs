@@ -228,7 +228,7 @@ impl Stage<'_> {
             match self.leader_of_once().await?.send(ONCE, batches).await? {
                 Sent::At(offsets) => return Ok(offsets),
                 Sent::Again(code) if Instant::now() > until => {
-                    let why = format!("{ONCE} can't be written to: {code:?}");
+                    let why = format!("cannot write to {ONCE}: {code:?}");
                     return Err(Error::Invalid(why));
                 }
                 Sent::Again(_) => tokio::time::sleep(LOOK_EVERY).await,

@@ -73,7 +73,7 @@ impl Kafka {
         let ids = self.ask(&vec![request; count], 1).await?;
         let batch = |id: init_producer_id::Response| match id.error_code {
             0 => first_batch(id.producer_id, id.producer_epoch),
-            code => Err(refused("a producer's id", code)),
+            code => Err(refused("InitProducerId", code)),
         };
         ids.into_iter().map(batch).collect()
     }
@@ -146,14 +146,14 @@ impl Kafka {
         for expected in 0..requests.len() as i32 {
             let length = self.stream.read_u32().await? as usize;
             if length > ANSWER_BYTES_MAX {
-                return Err(invalid(format!("an answer of {length} bytes")));
+                return Err(invalid(format!("a response of {length} bytes")));
             }
             let mut answer = BytesMut::zeroed(length);
             self.stream.read_exact(&mut answer).await?;
             let read = frame::read_response::<R>(answer.freeze(), version);
             let (id, response) = read.map_err(|error| invalid(error.to_string()))?;
             if id != expected {
-                return Err(invalid("an answer to another question".to_owned()));
+                return Err(invalid("a response to a different request".to_owned()));
             }
             answers.push(response);
         }
@@ -165,14 +165,12 @@ async fn within<T>(address: SocketAddr, work: impl Future<Output = io::Result<T>
     let done = timeout(ANSWER_WITHIN, work).await;
     let done = done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     done.map_err(Error::io(format!(
-        "speaking Kafka's protocol with {address}"
+        "exchanging Kafka requests with {address}"
     )))
 }
 
 fn refused(what: &str, code: i16) -> Error {
-    Error::Invalid(format!(
-        "{what} was refused by Kafka's protocol with {code}"
-    ))
+    Error::Invalid(format!("{what} failed with Kafka error code {code}"))
 }
 
 fn first_batch(id: i64, epoch: i16) -> Result<Bytes> {

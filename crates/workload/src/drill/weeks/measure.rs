@@ -140,7 +140,7 @@ impl Stage<'_> {
         }
         let mirror = self.mirror.memory_bytes(&self.client).await?;
         let first = self.cluster.running().next();
-        let (_, first) = first.ok_or_else(|| Error::Invalid("no broker runs".to_owned()))?;
+        let (_, first) = first.ok_or_else(|| Error::Invalid("no broker is running".to_owned()))?;
         Ok(WeeksFigures {
             memory_mb: mb(memory_bytes(first.pid)?),
             open_files: open_files(first.pid)? as f64,
@@ -198,7 +198,7 @@ impl Stage<'_> {
         let others = self.others();
         let id = *others
             .first()
-            .ok_or_else(|| Error::Invalid("there is one broker".to_owned()))?;
+            .ok_or_else(|| Error::Invalid("the cluster has only one broker".to_owned()))?;
         self.cluster.terminate(id, STOP_PATIENCE).await?;
         self.cluster.restart(id)?;
         let process = self.cluster.process(id)?;

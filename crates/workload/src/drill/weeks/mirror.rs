@@ -74,10 +74,10 @@ impl Mirror {
         let until = Instant::now() + CATCH_UP_PATIENCE;
         while ends(&self.copies).await.ok() != Some(ends(client).await?) {
             let ended = self.process.try_wait();
-            let ended = ended.map_err(Error::io("looking after the mirror"))?;
+            let ended = ended.map_err(Error::io("checking the mirror process"))?;
             if ended.is_some() || Instant::now() > until {
                 let tail = tail_of(&self.log);
-                let why = format!("the mirror does not copy any more; it said:\n{tail}");
+                let why = format!("the mirror stopped copying; its last output was:\n{tail}");
                 return Err(Error::Invalid(why));
             }
             tokio::time::sleep(LOOK_EVERY).await;

@@ -162,7 +162,7 @@ async fn run_unboxed(
     mut tell: Tell<'_, WeeksEvent>,
 ) -> Result<WeeksReport> {
     if options.cluster.brokers < REPLICAS || options.days < DAYS_MIN {
-        let why = format!("it takes {REPLICAS} brokers and {DAYS_MIN} days, and more");
+        let why = format!("the soak test requires at least {REPLICAS} brokers and {DAYS_MIN} days");
         return Err(Error::Invalid(why));
     }
     let began = Instant::now();
@@ -206,7 +206,7 @@ async fn run_unboxed(
         figures.push(measured);
     }
     let [first, middle, last] = figures.as_slice() else {
-        return Err(Error::Invalid("it was not measured three times".to_owned()));
+        return Err(Error::Invalid("expected three measurements".to_owned()));
     };
     let rows = verdict::judge(
         [first, middle, last],

@@ -30,7 +30,7 @@ const RETRY_PENDING: Duration = Duration::from_millis(50);
 
 pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
     if count == 0 || count > ITEMS_MAX {
-        let why = format!("a call has 1 to {ITEMS_MAX} items");
+        let why = format!("a call must have 1 to {ITEMS_MAX} items");
         return Err(ApiError::invalid("items", why));
     }
     Ok(())
@@ -40,7 +40,7 @@ pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
 pub(super) fn unexpected(answer: Answer) -> ApiError {
     match answer {
         Answer::Failed(error) => convert::error(&error),
-        _ => ApiError::new(Reason::Internal, "the coordinator answered something else"),
+        _ => ApiError::new(Reason::Internal, "unexpected response from the coordinator"),
     }
 }
 

@@ -129,7 +129,7 @@ async fn queue(
         _ => {
             return Err(ApiError::invalid(
                 "member_epoch",
-                "member_id and member_epoch go together",
+                "member_id and member_epoch must be set together",
             ));
         }
     };

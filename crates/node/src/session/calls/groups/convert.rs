@@ -99,7 +99,7 @@ pub(in crate::session) fn topic(
 pub(in crate::session) fn partition(number: i32) -> Result<u32, ApiError> {
     let number = u32::try_from(number).ok();
     let number = number.filter(|number| *number < PARTITIONS_MAX);
-    number.ok_or_else(|| ApiError::invalid("partition", "no topic has such a partition"))
+    number.ok_or_else(|| ApiError::invalid("partition", "the partition number is out of range"))
 }
 
 pub(in crate::session) fn subscription(
@@ -131,7 +131,7 @@ pub(in crate::session) fn join(hello: JoinHello, address: String) -> Result<Join
         _ => {
             return Err(ApiError::invalid(
                 "member_id",
-                "a member that comes back sends its id and its epoch; a new one neither",
+                "a returning member must send its ID and epoch; a new member must send neither",
             ));
         }
     };
@@ -165,7 +165,7 @@ pub(in crate::session) fn parts(topics: &[TopicPartitions]) -> Result<Parts, Api
     let mut parts = Parts::default();
     for of_topic in topics {
         let topic = topic_id(&of_topic.topic_id)
-            .ok_or_else(|| ApiError::invalid("owned.topic_id", "a topic id has 16 bytes"))?;
+            .ok_or_else(|| ApiError::invalid("owned.topic_id", "a topic ID must have 16 bytes"))?;
         let topic = TopicId(topic.as_u128());
         for number in &of_topic.partitions {
             let partition = partition(*number)?;
@@ -249,7 +249,7 @@ pub(in crate::session) fn which(
     }
     let count: usize = topics.iter().map(|one| one.partitions.len().max(1)).sum();
     if count > ITEMS_MAX {
-        let why = format!("a call has at most {ITEMS_MAX} partitions");
+        let why = format!("a request can contain at most {ITEMS_MAX} partitions");
         return Err(ApiError::invalid("topics", why));
     }
     let mut which = Vec::with_capacity(topics.len());

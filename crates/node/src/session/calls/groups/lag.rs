@@ -139,7 +139,7 @@ pub(super) async fn resolve_reset(
                     };
                     results.push((Some(tp), result));
                     if results.len() > ITEMS_MAX {
-                        let why = format!("a call has at most {ITEMS_MAX} partitions");
+                        let why = format!("a request can contain at most {ITEMS_MAX} partitions");
                         return Err(ApiError::invalid("items", why));
                     }
                 }
@@ -203,7 +203,7 @@ fn place(to: &To, position: &Position, before: Option<i64>) -> Result<i64, ApiEr
             Some(before) => Ok(before.saturating_add(*by).clamp(low, high)),
             None => Err(ApiError::new(
                 Reason::InvalidArgument,
-                "nothing is committed that could be shifted; name an offset, earliest or latest",
+                "there is no committed offset to shift; specify an offset, earliest or latest",
             )
             .with_field("to")),
         },

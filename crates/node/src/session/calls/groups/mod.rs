@@ -118,7 +118,7 @@ pub(super) async fn list(
         let core = session.core();
         let comes = |number: &i32| core.can_be_led(TOPIC, *number);
         if Instant::now() >= deadline || !missing.iter().any(comes) {
-            let why = format!("no coordinator answers for partitions {missing:?} of {TOPIC}");
+            let why = format!("no coordinator responds for partitions {missing:?} of {TOPIC}");
             let error = ApiError::new(Reason::NoCoordinator, why);
             response.errors.push(error.to_item());
             return Ok(response);

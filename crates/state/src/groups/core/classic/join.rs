@@ -41,7 +41,7 @@ impl Group {
                 return self.come_again(call, join, context);
             }
             if classic.promised.remove(&join.member.id).is_none() {
-                return Err(Error::Fenced("its session ran out, or it left"));
+                return Err(Error::Fenced("its session expired, or it left"));
             }
             let id = Arc::clone(&join.member.id);
             return self.admit(call, id, join, context);
@@ -191,13 +191,13 @@ impl Group {
                 Some(Arc::clone(&named.id))
             }
         };
-        let id = id.ok_or(Error::Fenced("nobody has this instance id"))?;
+        let id = id.ok_or(Error::Fenced("no member has this instance ID"))?;
         if classic.promised.remove(&id).is_some() {
             return Ok(());
         }
         classic.open();
         let gone = classic.remove(&id);
-        let gone = gone.ok_or(Error::Fenced("its session ran out, or it left"))?;
+        let gone = gone.ok_or(Error::Fenced("its session expired, or it left"))?;
         for call in gone.waiting() {
             let fenced = Answer::Failed(Error::Fenced("it left"));
             context.out.answer(call, fenced);

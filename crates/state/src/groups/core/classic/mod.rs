@@ -316,7 +316,7 @@ impl Classic {
     fn member(&self, named: &Named) -> Result<&Member, Error> {
         self.check_instance(named)?;
         let member = self.members.get(&named.id);
-        let member = member.ok_or(Error::Fenced("its session ran out, or it left"))?;
+        let member = member.ok_or(Error::Fenced("its session expired, or it left"))?;
         match named.generation == self.generation {
             true => Ok(member),
             false => Err(Error::Generation(self.generation)),

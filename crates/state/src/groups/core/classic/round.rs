@@ -246,7 +246,7 @@ impl Classic {
         match said + has + given <= ROUND_BYTES_MAX {
             true => Ok(()),
             false => Err(Error::Full {
-                what: "the bytes that the group's members say and are given",
+                what: "the size in bytes of the group's member metadata and assignments",
                 limit: ROUND_BYTES_MAX,
             }),
         }

@@ -131,7 +131,7 @@ impl Group {
                     self.put_out(slot, Error::Fenced("it left"), context);
                     Ok(())
                 }
-                None => Err(Error::Fenced("its session ran out, or it left")),
+                None => Err(Error::Fenced("its session expired, or it left")),
             });
         }
         results

@@ -233,7 +233,7 @@ fn who_is_silent_slow_or_stuck_is_put_out() {
     world.pass(10_000);
     assert_eq!(
         ended(&world.take(a)),
-        Some(&Error::Fenced("its session ran out"))
+        Some(&Error::Fenced("its session expired"))
     );
     // It hears of nothing more.
     world.beat(a, None);
