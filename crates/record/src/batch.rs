@@ -1,4 +1,4 @@
-//! One batch in one buffer, looked at without copying.
+//! A zero-copy view of one record batch.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,36 +8,36 @@ use crate::{
     TimestampMs, TimestampType, walk,
 };
 
-/// One record batch: its bytes, and its header decoded and checked.
+/// A record batch with a decoded and validated header.
 ///
-/// Cheap to clone. Holding one says nothing about the body: [`Batch::verify_crc`] tells whether it is
-/// as it was sent, [`Batch::validate`] whether it was well made.
+/// Cheap to clone. The body is unchecked: [`Batch::verify_crc`] detects corruption, and
+/// [`Batch::validate`] checks the structure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
     header: BatchHeader,
     bytes: Bytes,
 }
 
-/// What [`Batch::inspect`] found in the records.
+/// The record statistics that [`Batch::inspect`] collects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Inspection {
-    /// The largest timestamp, in ms, whatever the header says of it: that of the records, or with
-    /// log append time the header's.
+    /// The largest record timestamp in ms, regardless of the header. With log append time, the
+    /// header's timestamp.
     pub max_timestamp: TimestampMs,
     /// Offset delta of the first record with that timestamp.
     pub max_timestamp_offset_delta: i32,
     /// Bytes of the records without compression.
     pub uncompressed_len: usize,
-    /// Records whose key is null; a compacted topic takes none.
+    /// The number of records with a null key, which compacted topics reject.
     pub null_keys: usize,
 }
 
 impl Batch {
-    /// Takes `bytes` as exactly one batch; looks at its header only.
+    /// Parses `bytes` as exactly one batch, checking only the header.
     ///
     /// # Errors
     /// Those of [`BatchHeader::decode`]; [`Error::Truncated`] or [`Error::TrailingBytes`] if the
-    /// length is another.
+    /// length does not match.
     pub fn parse(bytes: Bytes) -> Result<Batch> {
         let header = Self::complete_header(&bytes)?;
         let needed = header.encoded_len();
@@ -49,18 +49,18 @@ impl Batch {
         Ok(Batch { header, bytes })
     }
 
-    /// Takes the first batch off `bytes`, a concatenation of them, which moves on behind it.
+    /// Splits the first batch off a concatenation of batches and advances `bytes` past it.
     ///
     /// # Errors
-    /// As [`Batch::parse`]; `bytes` then stay as they are. [`Error::Truncated`] is how a response
-    /// ends that was cut inside a batch.
+    /// As [`Batch::parse`], leaving `bytes` unchanged. A response that ends inside a batch yields
+    /// [`Error::Truncated`].
     pub fn split_first(bytes: &mut Bytes) -> Result<Batch> {
         let header = Self::complete_header(bytes)?;
         let bytes = bytes.split_to(header.encoded_len());
         Ok(Batch { header, bytes })
     }
 
-    /// Puts a header, say a stamped one, in front of a body; copies both.
+    /// Copies a header, such as a stamped one, and a body into a new batch.
     ///
     /// # Errors
     /// As [`Batch::parse`].
@@ -71,7 +71,7 @@ impl Batch {
         Self::parse(bytes.freeze())
     }
 
-    /// Of the builder, which knows that they belong together.
+    /// The caller guarantees that `header` matches `bytes`.
     pub(crate) fn from_parts(header: BatchHeader, bytes: Bytes) -> Batch {
         debug_assert_eq!(header.encoded_len(), bytes.len());
         Batch { header, bytes }
@@ -107,7 +107,7 @@ impl Batch {
         self.bytes
     }
 
-    /// The records as sent, compressed or not: all after the 61 bytes of the header.
+    /// The records as sent, compressed or not: all bytes after the 61-byte header.
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.bytes.slice(BATCH_HEADER_LEN..)
@@ -129,14 +129,14 @@ impl Batch {
         }
     }
 
-    /// Checks all that a producer's batch must keep to: size, CRC, every record's structure and every
-    /// count, offset deltas from 0 without gaps, the maximum timestamp, the producer's fields.
+    /// Validates a produced batch: size, CRC, record structure, counts, consecutive offset deltas
+    /// from 0, maximum timestamp and producer fields.
     ///
-    /// An uncompressed body is walked in place, past keys and values; a compressed one is
-    /// decompressed within `limits` and thrown away.
+    /// An uncompressed body is checked in place. A compressed body is decompressed temporarily,
+    /// within `limits`.
     ///
     /// # Errors
-    /// Any of [`Error`]. Control batches and timestamp types are the broker's to judge.
+    /// Any [`Error`]. The broker must check control batches and timestamp types separately.
     pub fn validate(&self, limits: &Limits) -> Result<()> {
         let found = self.inspect(limits)?;
         if self.header.timestamp_type() == TimestampType::CreateTime
@@ -150,19 +150,19 @@ impl Batch {
         Ok(())
     }
 
-    /// As [`Batch::validate`], but reports the maximum timestamp instead of judging the header's, for
-    /// producers that are sloppy about it: Kafka corrects it, and [`Batch::with_max_timestamp`] does.
+    /// Like [`Batch::validate`], but returns the maximum timestamp instead of checking it. Some
+    /// producers set it incorrectly; [`Batch::with_max_timestamp`] corrects it as Kafka does.
     ///
     /// # Errors
-    /// Any of [`Error`] but [`Error::MaxTimestampMismatch`].
+    /// Any [`Error`] except [`Error::MaxTimestampMismatch`].
     pub fn inspect(&self, limits: &Limits) -> Result<Inspection> {
         self.inspect_as(limits, true)
     }
 
-    /// As [`Batch::inspect`], for a batch whose offsets may be without a record, all of them too.
+    /// Like [`Batch::inspect`], but allows offset gaps and batches without records.
     ///
     /// # Errors
-    /// As that.
+    /// The same as for `inspect`.
     pub fn inspect_sparse(&self, limits: &Limits) -> Result<Inspection> {
         self.inspect_as(limits, false)
     }
@@ -237,16 +237,16 @@ impl Batch {
         Ok(found)
     }
 
-    /// The records, each checked when its turn comes. Neither the CRC is looked at nor
-    /// [`Limits::max_batch_bytes`]. Gaps between offsets are no error here: compaction leaves them.
+    /// Returns an iterator that validates each record as it is read. The CRC and
+    /// [`Limits::max_batch_bytes`] are not checked. Offset gaps from compaction are allowed.
     ///
     /// # Errors
-    /// Damaged or too much compressed data, more records than allowed.
+    /// The compressed data is corrupt or too large, or there are too many records.
     pub fn records(&self, limits: &Limits) -> Result<Records> {
         self.check_counts(limits)?;
         let data = match self.header.codec() {
             Codec::None => self.body(),
-            // An emptied batch may keep its codec without keeping an empty stream of it.
+            // An emptied batch may declare a codec but have no body.
             _ if self.header.body_len() == 0 => Bytes::new(),
             _ => Bytes::from(self.decompressed(limits)?),
         };
@@ -278,8 +278,8 @@ impl Batch {
         Ok(())
     }
 
-    /// A producer id comes with an epoch and, but for control batches, a sequence; a transaction
-    /// comes with a producer id.
+    /// A producer ID requires an epoch and, except in control batches, a sequence. A transaction
+    /// requires a producer ID.
     pub(crate) fn check_producer(&self) -> Result<()> {
         let header = &self.header;
         let invalid = |field, value| Err(Error::InvalidHeader { field, value });
@@ -309,24 +309,24 @@ impl Batch {
         self.header.stamped(base_offset, leader_epoch).encode()
     }
 
-    /// The header with log append time `now` (`message.timestamp.type=LogAppendTime`), its CRC right
-    /// if it was before. Combine with [`BatchHeader::stamped`] and [`BatchHeader::encode`].
+    /// Returns the header with log append time `now` (`message.timestamp.type=LogAppendTime`). A
+    /// valid CRC stays valid. Combine with [`BatchHeader::stamped`] and [`BatchHeader::encode`].
     #[must_use]
     pub fn with_log_append_time(&self, now: TimestampMs) -> BatchHeader {
         self.header.with_log_append_time(now)
     }
 
-    /// The header with the maximum timestamp corrected, its CRC right if it was before.
+    /// Returns the header with a corrected maximum timestamp. A valid CRC stays valid.
     #[must_use]
     pub fn with_max_timestamp(&self, max_timestamp: TimestampMs) -> BatchHeader {
         self.header.with_max_timestamp(max_timestamp)
     }
 
-    /// The batch under another header of the same length. In place if nothing else holds the bytes;
-    /// a copy otherwise.
+    /// Replaces the header, in place if the buffer is not shared.
     ///
     /// # Errors
-    /// Those of [`BatchHeader::decode`]; [`Error::InvalidHeader`] if `header` has another length.
+    /// Those of [`BatchHeader::decode`]; [`Error::InvalidHeader`] if `header` has a different batch
+    /// length.
     pub fn with_header(self, header: BatchHeader) -> Result<Batch> {
         if header.batch_length != self.header.batch_length {
             return Err(Error::InvalidHeader {

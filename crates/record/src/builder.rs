@@ -1,4 +1,4 @@
-//! A batch under construction: records go, encoded, straight into the buffer that will be sent.
+//! Builds a batch by encoding records directly into the send buffer.
 
 use bytes::{Bytes, BytesMut};
 
@@ -11,20 +11,21 @@ use crate::{
     TimestampMs, TimestampType, varint,
 };
 
-/// How a [`BatchBuilder`] builds.
+/// Options for a [`BatchBuilder`].
 #[derive(Clone, Copy, Debug)]
 pub struct BatchOptions {
-    /// How to compress; a batch that this would not make smaller is left as it is, with codec `none`.
+    /// The compression codec. If compression does not make a batch smaller, the batch uses codec
+    /// `none`.
     pub codec: Codec,
-    /// Whose timestamps they are.
+    /// Whether timestamps are create time or log append time.
     pub timestamp_type: TimestampType,
     /// Whether the batch belongs to a transaction.
     pub transactional: bool,
-    /// Whether it is a control batch; for brokers.
+    /// Whether the batch is a control batch. Intended for brokers.
     pub control: bool,
-    /// Bytes to reserve at first. What an uncompressed batch does not use of them it holds all the same.
+    /// Initial buffer capacity in bytes. An uncompressed batch retains any unused capacity.
     pub capacity: usize,
-    /// What the batch must keep to; `max_batch_bytes` counts before compression.
+    /// Limits on the batch. `max_batch_bytes` applies before compression.
     pub limits: Limits,
 }
 
@@ -48,13 +49,13 @@ pub struct BatchBuilder {
     /// Room for the header, then the records.
     buffer: BytesMut,
     count: usize,
-    /// Offsets that it takes: one for each record, and those that were left out.
+    /// The number of offsets that the batch spans, including gaps.
     offsets: usize,
     base_timestamp: TimestampMs,
     max_timestamp: TimestampMs,
 }
 
-/// The longest of: length, attributes, two deltas, the key's length.
+/// Maximum size of a record's length, attributes, two deltas and key length.
 const MAX_PREFIX_LEN: usize = varint::MAX_I32 + 1 + varint::MAX_I64 + 2 * varint::MAX_I32;
 
 impl BatchBuilder {
@@ -84,26 +85,26 @@ impl BatchBuilder {
         }
     }
 
-    /// Records so far.
+    /// The number of records appended.
     #[must_use]
     pub fn record_count(&self) -> usize {
         self.count
     }
 
-    /// Whether there are none.
+    /// Whether no record has been appended.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes of the batch so far, header included, before compression: what is built is never larger.
+    /// The current uncompressed size, including the header. The built batch is never larger.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// What [`BatchBuilder::encoded_len`] would be after this record, so that a caller can close the
-    /// batch first.
+    /// Returns the value of [`BatchBuilder::encoded_len`] with this record added, so that the
+    /// caller can close the batch first.
     #[must_use]
     pub fn encoded_len_with(
         &self,
@@ -117,7 +118,7 @@ impl BatchBuilder {
         self.buffer.len() + varint::len(len as i64) + len
     }
 
-    /// The first record's timestamp; `None` before it.
+    /// The first record's timestamp, or `None` if the batch is empty.
     #[must_use]
     pub fn base_timestamp(&self) -> Option<TimestampMs> {
         (self.count > 0).then_some(self.base_timestamp)
@@ -126,8 +127,8 @@ impl BatchBuilder {
     /// Appends a record. `timestamp` may lie before those of earlier records.
     ///
     /// # Errors
-    /// [`Error::BatchTooLarge`], [`Error::TooManyRecords`], [`Error::TooManyHeaders`] by the options'
-    /// limits; [`Error::TimestampOutOfRange`]. The batch is then as before.
+    /// [`Error::BatchTooLarge`], [`Error::TooManyRecords`], [`Error::TooManyHeaders`] by the
+    /// options' limits; [`Error::TimestampOutOfRange`]. The batch is then as before.
     #[inline]
     pub fn append(
         &mut self,
@@ -178,10 +179,10 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Appends a copy of `record`, whose offset does not matter.
+    /// Appends a copy of `record`, ignoring its offset.
     ///
     /// # Errors
-    /// As [`BatchBuilder::append`].
+    /// Same as [`BatchBuilder::append`].
     pub fn append_record(&mut self, record: &Record) -> Result<()> {
         self.append(
             record.timestamp,
@@ -191,11 +192,12 @@ impl BatchBuilder {
         )
     }
 
-    /// As [`BatchBuilder::append_record`], so many offsets behind the batch's first one. The batch then passes only
-    /// [`Batch::inspect_sparse`].
+    /// Like [`BatchBuilder::append_record`], but at `offset_delta` after the base offset. The batch
+    /// then passes only [`Batch::inspect_sparse`].
     ///
     /// # Errors
-    /// As that, and [`Error::InvalidRecord`] for an offset that is taken or too far away. Nothing is changed then.
+    /// Those of `append_record`, and [`Error::InvalidRecord`] if the offset is already used or out
+    /// of range. The batch is then unchanged.
     pub fn append_at(&mut self, offset_delta: i64, record: &Record) -> Result<()> {
         if !(self.offsets as i64..i64::from(i32::MAX)).contains(&offset_delta) {
             return Err(Error::InvalidRecord {
@@ -208,7 +210,7 @@ impl BatchBuilder {
             .inspect_err(|_| self.offsets = before)
     }
 
-    /// Lets the batch take at least so many offsets.
+    /// Extends the batch to span at least `offsets` offsets.
     pub fn cover(&mut self, offsets: i32) {
         self.offsets = self.offsets.max(offsets.max(0) as usize);
     }
@@ -235,7 +237,8 @@ impl BatchBuilder {
     #[inline]
     fn check_room(&self, total: usize, headers: &[Header]) -> Result<()> {
         let limits = &self.options.limits;
-        // Past this the format's own lengths would overflow, whatever the limits say.
+        // Above this size the format's length fields would overflow, regardless of the configured
+        // limits.
         let limit = limits
             .max_batch_bytes
             .min(
@@ -295,7 +298,8 @@ impl BatchBuilder {
         Ok(batch)
     }
 
-    /// The batch compressed, with room for the header; `None` if it is not to be, or gains nothing.
+    /// Returns the compressed batch with space for the header, or `None` if compression is disabled
+    /// or saves nothing.
     fn compressed(&self) -> Result<Option<Vec<u8>>> {
         if self.options.codec == Codec::None {
             return Ok(None);
@@ -335,7 +339,7 @@ impl BatchBuilder {
     }
 }
 
-/// Writes `header` into the room at the front of `bytes`, with their checksum.
+/// Writes `header` and the checksum into the space reserved at the start of `bytes`.
 pub(crate) fn finish(mut header: BatchHeader, bytes: &mut [u8]) -> BatchHeader {
     bytes[..BATCH_HEADER_LEN].copy_from_slice(&header.encode());
     header.crc = crc32c::crc32c(&bytes[UNCHECKED_LEN..]);

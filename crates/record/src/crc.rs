@@ -48,8 +48,8 @@ fn shift(len: usize) -> u32 {
     result
 }
 
-/// The checksum `whole` of `old_head` and a body of `body_len` bytes, once the head is `new_head`,
-/// which is as long. A wrong checksum stays wrong.
+/// Updates the checksum `whole` when `old_head` is replaced by an equally long `new_head`, followed
+/// by `body_len` bytes. An incorrect checksum stays incorrect.
 pub(crate) fn replace_head(whole: u32, old_head: &[u8], new_head: &[u8], body_len: usize) -> u32 {
     debug_assert_eq!(old_head.len(), new_head.len());
     let difference = crc32c::crc32c(old_head) ^ crc32c::crc32c(new_head);

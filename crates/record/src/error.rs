@@ -1,18 +1,19 @@
-//! What can be wrong with a batch, in terms that a caller can act on.
+//! Record batch errors.
 
 use crate::Codec;
 
 /// The result of this crate's calls.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a batch was refused.
+/// The reason that a batch was rejected.
 ///
-/// [`Error::is_corruption`] parts damaged bytes from well-formed ones that break a rule or a limit.
+/// [`Error::is_corruption`] distinguishes corrupt data from well-formed data that violates a
+/// constraint or limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Fewer bytes than the batch needs. In a concatenation this is its cut-off tail. `needed` is the
-    /// sender's claim, up to 2 GiB: bound it before waiting or allocating for so much.
+    /// The input ends before the batch does. `needed` is untrusted and can be up to 2 GiB, so limit
+    /// it before waiting or allocating.
     #[error("batch is truncated: {needed} bytes needed, {available} present")]
     Truncated {
         /// Bytes needed, as far as is known.
@@ -32,25 +33,25 @@ pub enum Error {
         /// The magic byte found.
         magic: i8,
     },
-    /// The codec bits name no codec.
+    /// The codec bits do not identify a known codec.
     #[error("unknown compression codec {id}")]
     UnknownCodec {
         /// Bits 0–2 of the attributes.
         id: u8,
     },
-    /// A codec's name that is none of `none`, `gzip`, `snappy`, `lz4`, `zstd`.
+    /// The codec name is not one of `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     #[error("unknown compression codec {name:?}: one of none, gzip, snappy, lz4, zstd")]
     UnknownCodecName {
         /// The name given, cut to 32 characters.
         name: String,
     },
-    /// Attribute bits that no version of the format defines: a newer format must not be half-read.
+    /// Undefined attribute bits are set. The batch may use a newer format and must not be misread.
     #[error("batch attributes {attributes:#06x} have undefined bits set")]
     UnknownAttributes {
         /// The attributes found.
         attributes: i16,
     },
-    /// A header field has a value that it can't have.
+    /// A header field has an invalid value.
     #[error("batch header: {field} is {value}")]
     InvalidHeader {
         /// The field, by its name in [`crate::BatchHeader`].
@@ -58,12 +59,12 @@ pub enum Error {
         /// Its value.
         value: i64,
     },
-    /// The record count can't fit into the bytes of the body or into the offsets that the batch spans.
+    /// The record count is too large for the batch's body or offset range.
     #[error("batch claims {count} records, at most {possible} are possible")]
     ImpossibleCount {
         /// The claimed count.
         count: i32,
-        /// What the bytes or offsets allow.
+        /// The maximum count that the body size or offset range allows.
         possible: usize,
     },
     /// The checksum does not match the bytes.
@@ -71,7 +72,7 @@ pub enum Error {
     CrcMismatch {
         /// The header's checksum.
         stored: u32,
-        /// That of the bytes.
+        /// The computed checksum.
         computed: u32,
     },
     /// A batch without records, where one is needed.
@@ -96,9 +97,9 @@ pub enum Error {
     /// A record with more headers than [`crate::Limits::max_headers_per_record`].
     #[error("record {index} has {count} headers, the limit is {limit}")]
     TooManyHeaders {
-        /// The record's place in its batch, from 0.
+        /// The record's zero-based index in the batch.
         index: usize,
-        /// Its headers.
+        /// The number of headers in the record.
         count: usize,
         /// The limit.
         limit: usize,
@@ -116,7 +117,7 @@ pub enum Error {
     Decompress {
         /// The batch's codec.
         codec: Codec,
-        /// What its decoder said.
+        /// The decoder's error message.
         reason: String,
     },
     /// The codec failed to compress: out of memory, in practice.
@@ -124,39 +125,38 @@ pub enum Error {
     Compress {
         /// The codec.
         codec: Codec,
-        /// What it said.
+        /// The codec's error message.
         reason: String,
     },
     /// A record does not follow the format.
     #[error("record {index}: {flaw}")]
     InvalidRecord {
-        /// The record's place in its batch, from 0.
+        /// The record's zero-based index in the batch.
         index: usize,
-        /// What is wrong with it.
+        /// The defect in the record.
         flaw: RecordFlaw,
     },
-    /// The header's maximum timestamp is not that of its records (create time only).
-    /// [`crate::Batch::with_max_timestamp`] repairs it.
+    /// The header's maximum timestamp does not match the records (create time only).
+    /// [`crate::Batch::with_max_timestamp`] corrects it.
     #[error("batch claims maximum timestamp {claimed}, its records reach {found}")]
     MaxTimestampMismatch {
-        /// The header's, in ms.
+        /// The header's maximum timestamp, in ms.
         claimed: i64,
-        /// The records', in ms.
+        /// The largest record timestamp, in ms.
         found: i64,
     },
     /// A record's timestamp is too far from the batch's first for their difference to be stored.
     #[error("timestamp {timestamp} is out of range of the batch's first, {base}")]
     TimestampOutOfRange {
-        /// The record's, in ms.
+        /// The record's timestamp, in ms.
         timestamp: i64,
-        /// The batch's first, in ms.
+        /// The batch's base timestamp, in ms.
         base: i64,
     },
 }
 
 impl Error {
-    /// Whether the bytes are damaged (or lie about themselves), as against a limit or a rule broken
-    /// by well-formed bytes or by a builder's caller.
+    /// Whether the data is corrupt or inconsistent, as opposed to violating a limit or constraint.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         matches!(
@@ -171,7 +171,7 @@ impl Error {
         )
     }
 
-    /// Whether a limit was exceeded: the same bytes may pass elsewhere, a retry here will not.
+    /// Whether a limit was exceeded. A retry with the same limits fails again.
     #[must_use]
     pub fn is_limit(&self) -> bool {
         matches!(
@@ -184,7 +184,7 @@ impl Error {
     }
 }
 
-/// What is wrong with one record.
+/// The reason a record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordFlaw {
@@ -203,10 +203,10 @@ pub enum RecordFlaw {
     /// The record's length does not match its fields.
     #[error("its length does not match its fields")]
     LengthMismatch,
-    /// The header count can't fit into the record.
+    /// The header count is too large for the record's size.
     #[error("the header count is too large for the record")]
     ImpossibleHeaderCount,
-    /// Its offset does not follow from its place in the batch.
+    /// The record's offset is inconsistent with its position in the batch.
     #[error("its offset is out of order")]
     OffsetOutOfOrder,
     /// Base timestamp and delta overflow.

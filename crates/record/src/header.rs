@@ -4,13 +4,14 @@ use crate::{Codec, Error, Offset, Result, TimestampMs, crc};
 
 /// Bytes of a batch's header.
 pub const BATCH_HEADER_LEN: usize = 61;
-/// Bytes at the front of a header that its CRC does not cover: what a broker may restamp freely.
+/// Length of the header prefix that the CRC does not cover. A broker can overwrite these bytes
+/// without updating the CRC.
 pub const UNCHECKED_LEN: usize = 21;
 /// Bytes up to and including the length field, which does not count them.
 pub const LENGTH_PREFIX_LEN: usize = 12;
 /// The format's version, in its magic byte.
 pub const CURRENT_MAGIC: i8 = 2;
-/// Stands for "no producer id" in a header.
+/// The header value for an absent producer ID.
 pub const NO_PRODUCER_ID: i64 = -1;
 /// Stands for "no producer epoch" in a header.
 pub const NO_PRODUCER_EPOCH: i16 = -1;
@@ -25,25 +26,26 @@ pub(crate) const DELETE_HORIZON_BIT: i16 = 1 << 6;
 const DEFINED_BITS: i16 =
     CODEC_MASK | LOG_APPEND_TIME_BIT | TRANSACTIONAL_BIT | CONTROL_BIT | DELETE_HORIZON_BIT;
 
-/// The smallest record: length, attributes, two deltas, two lengths and a header count of a byte each.
+/// The smallest record: length, attributes, two deltas, two lengths and a header count of a byte
+/// each.
 pub(crate) const MIN_RECORD_LEN: usize = 7;
 
-/// Who set the timestamps of a batch (KIP-32).
+/// The source of a batch's timestamps (KIP-32).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum TimestampType {
-    /// The producer, for each record.
+    /// The producer sets the timestamp of each record.
     #[default]
     CreateTime,
-    /// The broker, one for the whole batch: its maximum timestamp.
+    /// The broker sets one timestamp for the whole batch, stored as the maximum timestamp.
     LogAppendTime,
 }
 
 /// The identity and sequence of an idempotent or transactional producer's batch (KIP-98).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ProducerStamp {
-    /// The producer id, from 0.
+    /// The producer ID (non-negative).
     pub id: i64,
-    /// Its epoch, from 0.
+    /// The producer epoch (non-negative).
     pub epoch: i16,
     /// The sequence number of the batch's first record in its partition, from 0, wrapping after
     /// `i32::MAX` to 0.
@@ -67,26 +69,27 @@ pub struct BatchHeader {
     pub attributes: i16,
     /// Last offset minus base offset. Compaction may remove records and keep this.
     pub last_offset_delta: i32,
-    /// What the records' timestamp deltas add to, in ms.
+    /// The base for the records' timestamp deltas, in ms.
     pub base_timestamp: TimestampMs,
-    /// Largest timestamp of the records; with log append time, that of each, in ms.
+    /// The largest record timestamp in ms. With log append time, it applies to every record.
     pub max_timestamp: TimestampMs,
-    /// Producer id; −1 without one.
+    /// Producer ID, or −1 if absent.
     pub producer_id: i64,
-    /// Producer epoch; −1 without a producer id.
+    /// Producer epoch, or −1 without a producer ID.
     pub producer_epoch: i16,
-    /// Sequence number of the first record; −1 without a producer id.
+    /// Sequence number of the first record, or −1 without a producer ID.
     pub base_sequence: i32,
     /// Records present; 0 in a batch that compaction emptied.
     pub record_count: i32,
 }
 
 impl BatchHeader {
-    /// Reads a header from the front of `bytes`, which may go on with the body or anything else.
+    /// Decodes a header from the start of `bytes` and ignores any bytes after it. Checks neither
+    /// the CRC nor that the body is present.
     ///
     /// # Errors
-    /// [`Error::Truncated`] under 61 bytes; an unknown magic, codec or attribute; a length, offset or
-    /// count that no batch can have. The body's presence and the CRC are not looked at.
+    /// [`Error::Truncated`] for fewer than 61 bytes. Also fails on an unknown magic, codec or
+    /// attribute, and on an invalid length, offset or count.
     pub fn decode(bytes: &[u8]) -> Result<BatchHeader> {
         let Some(raw) = bytes.first_chunk::<BATCH_HEADER_LEN>() else {
             return Err(Error::Truncated {
@@ -133,7 +136,7 @@ impl BatchHeader {
         raw
     }
 
-    /// What a header alone can show to be wrong.
+    /// Performs the checks that do not need the body.
     fn check(&self) -> Result<()> {
         if self.magic != CURRENT_MAGIC {
             return Err(Error::UnsupportedMagic { magic: self.magic });
@@ -154,7 +157,7 @@ impl BatchHeader {
         let last_offset = self
             .base_offset
             .checked_add(i64::from(self.last_offset_delta));
-        // The batch's next offset must exist too, hence `<` in the bound above.
+        // The next offset must also fit in an `i64`.
         if self.base_offset < 0 || last_offset.is_none_or(|last| last == i64::MAX) {
             return invalid("base_offset", self.base_offset);
         }
@@ -188,13 +191,13 @@ impl BatchHeader {
         self.encoded_len().saturating_sub(BATCH_HEADER_LEN)
     }
 
-    /// The codec of the records; `None` for bits that no decoded header has.
+    /// The compression codec. Unknown codec bits, which decoding rejects, map to `None`.
     #[must_use]
     pub fn codec(&self) -> Codec {
         Codec::from_attributes(self.attributes).unwrap_or(Codec::None)
     }
 
-    /// Who set the timestamps.
+    /// The source of the timestamps.
     #[must_use]
     pub fn timestamp_type(&self) -> TimestampType {
         if self.attributes & LOG_APPEND_TIME_BIT == 0 {
@@ -210,8 +213,8 @@ impl BatchHeader {
         self.attributes & TRANSACTIONAL_BIT != 0
     }
 
-    /// Whether this is a control batch (a transaction's marker), which readers skip. Producers may
-    /// not send one; refusing it is the broker's part.
+    /// Whether this is a control batch (a transaction marker), which readers skip. The broker must
+    /// reject control batches from producers.
     #[must_use]
     pub fn is_control(&self) -> bool {
         self.attributes & CONTROL_BIT != 0
@@ -223,14 +226,14 @@ impl BatchHeader {
         self.attributes & DELETE_HORIZON_BIT != 0
     }
 
-    /// Offset of the last record, or of the one that compaction removed.
+    /// Offset of the last record, even if compaction has removed that record.
     #[must_use]
     pub fn last_offset(&self) -> Offset {
         self.base_offset
             .saturating_add(i64::from(self.last_offset_delta))
     }
 
-    /// Where a reader goes on after this batch.
+    /// The first offset after this batch.
     #[must_use]
     pub fn next_offset(&self) -> Offset {
         self.last_offset().saturating_add(1)
@@ -246,7 +249,7 @@ impl BatchHeader {
         })
     }
 
-    /// The same header, appended at `base_offset` by the leader of `leader_epoch`. The CRC stands.
+    /// Returns the header with `base_offset` and `leader_epoch` set. The CRC stays valid.
     #[must_use]
     pub fn stamped(self, base_offset: Offset, leader_epoch: i32) -> BatchHeader {
         BatchHeader {
@@ -256,7 +259,8 @@ impl BatchHeader {
         }
     }
 
-    /// The same header with log append time `now` for every record, its CRC carried over.
+    /// Returns the header with log append time `now` for every record. The CRC is updated
+    /// incrementally.
     #[must_use]
     pub fn with_log_append_time(self, now: TimestampMs) -> BatchHeader {
         self.with_carried_crc(BatchHeader {
@@ -266,7 +270,7 @@ impl BatchHeader {
         })
     }
 
-    /// The same header with another maximum timestamp, its CRC carried over.
+    /// Returns the header with a new maximum timestamp. The CRC is updated incrementally.
     #[must_use]
     pub fn with_max_timestamp(self, max_timestamp: TimestampMs) -> BatchHeader {
         self.with_carried_crc(BatchHeader {
@@ -275,7 +279,7 @@ impl BatchHeader {
         })
     }
 
-    /// The same header with another offset range, its CRC carried over.
+    /// Returns the header with a new offset range. The CRC is updated incrementally.
     #[must_use]
     pub fn with_last_offset_delta(self, last_offset_delta: i32) -> BatchHeader {
         self.with_carried_crc(BatchHeader {
@@ -284,7 +288,8 @@ impl BatchHeader {
         })
     }
 
-    /// The same header from another producer, epoch or sequence, its CRC carried over.
+    /// Returns the header with a new producer ID, epoch and sequence. The CRC is updated
+    /// incrementally.
     #[must_use]
     pub fn with_producer(self, producer: Option<ProducerStamp>) -> BatchHeader {
         let producer = producer.unwrap_or(ProducerStamp {
@@ -300,7 +305,8 @@ impl BatchHeader {
         })
     }
 
-    /// `changed` with the checksum that follows from this header's: right if that one was.
+    /// Derives the checksum of `changed` from this header's checksum. An incorrect checksum stays
+    /// incorrect.
     fn with_carried_crc(self, mut changed: BatchHeader) -> BatchHeader {
         changed.crc = crc::replace_head(
             self.crc,

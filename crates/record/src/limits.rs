@@ -1,10 +1,10 @@
-//! The bounds that every reader and builder works under.
+//! Limits that apply when batches are read or built.
 
-/// Bounds on a batch. What exceeds one ends in a typed error, before memory is spent on it.
+/// Limits on a batch. Exceeding one returns a typed error before memory is allocated.
 ///
-/// The defaults admit all that Kafka's own defaults admit. A broker sets `max_batch_bytes` from
-/// `max.message.bytes`; readers need not, as the bytes of a batch that they iterate over are already
-/// in memory: only [`crate::Batch::validate`] and the builder look at it.
+/// The defaults accept everything that Kafka's defaults accept. A broker sets `max_batch_bytes`
+/// from `max.message.bytes`. Readers need not set it, because only [`crate::Batch::validate`] and
+/// the builder check it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of a batch as sent and stored, its header included.
@@ -13,12 +13,14 @@ pub struct Limits {
     pub max_records: usize,
     /// Bytes of a batch's records once decompressed; also bounds what a builder collects.
     pub max_decompressed_bytes: usize,
-    /// Headers of one record; each costs its reader 64 bytes for as little as 2 on the wire.
+    /// Maximum number of headers per record. A header can take only 2 bytes on the wire but needs
+    /// 64 bytes of memory in the reader.
     pub max_headers_per_record: usize,
 }
 
 impl Limits {
-    /// For batches that are stored: they passed when they were written, perhaps under wider bounds than hold now.
+    /// Relaxed limits for stored batches, which may have been accepted under higher limits than the
+    /// current ones.
     pub fn stored() -> Limits {
         Limits {
             max_batch_bytes: usize::MAX,

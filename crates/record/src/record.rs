@@ -1,4 +1,4 @@
-//! Records, and the iterator that hands them out without copying.
+//! Records and a zero-copy record iterator.
 
 use std::iter::FusedIterator;
 
@@ -8,7 +8,7 @@ use crate::varint::Reader;
 use crate::{BatchHeader, Error, Limits, Offset, RecordFlaw, Result, TimestampMs, TimestampType};
 use crate::{header, walk};
 
-/// One header of a record (KIP-82). Their order counts and a key may occur again.
+/// A record header (KIP-82). Headers are ordered, and keys may repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Header {
     /// The key; UTF-8 by convention, which is not enforced.
@@ -27,33 +27,34 @@ impl Header {
     }
 }
 
-/// One record as a reader sees it. Its bytes share the batch's buffer: keeping a record for long
-/// keeps the batch in memory.
+/// A decoded record. It shares the batch's buffer, so holding the record keeps the whole batch in
+/// memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its offset in the partition, if the batch's base offset was stamped.
+    /// The offset in the partition, valid once the batch's base offset has been assigned.
     pub offset: Offset,
-    /// Its timestamp in ms: the producer's, or with log append time the batch's.
+    /// The timestamp in milliseconds: the producer's timestamp or the batch's log append time.
     pub timestamp: TimestampMs,
-    /// Its key, which may be null.
+    /// The key, which may be null.
     pub key: Option<Bytes>,
-    /// Its value; null is a tombstone in a compacted topic.
+    /// The value. In a compacted topic, null is a tombstone.
     pub value: Option<Bytes>,
-    /// Its headers in order.
+    /// The headers, in order.
     pub headers: Vec<Header>,
 }
 
-/// The records of a batch in order, from [`crate::Batch::records`].
+/// An iterator over a batch's records, created by [`crate::Batch::records`].
 ///
-/// Each is checked when its turn comes; after the first error nothing follows. An error also
-/// replaces the end if bytes are left over. Nothing is allocated for a record without headers.
+/// Records are validated as they are read, and iteration stops after the first error. Trailing
+/// bytes produce a final error. Records without headers need no allocation.
 #[derive(Clone, Debug)]
 pub struct Records {
     data: Bytes,
     at: usize,
     index: usize,
     count: usize,
-    /// The least offset delta that may come next, beyond `i32` after the last.
+    /// The smallest valid offset delta for the next record. Can exceed the `i32` range after the
+    /// last record.
     next_delta: i64,
     done: bool,
     header: BatchHeader,
@@ -61,7 +62,7 @@ pub struct Records {
 }
 
 impl Records {
-    /// Over `data`, the decompressed body of the batch with `header`.
+    /// Creates an iterator over `data`, the decompressed body of the batch with `header`.
     pub(crate) fn new(data: Bytes, header: BatchHeader, limits: Limits) -> Records {
         Records {
             data,
@@ -111,7 +112,7 @@ impl Records {
         if raw.header_count == 0 {
             return Ok(Vec::new());
         }
-        // The count was walked: so many headers are there, and the limit allows them.
+        // The count has been validated against the data and the limit.
         let mut headers = Vec::with_capacity(raw.header_count);
         let mut reader = Reader::new(&self.data[..raw.end], raw.headers_at);
         for _ in 0..raw.header_count {
@@ -144,7 +145,8 @@ impl Iterator for Records {
         Some(read)
     }
 
-    /// Nothing is promised from below: the count is a claim, and a collection would allocate for it.
+    /// The lower bound is zero because the record count is untrusted and must not drive
+    /// allocations.
     fn size_hint(&self) -> (usize, Option<usize>) {
         let left = if self.done {
             0

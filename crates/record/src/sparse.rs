@@ -1,6 +1,7 @@
-//! Batches in which offsets have no record: compaction leaves them, and so does a copy that keeps offsets.
+//! Batches with offset gaps, as produced by compaction and offset-preserving copies.
 //!
-//! A record's bytes are relative to its batch's base offset and base timestamp. Both stay, so records are moved as they are.
+//! Records are encoded relative to the batch's base offset and base timestamp. Both are preserved,
+//! so records are copied unchanged.
 
 use std::borrow::Cow;
 
@@ -14,19 +15,19 @@ use crate::{
     walk,
 };
 
-/// Records of a chunk: whoever looks their keys up in a large table can wait for all of them at once.
+/// The number of records per chunk. Chunking lets callers overlap key lookups in a large table.
 pub const RECORDS_AT_ONCE: usize = 128;
 
-/// A record within its batch, without a copy of anything.
+/// A zero-copy view of a record in its batch.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordRef<'a> {
-    /// Its offset in the partition.
+    /// The offset in the partition.
     pub offset: Offset,
-    /// Its key, which may be null.
+    /// The key, which may be null.
     pub key: Option<&'a [u8]>,
-    /// Whether its value is not null.
+    /// Whether the value is non-null.
     pub has_value: bool,
-    /// All of it, as it is encoded.
+    /// The complete encoded record.
     pub bytes: &'a [u8],
     timestamp_delta: i64,
 }
@@ -38,10 +39,10 @@ pub struct Unpacked<'a> {
     records: Cow<'a, [u8]>,
 }
 
-/// What [`Unpacked::retain`] leaves of a batch.
+/// The result of [`Unpacked::retain`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Retained {
-    /// The batch as it is.
+    /// The batch is unchanged.
     All,
     /// A batch with the same offsets, producer and codec, and fewer records.
     Some(Batch),
@@ -50,10 +51,10 @@ pub enum Retained {
 }
 
 impl<'a> Unpacked<'a> {
-    /// Decompresses exactly one batch. Its checksum is not looked at.
+    /// Decompresses exactly one batch without verifying its checksum.
     ///
     /// # Errors
-    /// Those of [`BatchHeader::decode`]; damaged compressed data.
+    /// Fails if [`BatchHeader::decode`] fails or the compressed data is corrupt.
     pub fn of(batch: &'a [u8]) -> Result<Unpacked<'a>> {
         let header = BatchHeader::decode(batch)?;
         let body = &batch[BATCH_HEADER_LEN..];
@@ -65,10 +66,10 @@ impl<'a> Unpacked<'a> {
         Ok(Unpacked { header, records })
     }
 
-    /// Calls `each` with all records in order, [`RECORDS_AT_ONCE`] at a time or fewer.
+    /// Calls `each` with all records in order, at most [`RECORDS_AT_ONCE`] at a time.
     ///
     /// # Errors
-    /// A record that is not well made.
+    /// Fails if a record is malformed.
     pub fn for_each_chunk(&self, mut each: impl FnMut(&[RecordRef<'_>])) -> Result<()> {
         let (data, limits) = (&*self.records, Limits::stored());
         let count = self.header.record_count.max(0) as usize;
@@ -95,12 +96,13 @@ impl<'a> Unpacked<'a> {
         Ok(())
     }
 
-    /// The batch with the records that stay. `judge` gets them as [`Unpacked::for_each_chunk`] gives them, and sets for each whether it stays.
+    /// Filters the batch. `judge` receives the chunks of [`Unpacked::for_each_chunk`] and sets
+    /// whether each record is retained.
     ///
     /// # Errors
-    /// A record that is not well made; a codec's failure.
+    /// A malformed record or a codec failure.
     pub fn retain(&self, mut judge: impl FnMut(&[RecordRef<'_>], &mut [bool])) -> Result<Retained> {
-        // Nothing is copied before the first record goes.
+        // Copying starts only when the first record is removed.
         let mut left: Option<Vec<u8>> = None;
         let (mut at, mut count, mut newest) = (0, 0, TimestampMs::MIN);
         self.for_each_chunk(|records| {
@@ -141,7 +143,8 @@ impl<'a> Unpacked<'a> {
 }
 
 impl Batch {
-    /// A batch without records, which takes a reader from `base_offset` to behind `base_offset + last_offset_delta`.
+    /// Returns a batch without records that advances a reader from `base_offset` past
+    /// `base_offset + last_offset_delta`.
     #[must_use]
     pub fn empty(base_offset: Offset, last_offset_delta: i32, leader_epoch: i32) -> Batch {
         let header = BatchHeader {

@@ -1,4 +1,4 @@
-//! `traceparent` of the W3C's Trace Context, as a record's header: of which trace a record is part.
+//! The W3C Trace Context `traceparent` record header, which identifies a record's trace.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,19 +7,20 @@ use bytes::Bytes;
 
 use crate::Header;
 
-/// Characters of version 00: `00-` trace id `-` parent id `-` flags.
+/// Characters of version 00: `00-` trace ID `-` parent ID `-` flags.
 const LEN: usize = 55;
 
-/// The place of a record in a trace: the span that sent it.
+/// The trace context of a record, which identifies the span that produced it.
 ///
-/// Written and read in version 00. Of later versions the fields that they share with it are read, as the specification asks.
+/// Values are written in version 00. For later versions, only the fields shared with version 00 are
+/// read, as the specification requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TraceParent {
-    /// The trace; not all zero.
+    /// The trace ID, which must not be all zeros.
     pub trace_id: [u8; 16],
-    /// The span within it, the parent of what follows; not all zero.
+    /// The ID of the parent span, which must not be all zeros.
     pub span_id: [u8; 8],
-    /// Bit 0: the trace is recorded.
+    /// The trace flags. Bit 0 means that the trace is sampled.
     pub flags: u8,
 }
 
@@ -27,19 +28,19 @@ impl TraceParent {
     /// The header's key.
     pub const KEY: &'static str = "traceparent";
 
-    /// Whether whoever sent it records the trace.
+    /// Whether the sender samples the trace.
     pub fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }
 
-    /// Reads a header's value; `None` for anything that is not one.
+    /// Parses a header value. Returns `None` if it is invalid.
     pub fn parse(value: &[u8]) -> Option<TraceParent> {
         let text = std::str::from_utf8(value).ok()?;
         let version: [u8; 1] = hex(text.get(..2)?)?;
         match version {
             [0xff] => return None,
             [0] if text.len() != LEN => return None,
-            // A later version may go on behind a further dash.
+            // Later versions may add fields after another dash.
             _ if text.len() > LEN && text.as_bytes()[LEN] != b'-' => return None,
             _ => {}
         }
@@ -54,7 +55,7 @@ impl TraceParent {
         (dashes == [true; 3] && valid).then_some(found)
     }
 
-    /// That of a record, if it has one: of several the first counts.
+    /// Parses the first `traceparent` header, if any.
     pub fn of(headers: &[Header]) -> Option<TraceParent> {
         let mut headers = headers.iter();
         let found = headers.find(|header| header.key == TraceParent::KEY.as_bytes())?;
@@ -77,7 +78,7 @@ impl fmt::Display for TraceParent {
     }
 }
 
-/// A text that is no `traceparent`.
+/// The text is not a valid `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "expected a W3C traceparent such as 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

@@ -13,14 +13,15 @@ const fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
-/// The bytes that `value` takes; the same for an `i32` and for that value as `i64`.
+/// The encoded length of `value`, which is the same for `i32` and `i64`.
 #[inline]
 pub(crate) const fn len(value: i64) -> usize {
     let bits = 64 - (zigzag(value) | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }
 
-/// Writes `value` to the front of `out`, which has the room, and returns the bytes written.
+/// Writes `value` to the start of `out`, which must be large enough. Returns the number of bytes
+/// written.
 #[inline]
 pub(crate) fn write(out: &mut [u8], value: i64) -> usize {
     let mut rest = zigzag(value);
@@ -68,7 +69,7 @@ impl<'a> Reader<'a> {
         Ok(byte)
     }
 
-    /// Passes over `len` bytes without looking at them and returns where they began.
+    /// Skips `len` bytes and returns their start position.
     #[inline]
     pub(crate) fn skip(&mut self, len: usize) -> Result<usize, RecordFlaw> {
         if len > self.left() {

@@ -1,11 +1,11 @@
-//! One record's fields found in its bytes, without touching its key, its value or its headers' contents.
+//! Locates a record's fields without reading the contents of its key, value or headers.
 
 use std::ops::Range;
 
 use crate::varint::Reader;
 use crate::{Error, Limits, RecordFlaw, Result};
 
-/// Where a record's fields are; the ranges are checked against the bytes that it was read from.
+/// The positions of a record's fields, bounds-checked against the source buffer.
 pub(crate) struct RawRecord {
     pub(crate) timestamp_delta: i64,
     pub(crate) offset_delta: i32,
@@ -18,7 +18,7 @@ pub(crate) struct RawRecord {
     pub(crate) end: usize,
 }
 
-/// Where a header's fields are.
+/// The positions of a header's fields.
 pub(crate) struct RawHeader {
     pub(crate) key: Range<usize>,
     pub(crate) value: Option<Range<usize>>,
@@ -84,7 +84,7 @@ pub(crate) fn header(reader: &mut Reader<'_>) -> Result<RawHeader, RecordFlaw> {
     Ok(RawHeader { key, value })
 }
 
-/// Reads a length, −1 for null, and passes over as many bytes.
+/// Reads a length (−1 for null) and skips that many bytes.
 #[inline]
 fn nullable(reader: &mut Reader<'_>) -> Result<Option<Range<usize>>, RecordFlaw> {
     let len = reader.varint()?;

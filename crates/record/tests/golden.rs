@@ -1,5 +1,6 @@
-//! Batches made by two other implementations (Kafka's own in Java, kafka-python), and batches of ours
-//! kept from when the format was fixed. How they came about: `fixtures/README.md`.
+//! Tests against batches from two other implementations (Kafka's Java client and kafka-python), and
+//! against batches that this crate wrote when the format was frozen. See `fixtures/README.md` for
+//! their origin.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use std::path::PathBuf;
@@ -131,11 +132,12 @@ fn ours_equal_kafka_pythons_byte_for_byte() {
     let mut compared = 0;
     for case in manifest["batches"].as_array().unwrap() {
         if case["codec"] != "none" {
-            continue; // Compressors differ in their output, not in its meaning.
+            continue; // Compressors can produce different bytes for the same content.
         }
         let records = records(&manifest, case["records"].as_str().unwrap());
         let ours = build(&records, options(case), stamp(&case["producer"]));
-        // It sends leader epoch 0 where we send, as Java does, -1: outside the CRC.
+        // kafka-python sends leader epoch 0, whereas this crate and Java send -1. The CRC does not
+        // cover the field.
         let ours = [&ours.stamped_header(0, 0)[..], &ours.body()].concat();
         assert_eq!(ours, read("kafka-python", case["file"].as_str().unwrap()));
         compared += 1;
@@ -154,7 +156,7 @@ fn javas_batches_are_read() {
         ("lz4", Codec::Lz4),
         ("lz4-level-17", Codec::Lz4),
         ("zstd", Codec::Zstd),
-        // Its frame asks for a window of 128 MiB.
+        // This frame declares a 128 MiB window.
         ("zstd-level-22", Codec::Zstd),
         ("log-append-time", Codec::Gzip),
     ];
@@ -191,7 +193,7 @@ fn javas_commit_marker_is_a_control_batch() {
 
 #[test]
 fn ours_equal_javas_byte_for_byte() {
-    // Snappy too, as there is one encoder that all follow; the others differ in their output.
+    // Snappy encoders produce identical output; those of the other codecs do not.
     for codec in [Codec::None, Codec::Snappy] {
         let (file, ours, _) = our_batch(codec);
         assert_eq!(ours.bytes(), &read("kafka-java", &file), "{file}");

@@ -1,4 +1,4 @@
-//! Bytes that lie: every one ends in a typed error, within the limits, without a panic.
+//! Malformed input must produce a typed error, within the limits and without a panic.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use bytes::Bytes;
@@ -34,14 +34,14 @@ fn sample(codec: Codec) -> Batch {
     batch
 }
 
-/// Puts a right CRC on tampered bytes, so that what lies behind it is reached.
+/// Recomputes the CRC of tampered bytes, so that later checks are reached.
 fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {
     let crc = crc32c::crc32c(&bytes[UNCHECKED_LEN..]);
     bytes[17..21].copy_from_slice(&crc.to_be_bytes());
     bytes
 }
 
-/// `batch` with another body, its length and CRC right.
+/// Returns `batch` with a new body and a matching length and CRC.
 fn with_body(batch: &Batch, body: &[u8]) -> Batch {
     let mut header = *batch.header();
     header.batch_length = (BATCH_HEADER_LEN - 12 + body.len()) as i32;
@@ -52,7 +52,7 @@ fn read_all(batch: &Batch, limits: &Limits) -> Result<Vec<Record>, Error> {
     batch.records(limits)?.collect()
 }
 
-/// Everything a broker or a client would do with bytes from outside.
+/// Runs every operation that a broker or client applies to untrusted bytes.
 fn exercise(bytes: Vec<u8>) -> Option<Batch> {
     let limits = Limits::default();
     let bytes = Bytes::from(bytes);
@@ -86,7 +86,7 @@ fn truncated_at_every_byte() {
             assert!(matches!(parsed, Err(Error::Truncated { available, .. }) if available == len));
             assert_eq!(Batch::split_first(&mut cut.clone()), parsed);
 
-            // The same with a header that owns up to the shorter body.
+            // Repeat with a header that declares the shorter length.
             if len >= BATCH_HEADER_LEN {
                 let mut honest = cut.to_vec();
                 honest[8..12].copy_from_slice(&(len as i32 - 12).to_be_bytes());
@@ -104,7 +104,8 @@ fn every_bit_of_the_header_flipped() {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
             let survived = exercise(flipped.clone());
-            // Outside the CRC are the base offset and the leader epoch; all else is noticed.
+            // The CRC does not cover the base offset and leader epoch. Any other change is
+            // detected.
             let unchecked = bit / 8 < 8 || (12..16).contains(&(bit / 8));
             assert!(survived.is_none() || unchecked, "{codec} bit {bit}");
             exercise(with_crc(flipped));
@@ -208,7 +209,7 @@ fn snappy_bomb_in_framing() {
 
 #[test]
 fn claimed_sizes_without_the_bytes() {
-    // Each claims to expand to about 30 MiB, within the limits, and holds next to nothing.
+    // Each stream declares about 30 MiB, which is within the limits, but contains almost no data.
     let snappy = [&[0x80, 0x80, 0x80, 0x0f][..], &[0; 20]].concat();
     // Magic; single segment, 8-byte content size; the size; a raw block of 3 bytes, the last.
     let mut zstd = vec![0x28, 0xb5, 0x2f, 0xfd, 0xe0];
@@ -259,7 +260,8 @@ fn counts_larger_than_the_bytes_left() {
             }
             assert_eq!(exercise(with_crc(bytes)), None);
         }
-        // Fewer records than there are leave bytes over; more than offsets are impossible.
+        // A count that is too low leaves trailing bytes; a count above the offset range is
+        // impossible.
         let mut bytes = sample(codec).bytes().to_vec();
         bytes[57..61].copy_from_slice(&2i32.to_be_bytes());
         let batch = Batch::parse(with_crc(bytes.clone()).into()).unwrap();
@@ -295,7 +297,8 @@ fn one_record(record: &[u8]) -> Result<Vec<Record>, Error> {
 #[test]
 fn records_that_break_the_format() {
     use RecordFlaw::*;
-    // Length, attributes, timestamp delta, offset delta, key, value, headers; lengths are doubled by zigzag.
+    // Length, attributes, timestamp delta, offset delta, key, value, headers; lengths are doubled
+    // by zigzag.
     assert_eq!(one_record(&[12, 0, 0, 0, 1, 1, 0]).unwrap().len(), 1);
     let cases: [(&[u8], RecordFlaw); 14] = [
         (&[14, 0, 0, 0, 1, 1, 0], CutOff),
@@ -386,7 +389,7 @@ fn limits_of_the_batch() {
     assert!(batch.records(&few).is_err());
 }
 
-/// The sample with one header field changed, and the CRC right.
+/// Returns the sample with one header field changed and a valid CRC.
 fn changed(change: impl FnOnce(&mut BatchHeader)) -> Result<Batch, Error> {
     let batch = sample(Codec::None);
     let mut header = *batch.header();
@@ -469,7 +472,7 @@ fn header_fields_that_producers_may_not_send() {
 
 #[test]
 fn a_compacted_batch_is_read_but_not_accepted() {
-    // Without its middle record, and one more removed at its end.
+    // A batch whose middle record and last record were removed.
     let record = |delta: u8| [12, 0, 0, 2 * delta, 1, 1, 0];
     let mut header = *sample(Codec::None).header();
     header.record_count = 2;
@@ -486,7 +489,7 @@ fn a_compacted_batch_is_read_but_not_accepted() {
     assert_eq!(batch.header().next_offset(), 44);
     assert!(batch.validate(&Limits::default()).is_err());
 
-    // Emptied altogether, whatever its codec.
+    // A batch with all records removed, for each codec.
     for codec in Codec::ALL {
         header.record_count = 0;
         header.attributes = codec.attribute_bits();

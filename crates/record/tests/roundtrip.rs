@@ -1,4 +1,4 @@
-//! What goes into a builder comes out of the batch, for every codec and option.
+//! Checks that records survive a round trip through a batch, for every codec and option.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ fn record() -> impl Strategy<Value = Record> {
     let timestamp = prop_oneof![
         1_700_000_000_000i64..1_700_000_100_000,
         -1i64..100,
-        // Any two of these are apart by less than an `i64` holds.
+        // The difference between any two of these values fits in an `i64`.
         i64::MIN / 2..i64::MAX / 2,
     ];
     let headers = prop_oneof![Just(Vec::new()), vec(header(), 0..6)];
@@ -134,7 +134,7 @@ proptest! {
         let append_time = (options.timestamp_type == TimestampType::LogAppendTime).then_some(max_timestamp);
         prop_assert_eq!(decode(&batch).unwrap(), expected(0, append_time));
 
-        // Stamped by a broker: the body as it was, the CRC still right.
+        // Stamping by a broker leaves the body unchanged and the CRC valid.
         let stamped = batch.stamped_header(base_offset, leader_epoch);
         let stamped = Batch::assemble(&stamped, &batch.body()).unwrap();
         stamped.validate(&limits).unwrap();
@@ -142,7 +142,7 @@ proptest! {
         prop_assert_eq!(stamped.header().next_offset(), base_offset + records.len() as i64);
         prop_assert_eq!(decode(&stamped).unwrap(), expected(base_offset, append_time));
 
-        // Log append time: the CRC follows without the body.
+        // Setting the log append time updates the CRC without reading the body.
         let appended = batch.with_log_append_time(now).stamped(base_offset, leader_epoch);
         let appended = batch.clone().with_header(appended).unwrap();
         appended.verify_crc().unwrap();
@@ -178,7 +178,7 @@ proptest! {
     #[test]
     fn headers_round_trip(raw in proptest::array::uniform32(any::<u8>()), more in vec(any::<u8>(), 29)) {
         let mut bytes = [&raw[..], &more].concat();
-        // Most random headers are refused; these fields let many through.
+        // Most random headers are rejected. Fixing these fields makes many valid.
         bytes[0] &= 0x7f;
         bytes[8] &= 0x7f;
         bytes[16] = 2;

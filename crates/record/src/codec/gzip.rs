@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 
 use crate::{Codec, Result};
 
-/// A first guess at how much larger the plain bytes are; a wrong one costs a reallocation.
+/// Initial estimate of the compression ratio. An underestimate costs a reallocation.
 const EXPECTED_RATIO: usize = 3;
 
 /// Appends to `out`.
@@ -20,7 +20,7 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-/// Several members in a row are one stream, as for Java's decoder.
+/// Treats consecutive gzip members as one stream, as Java's decoder does.
 pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     let expected = data.len().saturating_mul(EXPECTED_RATIO).min(limit);
     let mut out = Vec::with_capacity(expected);

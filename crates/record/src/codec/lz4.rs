@@ -1,9 +1,12 @@
-//! LZ4 in its standard frame, as Kafka has it since magic 2. Blocks are decompressed straight into the
-//! output, so what a frame claims its blocks to be allocates nothing.
+//! The standard LZ4 frame format, as Kafka uses it with magic 2. Blocks are decompressed directly
+//! into the output, so the block size that a frame declares causes no allocation.
 //!
-//! Frame (LZ4 frame format 1.6): magic, flags, block descriptor, content size if flagged, a byte of the
-//! header's XXH32; blocks, each of a little-endian `u32` length (top bit: stored as is), so many bytes
-//! and, if flagged, their XXH32; an end mark of four zeros; if flagged, the content's XXH32.
+//! A frame (LZ4 frame format 1.6) consists of:
+//! - the magic number, flags, block descriptor, optional content size and one byte of the header's
+//!   XXH32;
+//! - blocks, each with a little-endian `u32` length (top bit set if uncompressed), the data and an
+//!   optional XXH32;
+//! - an end mark of four zero bytes and an optional XXH32 of the content.
 
 use lz4_flex::block::{
     DecompressError, compress_into, decompress_into, decompress_into_with_dict,
@@ -14,14 +17,15 @@ use xxhash_rust::xxh32::xxh32;
 use crate::{Codec, Error, Result};
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// Version 1, independent blocks, no checksums, no content size; blocks of 64 KiB: as Java writes it.
+/// Version 1, independent blocks, no checksums, no content size; blocks of 64 KiB: as Java writes
+/// it.
 const OUR_DESCRIPTOR: [u8; 2] = [0x60, 0x40];
 const OUR_BLOCK_LEN: usize = 64 << 10;
 /// How far back a linked block may reach.
 const WINDOW_LEN: usize = 64 << 10;
 /// The top bit of a block's length: its bytes are not compressed.
 const STORED: u32 = 1 << 31;
-/// More than LZ4 can reach: a byte of a match's length stands for 255.
+/// An upper bound on the LZ4 ratio: one match length byte encodes up to 255 bytes.
 const MAX_RATIO: usize = 256;
 
 /// Appends to `out`.
@@ -89,7 +93,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     }
 }
 
-/// What a frame's descriptor says.
+/// A decoded frame descriptor.
 struct Frame {
     linked_blocks: bool,
     block_checksums: bool,
@@ -105,7 +109,8 @@ impl Frame {
         }
         let descriptor = input.rest;
         let [flags, block] = input.array::<2>()?;
-        // Version 1, no reserved bit; dictionaries, flag 0, are nothing that batches could share.
+        // Require version 1, no reserved bits and no dictionary (bit 0), which batches cannot
+        // share.
         if flags & 0b1100_0011 != 0b0100_0000 || block & 0b1000_1111 != 0 {
             return Err(damaged("unknown frame version or flag"));
         }
@@ -158,7 +163,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// The plain bytes: `len` of them, and behind them zeroed room that later blocks need not zero again.
+/// `len` decompressed bytes, followed by zeroed space that later blocks reuse.
 struct Output {
     bytes: Vec<u8>,
     len: usize,

@@ -1,7 +1,7 @@
-//! The five codecs, each compressing a whole body and decompressing within a bound.
+//! The five compression codecs.
 //!
-//! What comes out of a decoder is capped while it comes out, so a bomb costs at most the limit; what
-//! is allocated ahead follows from the bytes present.
+//! The output limit is enforced during decompression, which bounds the cost of a decompression
+//! bomb. Preallocation depends on the actual input size.
 
 mod gzip;
 mod lz4;
@@ -18,7 +18,7 @@ use crate::{Error, Result};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     #[default]
     None = 0,
     /// Gzip (RFC 1952), level 6.
@@ -32,7 +32,7 @@ pub enum Codec {
 }
 
 impl Codec {
-    /// All codecs, in the order of their ids.
+    /// All codecs, ordered by ID.
     pub const ALL: [Codec; 5] = [
         Codec::None,
         Codec::Gzip,
@@ -56,7 +56,7 @@ impl Codec {
         }
     }
 
-    /// Its bits in a batch's attributes.
+    /// The codec's bits in a batch's attributes.
     #[must_use]
     pub fn attribute_bits(self) -> i16 {
         self as i16
@@ -74,9 +74,9 @@ impl Codec {
         }
     }
 
-    /// `plain` compressed, behind `room` zero bytes.
+    /// Returns `room` zero bytes followed by the compressed form of `plain`.
     pub(crate) fn compress(self, plain: &[u8], room: usize) -> Result<Vec<u8>> {
-        // Half is a guess at what comes out; zstd, which can't grow its output, sees to itself.
+        // Estimate half the input size. Zstd cannot grow its output and reserves its own space.
         let mut out = Vec::with_capacity(room + plain.len() / 2);
         out.resize(room, 0);
         match self {
@@ -89,7 +89,7 @@ impl Codec {
         Ok(out)
     }
 
-    /// `data` decompressed, if that is at most `limit` bytes.
+    /// Decompresses `data`. Fails if the result exceeds `limit` bytes.
     pub(crate) fn decompress(self, data: &[u8], limit: usize) -> Result<Vec<u8>> {
         let mut out = match self {
             Codec::None if data.len() > limit => return Err(self.too_large(limit)),
@@ -99,7 +99,7 @@ impl Codec {
             Codec::Lz4 => lz4::decompress(data, limit)?,
             Codec::Zstd => zstandard::decompress(data, limit)?,
         };
-        // Records may be held for long: what was too much of a guess is given back.
+        // Records may be long-lived, so release excess capacity.
         if out.capacity() - out.len() > out.len() / 4 {
             out.shrink_to_fit();
         }
@@ -134,7 +134,7 @@ impl fmt::Display for Codec {
 impl FromStr for Codec {
     type Err = Error;
 
-    /// Takes the names that [`Codec::name`] gives, in lowercase.
+    /// Parses the lowercase names that [`Codec::name`] returns.
     fn from_str(name: &str) -> Result<Codec> {
         let known = Codec::ALL.into_iter().find(|codec| codec.name() == name);
         known.ok_or_else(|| Error::UnknownCodecName {

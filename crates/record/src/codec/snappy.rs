@@ -10,7 +10,7 @@ const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const FRAMING_HEADER_LEN: usize = 16;
 /// snappy-java's default block, before compression.
 const BLOCK_LEN: usize = 32 << 10;
-/// More than Snappy can reach: its densest element makes 64 bytes out of 3.
+/// An upper bound on the Snappy ratio: a 3-byte element expands to at most 64 bytes.
 const MAX_RATIO: usize = 22;
 
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {

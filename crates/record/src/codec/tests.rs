@@ -1,4 +1,4 @@
-//! Each codec alone: round trips, caps, and what other writers produce.
+//! Tests of each codec: round trips, size limits and the output of other implementations.
 
 use super::*;
 

@@ -1,5 +1,6 @@
-//! Zstandard, always in one go: the output is the window, so a frame that claims a window of
-//! gigabytes gets none. Contexts are kept per thread, as making one costs more than a small batch.
+//! Single-shot Zstandard. The output buffer is the window, so a frame's declared window size
+//! allocates nothing. Contexts are cached per thread, because creating one costs more than a small
+//! batch.
 
 use std::cell::RefCell;
 use std::io::Cursor;
@@ -10,12 +11,14 @@ use crate::{Codec, Error, Result};
 
 /// Kafka's default level, and the library's.
 const LEVEL: i32 = 3;
-/// `-ZSTD_error_dstSize_tooSmall`, a stable number of the library's interface.
+/// `-ZSTD_error_dstSize_tooSmall`, a stable error code in the zstd API.
 const OUTPUT_TOO_SMALL: ErrorCode = 70usize.wrapping_neg();
-/// The first output buffer: this many times the input, and at least `MIN_OUTPUT_LEN`, whatever size
-/// the frame claims. It doubles from there, so a bomb costs twice its limit in work, once in memory.
+/// Limits the initial output buffer to this multiple of the input or `MIN_OUTPUT_LEN`, whichever is
+/// larger. The buffer then doubles, so a decompression bomb costs twice the limit in work and once
+/// in memory.
 const MAX_FIRST_RATIO: usize = 16;
-/// The guess for a frame that claims no size, as those of streaming encoders such as Java's.
+/// The estimated ratio for frames without a declared size, such as those from Java's streaming
+/// encoder.
 const EXPECTED_RATIO: usize = 4;
 const MIN_OUTPUT_LEN: usize = 64 << 10;
 
@@ -65,7 +68,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
         };
         loop {
             out.clear();
-            // Exact, as the decoder may fill whatever capacity it finds.
+            // Reserve the exact size, because the decoder may fill all available capacity.
             out.reserve_exact(room);
             match context.decompress(&mut out, data) {
                 Ok(_) if out.len() > limit => return Err(Codec::Zstd.too_large(limit)),
