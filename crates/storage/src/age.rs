@@ -1,40 +1,44 @@
-//! How old a segment file is, as retention by time counts: from its newest record, by the record's own timestamp as in Kafka, but
-//! no later than the file's last append, so that a producer whose clock runs ahead keeps nothing for ever. Records that come with
-//! old timestamps stay for [`STAY_MS`], so that whoever wrote them can read them.
+//! Segment age for time-based retention.
 //!
-//! Where even the append is still to come by the clock (it was wrong then, or is now), the file ages from when it was first seen so.
+//! As in Kafka, age counts from the newest record timestamp. That timestamp is capped at the time
+//! of the last append, so a producer with a fast clock cannot prevent deletion. Records with old
+//! timestamps are retained for [`STAY_MS`], so that they can still be read.
+//!
+//! If a clock error puts the last append in the future, age counts from when that was first
+//! observed.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 use timberline_record::Ages;
 
-/// How long after its append a record stays at least, if records are kept for so long at all, ms.
+/// Minimum retention after an append, in ms, unless the configured retention is shorter.
 const STAY_MS: u64 = 3_600_000;
 
-/// What is known of the times in one file.
+/// The timestamps that determine a segment's age.
 #[derive(Debug)]
 pub(crate) struct FileAge {
     /// Largest record timestamp so far, ms; the smallest possible while there is no record.
     newest_ms: AtomicI64,
-    /// `newest_ms` is of the whole file: this process wrote it, or read its footer.
+    /// Whether `newest_ms` covers the whole segment, because this process wrote it or read its
+    /// footer.
     known: AtomicBool,
-    /// The footer is going to be read.
+    /// Whether a footer read has been requested.
     asked: AtomicBool,
     ahead: Mutex<Option<Ahead>>,
 }
 
-/// A file whose times are still to come.
+/// An observation that the segment's last append is in the future.
 #[derive(Clone, Copy, Debug)]
 struct Ahead {
-    /// Since when it is seen so, ms.
+    /// The time of the first observation, in ms.
     since_ms: i64,
-    /// Its length then: what is appended later is younger.
+    /// The segment's length at that time. A later append resets the observation.
     end: u64,
 }
 
 impl FileAge {
-    /// Of a file that this process writes (`known`), or that it found.
+    /// `known` is true for a segment that this process creates, and false for a recovered one.
     pub(crate) fn new(known: bool) -> FileAge {
         FileAge {
             newest_ms: AtomicI64::new(i64::MIN),
@@ -44,24 +48,24 @@ impl FileAge {
         }
     }
 
-    /// A record of this timestamp was appended.
+    /// Tracks the timestamp of an appended record.
     pub(crate) fn note(&self, timestamp_ms: i64) {
         self.newest_ms.fetch_max(timestamp_ms, Ordering::AcqRel);
     }
 
-    /// The largest timestamp of the whole file.
+    /// Records the largest timestamp of the whole segment.
     pub(crate) fn learn(&self, newest_ms: i64) {
         self.note(newest_ms);
         self.known.store(true, Ordering::Release);
     }
 
-    /// Whether somebody should read what is not known; true once.
+    /// Returns true, at most once, if the caller should load the largest timestamp from the footer.
     pub(crate) fn ask(&self) -> bool {
         !self.known.load(Ordering::Acquire) && !self.asked.swap(true, Ordering::AcqRel)
     }
 
-    /// Whether all records of the file are to go that are kept for `kept_ms`. It was last appended to at `appended_ms` and is `end`
-    /// long.
+    /// Whether the segment has expired under a retention of `retention_ms`. `appended_ms` is the
+    /// time of its last append and `end` is its length.
     pub(crate) fn is_over(&self, ages: &Ages, kept_ms: u64, appended_ms: i64, end: u64) -> bool {
         let appended_from = self.appended_from(ages.now_ms, appended_ms, end);
         let newest_ms = match self.known.load(Ordering::Acquire) {
@@ -72,14 +76,14 @@ impl FileAge {
             && ages.is_over(appended_from, kept_ms.min(STAY_MS))
     }
 
-    /// Notes since when the last append is still to come by the clock, if it is.
+    /// Records when the last append was first observed to be in the future, if it is.
     pub(crate) fn see(&self, now_ms: i64, appended_ms: i64, end: u64) {
         if appended_ms > now_ms {
             self.appended_from(now_ms, appended_ms, end);
         }
     }
 
-    /// From when on the last append ages.
+    /// Returns the time from which the age of the last append counts.
     fn appended_from(&self, now_ms: i64, appended_ms: i64, end: u64) -> i64 {
         let mut ahead = self.ahead.lock();
         if appended_ms <= now_ms {

@@ -1,17 +1,17 @@
-//! Deliberate mistakes behind a test-only feature: each must be found by the crash tests, or they prove nothing.
+//! Injected bugs, enabled by a test-only feature. The crash tests must detect each of them.
 
 use crate::options::StoreOptions;
 
-/// A mistake that an engineer could make.
+/// A plausible bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A cycle counts as durable without its sync.
+    /// A group commit counts as durable without being synced.
     SkipJournalSync,
-    /// A direct sync counts without having happened.
+    /// A direct sync is skipped but reported as complete.
     SkipDirectSync,
-    /// A directly synced frame is acknowledged when its sync is done, not when a synced cycle names it.
+    /// A directly synced frame is acknowledged before a durable group commit records the sync.
     AckEarly,
-    /// A journal cycle is accepted by its place and checksum alone: a stale lap is replayed.
+    /// Recovery accepts a group commit by position and checksum alone, and so replays a stale lap.
     StaleLap,
     /// A checkpoint leaves out replicas without new entries.
     ForgetIdle,
@@ -19,78 +19,80 @@ pub enum Bug {
     RewriteInPlace,
     /// Recovery counts intact bytes that no sync is known to cover, and does not sync them.
     CountUnsynced,
-    /// A lap is freed when the checkpoint begins, not when its table is durable.
+    /// Journal space is freed when the checkpoint begins instead of when its table is durable.
     FreeEarly,
     /// A new file's header is not in the journal.
     NoHeaderRecord,
     /// A checkpoint does not sync closed segments.
     SkipClosed,
-    /// Files are deleted before a durable table does without them.
+    /// Segments are deleted while a durable checkpoint table still lists them.
     DeleteEarly,
-    /// Recovery believes the page cache.
+    /// Recovery trusts the page cache.
     TrustCache,
     /// Producer state is not part of the checkpoint.
     ForgetProducers,
     /// The commit index is not bounded by what was recovered.
     CommitBeyondEnd,
-    /// A sparse index read from a footer is believed without looking at the frame.
+    /// An index entry from a footer is used without checking its frame.
     TrustIndex,
-    /// Recovery knows no membership but that of the entries it walks.
+    /// Recovery restores membership only from the entries that it scans.
     ForgetMembership,
-    /// A truncation leaves the terms of the entries it cuts.
+    /// A truncation retains the terms of the removed entries.
     KeepTerms,
-    /// A hard state counts as durable when a cycle takes it, not when that is synced.
+    /// A hard state counts as durable before its group commit is synced.
     VoteEarly,
-    /// What a follower appends says nothing of its producer.
+    /// Follower appends do not update producer state.
     ForgetFollowersProducers,
-    /// The sync of an entry that was cut counts for the one in its place.
+    /// The sync of a truncated entry is credited to its replacement.
     CountCutSyncs,
-    /// Files of entries without records go although nothing was trimmed.
+    /// Segments without records are deleted although the log was not trimmed.
     DropUntrimmed,
     /// A snapshot is made live without a sync of its files.
     InstallUnsynced,
-    /// A staged file is told of in the journal like any new one.
+    /// A staged segment is journaled like any new segment.
     StagedLive,
-    /// After an install the files that it replaced still count in recovery.
+    /// Recovery still uses the segments that a snapshot installation replaced.
     KeepReplaced,
-    /// What is stable goes by the last entry instead of the last committed one.
+    /// The last stable offset is derived from the last entry instead of the last committed entry.
     StableUncommitted,
-    /// A marker does not tell where its transaction began.
+    /// A marker does not record the first offset of its transaction.
     ForgetFirst,
     /// Compaction drops the newest record of a key, too.
     DropNewest,
     /// Aborted records count as newer values.
     SeeAborted,
-    /// A decision reaches into a transaction that is open.
+    /// A compaction decision covers part of an open transaction.
     SeeOpenTransaction,
-    /// Aborted records stay, also when their marker goes.
+    /// Aborted records are retained even after their marker is removed.
     KeepAborted,
-    /// A marker counts as a newer value of the key that it has.
+    /// A marker supersedes records that have the same key.
     MarkerIsKey,
-    /// Tombstones go without the wait of `delete.retention.ms`.
+    /// Tombstones are removed before `delete.retention.ms` has elapsed.
     ForgetEarly,
-    /// A leader takes what it has cleaned for what all have.
+    /// A leader assumes that all replicas have compacted as far as it has.
     ForgetAlone,
-    /// A replica serves what it has not cleaned although all once had.
+    /// A replica serves uncompacted records from a range that all replicas had reported as
+    /// compacted.
     ServeUncleaned,
-    /// The batch at the end of what is compacted goes when it is empty.
+    /// The last batch of the compacted range is removed when it is empty.
     DropLastBatch,
-    /// Keys that do not fit into memory are passed over.
+    /// Keys that do not fit in memory are skipped.
     MapTellsResult,
-    /// A kept file takes the place of others without a sync.
+    /// A compacted segment replaces its inputs without being synced.
     ExchangeUnsynced,
     /// Replaced files are deleted although a snapshot holds them.
     DeleteReplaced,
     /// A repair takes batches from a replica that has compacted less.
     RepairFromAny,
-    /// A deleted file comes to the pool while a reader holds it.
+    /// A deleted segment enters the pool while a reader still holds it.
     ReuseHeld,
-    /// A file of the pool goes to a log that has not reached the indexes of its old frames.
+    /// A pooled file is reused by a log that has not yet reached the indexes of the file's old
+    /// frames.
     ReuseAhead,
 }
 
 impl Bug {
-    /// Those of compaction.
+    /// The bugs that affect compaction.
     pub const OF_COMPACTION: &[Bug] = &[
         Bug::DropNewest,
         Bug::SeeAborted,
@@ -107,7 +109,7 @@ impl Bug {
         Bug::RepairFromAny,
     ];
 
-    /// The others that show with one store; [`Bug::DropUntrimmed`] takes one replica that asks another.
+    /// The other bugs that a single store can expose. [`Bug::DropUntrimmed`] requires two replicas.
     pub const ALL: &[Bug] = &[
         Bug::SkipJournalSync,
         Bug::SkipDirectSync,
@@ -137,7 +139,7 @@ impl Bug {
     ];
 }
 
-/// Whether the options ask for this mistake.
+/// Whether the options enable `bug`.
 pub(crate) fn planted(options: &StoreOptions, bug: Bug) -> bool {
     #[cfg(feature = "planted-bugs")]
     return options.bug == Some(bug);

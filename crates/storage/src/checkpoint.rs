@@ -1,8 +1,9 @@
-//! Checkpoints: sync what the journal stands for, write the table of all replicas, free the lap, delete what no
-//! table needs.
+//! Checkpoints sync the journaled segments, write the checkpoint table of all replicas, free
+//! journal space and delete obsolete segments.
 //!
-//! The table holds the effect of every cycle before its start. A lap is freed when both tables cover it, and a file
-//! is deleted when neither lists it, so that one rotten slot loses nothing.
+//! A table includes every group commit that precedes its start. Journal space is freed when both
+//! tables cover it, and a segment is deleted when neither lists it, so one corrupt slot loses no
+//! data.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,44 +21,45 @@ use crate::spare::Need;
 use crate::store::Store;
 use crate::table::{Table, TableReplica};
 
-/// So many files are worth threads of their own.
+/// Minimum number of segments for syncing in parallel.
 const SHARED_FROM: usize = 64;
 
-/// A start after a crash reads what was written since the last checkpoint, frame by frame. So much is worth one…
+/// Directly synced bytes that justify an early checkpoint. Crash recovery scans every frame written
+/// since the last checkpoint.
 const SOON_BYTES: u64 = 32 << 20;
-/// …at this distance…
+/// Minimum interval before an early checkpoint.
 const SOON_AFTER: Duration = Duration::from_secs(2);
-/// …and at so many times what the last one took.
+/// Minimum interval before an early checkpoint, as a multiple of the last checkpoint's duration.
 const SOON_SHARE: u32 = 20;
 
-/// Which table was written last, and what it covers.
+/// Tracks the latest checkpoint table and the journal range that it covers.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     pub(crate) generation: u64,
     /// The slot written last.
     pub(crate) slot: usize,
     pub(crate) slots: [Arc<dyn DiskFile>; 2],
-    /// Where the table written last begins in the journal.
+    /// The journal position at which replay starts for the latest checkpoint table.
     pub(crate) covers: u64,
     pub(crate) running: bool,
     /// Checkpoints completed, for statistics.
     pub(crate) done: u64,
-    /// When the last one began, and when it was completed.
+    /// Start and end time of the last checkpoint.
     pub(crate) last: (Instant, Instant),
-    /// Files of removed replicas, doomed with the next checkpoint.
+    /// Segments of removed replicas. The next checkpoint schedules them for deletion.
     pub(crate) graveyard: Vec<Arc<Segment>>,
-    /// Files that the newer table does without and the older one may list, deleted with the next checkpoint.
+    /// Segments that only the older table may list. The next checkpoint deletes them.
     pub(crate) doomed: Vec<Arc<Segment>>,
-    /// Rows as written last, for the planted mistake that forgets idle replicas.
+    /// The rows last written, for the injected bug that omits idle replicas.
     pub(crate) last_rows: Vec<TableReplica>,
 }
 
-/// A checkpoint under way.
+/// A checkpoint in progress.
 #[derive(Debug)]
 pub struct Checkpoint {
     table: Table,
     covers_before: u64,
-    /// Which capture it is.
+    /// The sequence number of the capture.
     number: u64,
     unsynced: Vec<(Arc<Segment>, u64)>,
     deletable: Vec<Arc<Segment>>,
@@ -77,7 +79,7 @@ impl Store {
             || journal.direct_bytes >= self.shared().options.checkpoint_bytes
     }
 
-    /// Whether a checkpoint that is not due yet would make the next start much shorter, and costs little.
+    /// Whether an early checkpoint would shorten recovery significantly at little cost.
     pub(crate) fn checkpoint_pays(&self, now: Instant) -> bool {
         if self.inner.journal.lock().direct_bytes < SOON_BYTES {
             return false;
@@ -88,7 +90,7 @@ impl Store {
         !checkpoints.running && now.saturating_duration_since(ended) >= distance
     }
 
-    /// Whether the journal has no room for much more before the next checkpoint ends.
+    /// Whether the journal is more than half full.
     pub(crate) fn is_ring_short(&self) -> bool {
         let journal = self.inner.journal.lock();
         (journal.head - journal.tail) * 2 > journal.ring.len()
@@ -120,7 +122,8 @@ impl Store {
             (journal.head, journal.seq, journal.ring.len())
         };
         let number = shared.captures.fetch_add(1, Ordering::AcqRel) + 1;
-        // The counter before the logs: a file that is allocated and not yet in its log keeps that log locked.
+        // Read the counter first. A log stays locked from allocating a file ID until it has added
+        // the segment.
         let next_file = shared.next_file();
         let (mut unsynced, mut rows) = (Vec::new(), Vec::new());
         let mut deletable = std::mem::take(&mut self.inner.checkpoints.lock().graveyard);
@@ -182,8 +185,8 @@ impl Store {
         Ok(())
     }
 
-    /// Syncs all files of a checkpoint, where no pool does: many of them by several threads, since a file system makes one
-    /// commit of syncs that come together. Blocking.
+    /// Syncs all segments of a checkpoint without the thread pool. Large sets are synced in
+    /// parallel, because file systems combine concurrent syncs into one commit. Blocking.
     ///
     /// # Errors
     /// As [`Store::run_checkpoint_sync`].
@@ -213,16 +216,18 @@ impl Store {
         })
     }
 
-    /// Writes the table, frees the lap before it, deletes what it does without. All syncs must have run. Blocking.
+    /// Writes the checkpoint table, frees journal space and deletes obsolete segments. All syncs
+    /// must have completed. Blocking.
     ///
     /// # Errors
-    /// [`Error::StorageFull`]: there is no space for the table, the one before stays; retry when space was freed. Any
-    /// other error before the table is durable poisons the directory; a file that can't be deleted is only logged.
+    /// [`Error::StorageFull`] if the table does not fit; the previous table stays valid, so retry
+    /// after freeing space. Any other error before the table is durable poisons the directory. A
+    /// failed deletion is only logged.
     pub fn finish_checkpoint(&self, checkpoint: Checkpoint) -> Result<()> {
         let shared = self.shared();
         debug_assert!(checkpoint.unsynced.is_empty());
         shared.fatal(shared.dirs.sync_all(shared))?;
-        // A sync that failed meanwhile may have taken bytes that this table counts.
+        // A concurrent failed sync may have lost bytes that this table covers.
         shared.check_poison()?;
         let slot = {
             let checkpoints = self.inner.checkpoints.lock();
@@ -230,7 +235,7 @@ impl Store {
         };
         let file = self.inner.checkpoints.lock().slots[slot].clone();
         let bytes = checkpoint.table.encode();
-        // Deletions end here, too.
+        // Deletions need a checkpoint to complete, so all spare space may be used.
         let reserve = || Table::reserve(&*file, bytes.len() as u64);
         if let Err(full @ Error::StorageFull { .. }) = shared.with_spare(Need::All, reserve) {
             let mut checkpoints = self.inner.checkpoints.lock();
@@ -254,7 +259,8 @@ impl Store {
             checkpoints.done += 1;
             checkpoints.last.1 = Instant::now();
             journal.tail = journal.tail.max(checkpoint.covers_before);
-            // Entries that only an old table and a lost file know would take producers' state with them.
+            // Defer deletion: recovery from the older table needs these segments to rebuild
+            // producer state.
             let due = std::mem::replace(&mut checkpoints.doomed, checkpoint.deletable);
             (due, !checkpoints.doomed.is_empty())
         };
@@ -265,7 +271,8 @@ impl Store {
         self.delete(due)
     }
 
-    /// Deletes files that no table needs, or moves them to the pool; and directories that became empty.
+    /// Deletes the segments that no checkpoint table needs, or moves them to the pool. Also removes
+    /// directories that become empty.
     pub(crate) fn delete(&self, segments: Vec<Arc<Segment>>) -> Result<()> {
         let shared = self.shared();
         let mut dirs = BTreeSet::new();
@@ -289,7 +296,8 @@ impl Store {
         Ok(())
     }
 
-    /// Renames files that no log has, so that no start takes them for dead ones.
+    /// Adds a `.lost` suffix to segments that belong to no log, so that recovery does not delete
+    /// them.
     pub(crate) fn set_aside(&self, segments: Vec<Arc<Segment>>) -> Result<()> {
         let shared = self.shared();
         for segment in segments {
@@ -348,7 +356,7 @@ impl std::fmt::Display for Checkpoint {
     }
 }
 
-/// Recovery's own error for a directory of which nothing tells whose it is.
+/// The recovery error for a directory that cannot be identified.
 pub(crate) fn no_table(dir: &std::path::Path) -> Error {
     Error::corrupt(
         format!("{}", dir.display()),
@@ -376,7 +384,7 @@ mod tests {
         written(SOON_BYTES);
         assert!(!store.checkpoint_pays(now));
         assert!(store.checkpoint_pays(now + SOON_AFTER));
-        // One that took long is not repeated soon.
+        // A slow checkpoint delays the next one.
         store.inner.checkpoints.lock().last = (now, now + SOON_AFTER);
         assert!(!store.checkpoint_pays(now + 2 * SOON_AFTER));
         assert!(store.checkpoint_pays(now + (SOON_SHARE + 1) * SOON_AFTER));

@@ -1,4 +1,5 @@
-//! Little-endian encoding of the crate's own structures, and a reader that never runs past its bytes.
+//! Little-endian encoding of the crate's own structures, and a reader that never runs past its
+//! bytes.
 
 use uuid::Uuid;
 
@@ -93,7 +94,8 @@ impl<'a> Reader<'a> {
         self.raw(len)
     }
 
-    /// A count of items of at least `item_len` bytes each: refused when they can't be there.
+    /// Reads an item count. Fails if that many items of at least `item_len` bytes cannot fit in the
+    /// remaining input.
     pub(crate) fn count(&mut self, item_len: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
         if count.saturating_mul(item_len) > self.rest.len() {
@@ -103,8 +105,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The checksum of a versioned structure: it covers the version too, so that damage there is damage, not a newer
-/// format.
+/// The checksum of a versioned structure. It covers the version, so that a corrupt version is not
+/// mistaken for a newer format.
 pub(crate) fn versioned_crc(version: u32, body: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&version.to_le_bytes());

@@ -1,4 +1,4 @@
-//! What a reader of committed transactions does not get.
+//! Filters aborted transactions for `read_committed` consumers.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use timberline_record::BatchHeader;
 
 use crate::log::AbortedTransaction;
 
-/// Drops batches of aborted transactions: all of the producer's from the first one on, up to its next marker. Markers stay.
+/// Removes each aborted transaction's batches, from its first offset to the producer's next marker.
+/// Markers are retained.
 pub fn leave_out_aborted(mut aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
     aborted.sort_by_key(|one| std::cmp::Reverse(one.first));
     let mut producers = BTreeSet::new();

@@ -1,21 +1,25 @@
-//! Compaction: of each key the newest record stays.
+//! Log compaction, which retains the newest record for each key.
 //!
 //! ```text
-//! leader: plan ─► a decision, an entry of the log ─► each replica: passes ─► kept files in place of others ─► report
-//!           ▲                                                                                                  │
-//!           └──────────────────────────────────────────────────────────────────────────────────────────────────┘
+//! leader plans ─► decision (log entry) ─► replicas run passes ─► segments replaced ─► report
+//!        ▲                                                                              │
+//!        └──────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A log is *kept* files, which only readers use, and behind them *dense* ones, which have every entry and which Raft uses, too.
+//! A log consists of *compacted* segments, used only by readers, followed by *uncompacted*
+//! segments, which contain every entry and are also used by Raft.
 //!
 //! Invariants:
-//! - Which records are left follows from the log's entries and from the last decision alone: not from memory, time, the sizes of
-//!   files, or the decisions that a replica has missed.
-//! - Files are exchanged oldest first, so a tombstone never goes before the values that it deletes.
-//! - A replica gives no reader what it has not cleaned although all replicas once said that they had (INV-13).
+//! - The retained records depend only on the log's entries and the latest decision. Memory, timing,
+//!   segment sizes and missed decisions do not affect them.
+//! - Segments are replaced oldest first, so a tombstone is never removed before the values that it
+//!   deletes.
+//! - A replica never serves uncompacted records from a range that all replicas have reported as
+//!   compacted (INV-13).
 //!
-//! `state`: decisions, and how far a replica is. `plan`: when a leader decides what. `rule`: what stays. `keys`: the newest offset of
-//! each key. `pass`: the work, from `input` to `output`. `repair`: kept files from another replica's records. `threads`: who works.
+//! `state` holds decisions and progress, `plan` makes the leader's decisions, `rule` selects
+//! records, and `keys` maps keys to their newest offsets. `pass` rewrites segments from `input` to
+//! `output`, `repair` rebuilds them from another replica, and `threads` schedules the passes.
 
 mod input;
 mod keys;

@@ -1,10 +1,10 @@
-//! The flusher's work as values: begin a cycle, run it, finish it. The threads of [`crate::Running`] drive it in the
-//! product, a seeded test in any order.
+//! Group commit in three steps: begin, run and finish. The threads of [`crate::Running`] drive the
+//! steps in production; seeded tests interleave them.
 //!
-//! Locks are taken in the order journal → checkpoints, journal → a log's state → its files → the queue; never back.
+//! Lock order: journal → checkpoints, and journal → log state → log segments → queue.
 //!
-//! One cycle is in flight at a time: it is written only after the one before it is synced, so that a whole later
-//! cycle proves an earlier one.
+//! A group commit is written only after its predecessor is synced, so an intact group commit proves
+//! that all earlier ones were durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,48 +23,48 @@ use crate::segment::Segment;
 use crate::shared::{Shared, SyncKind};
 use crate::store::Store;
 
-/// Bytes of the ring that frames may not use: hard states, names and file headers fit there while a checkpoint is
-/// under way.
+/// Journal bytes reserved for hard states, direct-sync records and segment headers while a
+/// checkpoint runs.
 const JOURNAL_RESERVE: u64 = 256 << 10;
 
 /// The journal's state.
 #[derive(Debug)]
 pub(crate) struct Journal {
     pub(crate) ring: Ring,
-    /// Absolute position of the next cycle.
+    /// Absolute position of the next group commit.
     pub(crate) head: u64,
-    /// Everything below may be overwritten.
+    /// Journal space below this position may be overwritten.
     pub(crate) tail: u64,
     pub(crate) seq: u64,
     pub(crate) synced_seq: u64,
     pub(crate) in_flight: bool,
-    /// The last cycle that may tell of removed replicas.
+    /// The last group commit that may contain replica removals.
     pub(crate) removal_seq: u64,
-    /// The last cycle was a closing mark: nothing is left to say.
+    /// Whether the last group commit was a closing mark.
     pub(crate) closed: bool,
-    /// Direct syncs begun and not finished.
+    /// The number of direct syncs in progress.
     pub(crate) direct_running: usize,
-    /// Directly synced since the last checkpoint began, bytes.
+    /// Bytes synced directly since the last checkpoint began.
     pub(crate) direct_bytes: u64,
-    /// Somebody was asked to write ahead of the head.
+    /// Whether a prewrite ahead of the head has been requested.
     pub(crate) prewriting: bool,
     pub(crate) scratch: Vec<u8>,
 }
 
-/// Figures of the journal, for those that can't wait for its lock: that is held while the disk works.
+/// Journal counters that can be read without the journal lock, which is held during I/O.
 #[derive(Debug, Default)]
 pub(crate) struct JournalFigures {
     /// [`Journal::head`]
     pub(crate) head: AtomicU64,
     /// [`Journal::synced_seq`]
     pub(crate) synced_seq: AtomicU64,
-    /// Cycles written since the start.
+    /// Group commits written since startup.
     pub(crate) cycles: AtomicU64,
     /// Direct syncs done since the start.
     pub(crate) direct_syncs: AtomicU64,
 }
 
-/// A cycle that was begun and is to be run and finished.
+/// A prepared group commit, which must be run and then finished.
 #[derive(Debug)]
 pub struct Cycle {
     at: u64,
@@ -76,13 +76,13 @@ pub struct Cycle {
 }
 
 impl Cycle {
-    /// Records that become durable with it, those that were synced directly aside.
+    /// The number of records that this commit makes durable, excluding directly synced ones.
     pub(crate) fn records(&self) -> usize {
         self.shares.iter().map(|share| share.records).sum()
     }
 }
 
-/// A file that is synced beside the journal.
+/// A sync of a segment that bypasses the journal.
 #[derive(Debug)]
 pub struct DirectSync {
     log: Arc<Log>,
@@ -90,7 +90,7 @@ pub struct DirectSync {
     upto: u64,
 }
 
-/// Journaled bytes of one file that may go to the device ahead of their checkpoint.
+/// A journaled range of a segment that can be written to the device before its checkpoint.
 #[derive(Debug)]
 pub struct WriteBack {
     pub(crate) segment: Arc<Segment>,
@@ -98,18 +98,18 @@ pub struct WriteBack {
     pub(crate) to: u64,
 }
 
-/// What the flusher has to do.
+/// Pending work for the flusher.
 #[derive(Debug, Default)]
 pub struct Work {
-    /// To be run and finished, by one thread.
+    /// The group commit, which a single thread must run and finish.
     pub cycle: Option<Cycle>,
-    /// To be run and finished, by any threads.
+    /// The direct syncs, which any thread may run and finish.
     pub direct: Vec<DirectSync>,
-    /// To be run by any threads, or dropped: what a checkpoint's syncs would otherwise write in one burst.
+    /// Optional write-back for any thread. It reduces the I/O burst at the next checkpoint.
     pub write_back: Vec<WriteBack>,
-    /// The journal's first lap is to be written ahead ([`Store::prewrite`]), by any thread, or never.
+    /// Whether any thread should call [`Store::prewrite`]. Doing so is optional.
     pub prewrite: bool,
-    /// The ring is short: a checkpoint must run before the rest fits.
+    /// Whether the remaining work must wait for a checkpoint to free journal space.
     pub ring_full: bool,
 }
 
@@ -121,8 +121,8 @@ impl Work {
 }
 
 impl Store {
-    /// Takes what waits and makes a cycle of it. Empty while a cycle is in flight. With `closing`, an idle journal
-    /// writes a mark that proves its last cycle.
+    /// Builds a group commit from the pending writes. Returns no work while one is in flight. With
+    /// `closing`, an idle journal writes a mark that proves its last group commit durable.
     pub fn begin_cycle(&self, closing: bool) -> Work {
         let mut journal = self.inner.journal.lock();
         let mut work = Work::default();
@@ -137,7 +137,7 @@ impl Store {
         let room = Room {
             frames: usable.min(free.saturating_sub(reserve)),
             total: usable,
-            // What is below must fit a cycle of its own, or it would wait for ever.
+            // Writes below this threshold must fit in one group commit, or they would wait forever.
             direct_from: self
                 .shared()
                 .options
@@ -210,7 +210,7 @@ impl Store {
         for replica in removed {
             builder.remove(replica);
         }
-        // Names first: they acknowledge what was synced already.
+        // Direct-sync records go first, because they acknowledge data that is already synced.
         let fit = (room.total.saturating_sub(builder.len()) / 32) as usize;
         let left = waiting.split_off(fit.min(waiting.len()));
         for (_, file, upto) in &waiting {
@@ -235,14 +235,15 @@ impl Store {
         work.ring_full |= !left.is_empty() || !removed_later.is_empty();
         queue.named.extend(left);
         queue.removed.extend(removed_later);
-        // They count as queued already: a log's state is never taken under the queue's lock.
+        // These logs are still marked as queued. A log's state must not be locked under the queue
+        // lock.
         for log in back.into_iter().rev() {
             queue.dirty.push_front(log);
         }
         waiting
     }
 
-    /// Writes and syncs a cycle. Blocking.
+    /// Writes and syncs a group commit. Blocking.
     ///
     /// # Errors
     /// Any error poisons the directory.
@@ -264,8 +265,9 @@ impl Store {
         Ok(())
     }
 
-    /// Writes zeros ahead of the head in the journal's first lap: a block that is new to the file makes a cycle's sync
-    /// several times as long. Piece by piece, for a cycle waits while one is written.
+    /// Writes zeros ahead of the head during the journal's first lap, because syncing a
+    /// never-written block is several times slower. Writes in chunks, since each one blocks group
+    /// commits.
     ///
     /// # Errors
     /// Any error poisons the directory.
@@ -274,7 +276,7 @@ impl Store {
         loop {
             shared.check_poison()?;
             let mut journal = self.inner.journal.lock();
-            // Cycles begun are below the head, written or not.
+            // All prepared group commits are below the head, even if not yet written.
             let head = journal.head;
             if !shared.fatal(journal.ring.prewrite(head))? {
                 journal.prewriting = false;
@@ -284,7 +286,8 @@ impl Store {
         }
     }
 
-    /// Counts what a synced cycle holds. Returns the replicas whose durable index moved, and tells the listener.
+    /// Marks a synced group commit as durable and notifies the listener. Returns the replicas whose
+    /// durable index advanced.
     pub fn finish_cycle(&self, cycle: Cycle) -> Vec<(ReplicaId, u64)> {
         let mut updates = BTreeMap::new();
         let mut note = |log: &Arc<Log>, moved: Option<u64>| {
@@ -328,14 +331,15 @@ impl Store {
         shared.fatal(sync_segment(shared, &direct.segment, SyncKind::Direct))
     }
 
-    /// Starts the write-back of journaled bytes. A hint: nothing is durable by it, an error is the next sync's.
+    /// Starts write-back of journaled bytes. This does not make them durable; the next sync reports
+    /// any error.
     pub fn run_write_back(&self, piece: &WriteBack) {
         if let Ok(handle) = piece.segment.handle(self.shared()) {
             handle.file.start_write_back(piece.from, piece.to);
         }
     }
 
-    /// Hands the finished sync to the next cycle, which names it.
+    /// Queues a completed direct sync to be recorded by the next group commit.
     pub fn finish_direct(&self, direct: DirectSync) {
         let shared = self.shared();
         {

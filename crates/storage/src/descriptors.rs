@@ -1,7 +1,8 @@
-//! What the store does when the process has few file descriptors left.
+//! Handles file descriptor exhaustion.
 //!
-//! A segment with unsynced bytes keeps its descriptor: an error of the write-back would be lost with it. So where closing
-//! the others does not help, some are synced for the purpose. That costs a caller syncs, and nobody a record.
+//! A segment with unsynced bytes stays open, because closing it could lose a write-back error. If
+//! closing other segments is not enough, some are synced and then closed. This adds latency but
+//! loses no records.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -15,14 +16,17 @@ use crate::shared::Shared;
 
 /// Segments that are synced and closed at a time.
 const CLOSED_AT_ONCE: usize = 16;
-/// How long opening a file waits for a descriptor: a shard or a reader waits with it, and asks again later.
+/// How long opening a file waits for a descriptor. The calling shard or reader blocks, and retries
+/// after a timeout.
 const OPEN_PATIENCE: Duration = Duration::from_secs(1);
-/// How long the sync of a directory does: without it the whole directory takes no more writes.
+/// How long a directory sync waits for a descriptor. A failure stops all writes to the data
+/// directory.
 const SYNC_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two tries, where nothing could be closed.
+/// Retry interval when no segment could be closed.
 const TRY_EVERY: Duration = Duration::from_millis(10);
 
-/// Whether a call failed for want of a file descriptor, the process's or the host's. Nothing was tried then.
+/// Whether a call failed because the process or host ran out of file descriptors. Such a call had
+/// no effect.
 pub(crate) fn are_exhausted(error: &io::Error) -> bool {
     let exhausted = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE];
     exhausted
@@ -30,8 +34,9 @@ pub(crate) fn are_exhausted(error: &io::Error) -> bool {
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Raises the number of files that this process may open to what the host allows it, and returns that. Service managers and
-/// container engines begin with 1,024 for the sake of programs that can't handle more, and allow far more.
+/// Raises the process's open file limit to the hard limit and returns it. Service managers and
+/// container engines set a soft limit of 1,024 for programs that cannot handle more, but allow a
+/// much higher value.
 pub fn raise_limit() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -46,18 +51,18 @@ pub fn raise_limit() -> usize {
     current.map_or(usize::MAX, |files| files as usize)
 }
 
-/// The number that the next file or connection of this process gets: the lowest that is free. As many are in use, at least.
+/// Returns the lowest free file descriptor, which is a lower bound on the number in use.
 pub fn next_descriptor() -> usize {
     match std::io::stdin().as_fd().try_clone_to_owned() {
         Ok(copy) => usize::try_from(copy.as_raw_fd()).unwrap_or(0),
         Err(error) if are_exhausted(&error) => usize::MAX,
-        // Nothing can be told without standard input.
+        // The probe requires standard input.
         Err(_) => 0,
     }
 }
 
 impl Shared {
-    /// Opens a file, and closes segments for it where there is no descriptor left.
+    /// Opens a file, closing segments first if no file descriptor is available.
     pub(crate) fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         self.with_descriptor(OPEN_PATIENCE, || self.disk.open(path, mode))
     }
@@ -67,7 +72,7 @@ impl Shared {
         self.with_descriptor(SYNC_PATIENCE, || self.disk.sync_dir(path))
     }
 
-    /// Repeats a call that needs a descriptor until there is one.
+    /// Retries a call until a file descriptor is available or the timeout expires.
     fn with_descriptor<T>(
         &self,
         patience: Duration,
@@ -92,12 +97,12 @@ impl Shared {
         }
     }
 
-    /// Counts a segment that was just opened, and keeps within the bounds.
+    /// Registers a newly opened segment and enforces the open-file limits.
     pub(crate) fn count_open(&self, segment: &Arc<Segment>) {
         let open = self.handles.register(segment);
         let most = self.options.descriptors_max;
         if open > self.options.open_files_max && open > most / 4 * 3 {
-            // All that are left have unsynced bytes, and it changes that.
+            // All remaining segments have unsynced bytes. A checkpoint allows them to be closed.
             self.want_checkpoint();
         }
         let below = self.options.descriptors_below;
@@ -110,7 +115,7 @@ impl Shared {
         }
     }
 
-    /// Syncs some of the segments that were opened first, and closes them. False: there was none.
+    /// Syncs and closes some of the longest-open segments. Returns whether any was closed.
     fn close_unsynced(&self, but: Option<&Arc<Segment>>) -> bool {
         let mut closed = false;
         for segment in self.handles.take(CLOSED_AT_ONCE, but) {
@@ -120,7 +125,7 @@ impl Shared {
             }
             match segment.close() {
                 true => closed = true,
-                // Somebody writes to it.
+                // The segment is being written.
                 false => self.handles.put_back(&segment),
             }
         }

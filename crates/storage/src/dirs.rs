@@ -1,7 +1,8 @@
-//! Which directories have entries that are not durable yet.
+//! Tracks directories whose entries are not yet durable.
 //!
-//! A file is reachable after a power loss only when its directory was synced after it was created. Directory syncs
-//! go beside direct syncs and before each checkpoint table; a directory without a change since is skipped.
+//! A new file is reachable after a power loss only if its directory was synced after the file was
+//! created. Directories are synced along with direct syncs and before each checkpoint table is
+//! written. Unchanged directories are skipped.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ impl Dirs {
         }
     }
 
-    /// Makes the entries of `dir` durable, and first its own name in `parent`.
+    /// Syncs the parent of `dir` and then `dir` itself.
     pub(crate) fn sync(&self, shared: &Shared, dir: &Path) -> Result<()> {
         if let Some(parent) = dir.parent() {
             self.sync_one(shared, parent)?;
@@ -67,7 +68,7 @@ impl Dirs {
         due.iter().try_for_each(|dir| self.sync_one(shared, dir))
     }
 
-    /// Forgets a directory that was removed.
+    /// Stops tracking a removed directory.
     pub(crate) fn forget(&self, dir: &Path) {
         self.changes.lock().remove(dir);
     }

@@ -1,19 +1,20 @@
-//! Access to the disk: everything this crate stores goes through [`Disk`].
+//! The [`Disk`] abstraction, through which this crate performs all storage I/O.
 //!
-//! Two implementations: [`RealDisk`] talks to the operating system, [`FaultDisk`] holds an in-memory, deterministic
-//! disk that loses power, runs full, rots and fails to sync on request. Both pass one conformance suite, so what
-//! is proven over the second holds for the first as far as the contracts below go.
+//! [`RealDisk`] uses the operating system. [`FaultDisk`] is a deterministic in-memory disk that
+//! simulates power loss, a full disk, corruption and failed syncs. Both pass the same conformance
+//! suite.
 //!
-//! Invariants the callers may build on:
-//! - *Nothing is durable before a sync.* Content and length of a file need [`DiskFile::sync`]; the entry that gives
-//!   it a name (create, remove, rename) needs [`Disk::sync_dir`] of the directory that holds the entry.
-//! - *A failed sync is final.* The page cache may go on showing bytes the device does not have; only
-//!   [`DiskFile::read_device_at`] tells. Repeating the sync proves nothing.
-//! - A 512-byte [`SECTOR`] is old or new after a power loss, never a mixture; several sectors are any mixture.
-//! - No room is always [`io::ErrorKind::StorageFull`]; a read past the end of a file is short, not an error.
+//! Invariants:
+//! - *Nothing is durable before a sync.* File content and length need [`DiskFile::sync`]. Creating,
+//!   removing or renaming a file needs [`Disk::sync_dir`] of its directory.
+//! - *A failed sync is final.* The page cache may keep showing bytes that the device lacks, which
+//!   only [`DiskFile::read_device_at`] reveals. Retrying the sync proves nothing.
+//! - After a power loss, each 512-byte [`SECTOR`] is entirely old or entirely new, independently of
+//!   other sectors.
+//! - A full disk always yields [`io::ErrorKind::StorageFull`]. A read past the end of a file is
+//!   short, not an error.
 //!
-//! Not here: buffering, checksums, retry, asynchronous calls, or paths in errors (the caller knows the path and
-//! adds it). All calls block; run them where blocking is allowed.
+//! Callers handle buffering, checksums and retries, and add paths to errors. All calls block.
 
 pub mod fault;
 mod quota;
@@ -32,7 +33,7 @@ use bytes::Bytes;
 pub use fault::{FaultDisk, HeldSlices};
 pub use real::{RealDisk, is_in_memory};
 
-/// The unit, in bytes, that a power loss leaves either old or new.
+/// The size in bytes of a write that is atomic under power loss.
 pub const SECTOR: usize = 512;
 
 /// How [`Disk::open`] treats presence and absence of the file.
@@ -51,8 +52,8 @@ pub enum OpenMode {
 /// One entry of a directory, see [`Disk::list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirEntry {
-    /// Name within the directory. Bytes that are no UTF-8 are replaced: such a file is foreign, it can be reported
-    /// but not opened by this name.
+    /// The entry's name. Invalid UTF-8 is replaced, so such a file can be reported but not opened
+    /// by this name.
     pub name: String,
     /// Whether the entry is a directory.
     pub is_dir: bool,
@@ -67,12 +68,12 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// Wraps whatever holds the lock: dropping it must release it.
+    /// Wraps a guard, which must release the lock when dropped.
     fn new(held: impl Any + Send + Sync) -> Self {
         Self::watched(held, || true)
     }
 
-    /// The same, where what is locked may be taken away under its holder.
+    /// Wraps a lock whose file or directory may be removed while it is held.
     fn watched(
         held: impl Any + Send + Sync,
         is_there: impl Fn() -> bool + Send + Sync + 'static,
@@ -83,7 +84,7 @@ impl DirLock {
         }
     }
 
-    /// Whether what was locked is still found by its name.
+    /// Whether the locked file or directory is still at its path.
     pub fn is_there(&self) -> bool {
         (self.is_there)()
     }
@@ -97,16 +98,18 @@ impl Debug for DirLock {
 
 /// A tree of directories and files.
 pub trait Disk: Send + Sync + Debug + 'static {
-    /// Opens or creates the file. A created file's entry is durable only after [`Disk::sync_dir`] of its directory.
-    /// A directory is refused with `IsADirectory`.
+    /// Opens or creates a file. A new file's entry is durable only after [`Disk::sync_dir`].
+    /// Opening a directory fails with `IsADirectory`.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Removes the file's entry. Open handles and maps stay valid; the space is free when the last is dropped.
+    /// Removes the file's entry. Open handles and maps stay valid; the space is free when the last
+    /// is dropped.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Renames within the file system, atomically, replacing a file of the target's name. Durable only after
-    /// [`Disk::sync_dir`] of both directories; a power loss before leaves the old name or the new one. Between
-    /// the syncs of two directories it may also leave both or neither: sync the target's first.
+    /// Renames within the file system, atomically, replacing a file of the target's name. Durable
+    /// only after [`Disk::sync_dir`] of both directories; a power loss before leaves the old name
+    /// or the new one. Between the syncs of two directories it may also leave both or neither: sync
+    /// the target's first.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Creates one level of directory; `Ok` when the directory exists already.
@@ -118,15 +121,16 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// The directory's entries, sorted by name.
     fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>>;
 
-    /// Makes the directory's own entries durable; neither the contents of its files nor what lies deeper, nor the
-    /// directory's own name in its parent.
+    /// Makes the directory's entries durable. Does not sync file contents, subdirectories or the
+    /// directory's entry in its parent.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes the exclusive lock of an existing directory, or of a lock file that is created when missing. Does not
-    /// wait: `WouldBlock` while anybody, this process included, holds it.
+    /// Exclusively locks an existing directory or a lock file, which is created if missing. Returns
+    /// `WouldBlock` if any process, including this one, holds the lock.
     fn lock(&self, path: &Path) -> io::Result<DirLock>;
 
-    /// Bytes that this process may still allocate on the file system that holds `path`; 0 when no file can be made there.
+    /// Bytes that this process may still allocate on the file system that holds `path`; 0 when no
+    /// file can be made there.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 
     /// Size in bytes of the file system that holds `path`.
@@ -135,27 +139,28 @@ pub trait Disk: Send + Sync + Debug + 'static {
 
 /// An open file. Positions and lengths are in bytes; calls from several threads may overlap.
 pub trait DiskFile: Send + Sync + Debug {
-    /// Writes all of `bufs`, in order and without gaps, from `pos` on; extends the file when it ends behind its
-    /// length. After an error any part of the range may be written.
+    /// Writes all of `bufs` contiguously at `pos`, extending the file if necessary. After an error,
+    /// any part of the range may have been written.
     fn write_at(&self, pos: u64, bufs: &[&[u8]]) -> io::Result<()>;
 
     /// Reads through the page cache. Fills `buf` unless the file ends; returns the bytes read.
     fn read_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize>;
 
-    /// Reads what the device holds, for any position and length, past pages that a failed sync left clean but
-    /// unwritten. Bytes that are still dirty are written back first, so they read as new without being durable.
-    /// Where the file system refuses direct reads this is [`DiskFile::read_at`], which is reported once per disk.
+    /// Reads from the device, bypassing pages that a failed sync left clean but unwritten. No
+    /// alignment is required. Dirty bytes are written back first, so they are visible without being
+    /// durable. Falls back to [`DiskFile::read_at`] if direct I/O is unsupported, which is reported
+    /// once per disk.
     fn read_device_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize>;
 
-    /// Makes durable what was written before the call, and the length needed to reach it. An error is final: see
-    /// the module's invariants.
+    /// Makes all earlier writes durable, along with the file length needed to read them. A failed
+    /// sync must not be retried: see the module's invariants.
     fn sync(&self) -> io::Result<()>;
 
-    /// A hint: starts to write `[from, to)` back to the device and does not wait for it. Proves nothing, reports
-    /// nothing; an error of the write-back is the next sync's.
+    /// Starts asynchronous write-back of `[from, to)`. This is only a hint; the next sync reports
+    /// any error.
     fn start_write_back(&self, from: u64, to: u64);
 
-    /// A hint: nobody will read the bytes below `to` soon, and their clean pages may leave the page cache.
+    /// Hints that clean pages below `to` may be evicted from the page cache.
     fn drop_cached(&self, to: u64) {
         let _ = to;
     }
@@ -168,17 +173,19 @@ pub trait DiskFile: Send + Sync + Debug {
         Ok(self.len()? == 0)
     }
 
-    /// Cuts or extends (with zeros, without reserving space) the file. Cutting below the range of a slice of a map
-    /// that is in use breaks [`MappedFile::bytes`]'s contract.
+    /// Truncates the file, or extends it with zeros without reserving space. Truncating a mapped
+    /// range that is in use violates the contract of [`MappedFile::bytes`].
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves space for `[from, to)`: a later write there does not run out of space. Extends the length to `to`
-    /// if it is shorter; bytes never written read as zeros and written ones keep their content. `StorageFull`
-    /// leaves length and content as they were (of holes that `set_len` made some may stay filled). Must not run beside writes behind the current length.
+    /// Reserves space for `[from, to)`, extending the file if necessary. Existing content is
+    /// preserved and unwritten bytes read as zeros. `StorageFull` leaves length and content
+    /// unchanged, although holes made by `set_len` may have been allocated. Must not run
+    /// concurrently with writes past the current length.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
 
-    /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath. `OutOfMemory` where the
-    /// address space is limited, `Unsupported` where the file system has no maps.
+    /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath.
+    /// `OutOfMemory` where the address space is limited, `Unsupported` where the file system has no
+    /// maps.
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>>;
 }
 
@@ -187,11 +194,11 @@ pub trait DiskFile: Send + Sync + Debug {
 pub enum MapAdvice {
     /// No particular order.
     Normal,
-    /// Here and there: do not read ahead.
+    /// Random access: do not read ahead.
     Random,
     /// From front to back: read far ahead.
     Sequential,
-    /// Soon: start reading now.
+    /// The range is needed soon: start reading now.
     WillNeed,
 }
 
@@ -199,12 +206,13 @@ pub enum MapAdvice {
 pub trait MappedFile: Send + Sync + Debug {
     /// The bytes `[from, from + len)`; the slice keeps the map alive. [`RealDisk`] does not copy.
     ///
-    /// The caller guarantees that the range lies within the file, has been written, is not written again while the
-    /// slice lives, and was verified by [`DiskFile::read_at`] if another process wrote it: an unreadable sector
-    /// kills the process here.
+    /// The caller guarantees that the range lies within the file, has been written, is not written
+    /// again while the slice lives, and was verified by [`DiskFile::read_at`] if another process
+    /// wrote it: an unreadable sector kills the process here.
     ///
     /// # Panics
-    /// If the range exceeds the map: the caller counts positions, they are never taken from stored bytes unchecked.
+    /// If the range exceeds the map: the caller counts positions, they are never taken from stored
+    /// bytes unchecked.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes;
 
     /// Length of the map in bytes, which may exceed the file's.
@@ -215,7 +223,7 @@ pub trait MappedFile: Send + Sync + Debug {
         self.len() == 0
     }
 
-    /// A hint; a range outside the map is cut, a refusal ignored.
+    /// Gives an access hint. The range is clamped to the map, and errors are ignored.
     fn advise(&self, from: u64, len: usize, advice: MapAdvice);
 }
 

@@ -1,4 +1,4 @@
-//! What can go wrong in the log, in variants that a caller can act on.
+//! Storage errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use crate::descriptors;
 use crate::frame::FrameFault;
 
-/// Why an operation of this crate failed.
+/// A storage error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Another process, or another store of this one, holds the data directory.
+    /// Another process, or another store in this process, has locked the data directory.
     #[error(
         "data directory {dir} is in use by another process; stop it, or choose another --data-dir"
     )]
@@ -23,11 +23,11 @@ pub enum Error {
         "{what} has format version {found}, but this binary supports up to {known}; run the newer version"
     )]
     NewerFormat {
-        /// Which file.
+        /// The affected file.
         what: String,
         /// The version found.
         found: u32,
-        /// The highest version known here.
+        /// The highest supported version.
         known: u32,
     },
     /// No space could be reserved. Nothing was written; retry when space was freed.
@@ -36,7 +36,8 @@ pub enum Error {
         /// Bytes that could not be reserved.
         wanted: u64,
     },
-    /// A write or a sync failed, or the journal is damaged: nothing is written any more until a restart. Reads go on.
+    /// A write or sync failed, or the journal is damaged. The directory is read-only until a
+    /// restart.
     #[error("the data directory is read-only until a restart: {why}")]
     Poisoned {
         /// The first failure.
@@ -45,14 +46,15 @@ pub enum Error {
     /// The offset is below the log start or above the high watermark.
     #[error("offset {offset} is outside {log_start}..={high_watermark}")]
     OffsetOutOfRange {
-        /// The offset asked for.
+        /// The requested offset.
         offset: i64,
-        /// First offset that is kept.
+        /// The log start offset.
         log_start: i64,
         /// First offset that is not readable yet.
         high_watermark: i64,
     },
-    /// This replica has still to compact what all replicas once had compacted (INV-13); ask later, or another one.
+    /// This replica has not compacted a range that all replicas had reported as compacted (INV-13).
+    /// Retry later or use another replica.
     #[error("this replica cannot serve offsets below {below} until it has compacted them")]
     Uncleaned {
         /// First offset that is served.
@@ -61,25 +63,25 @@ pub enum Error {
     /// The index is not in the log (any more).
     #[error("entry {index} is not in the log")]
     IndexOutOfRange {
-        /// The index asked for.
+        /// The requested index.
         index: u64,
     },
-    /// Offsets `from..to` fail their checks and have no other copy here; what lies behind them is served.
+    /// Offsets `from..to` are corrupt and have no other local copy. Later offsets are still served.
     #[error("offsets {from}..{to} are damaged: {what}")]
     Damaged {
-        /// First offset that can't be served.
+        /// The first offset that cannot be served.
         from: i64,
-        /// First offset behind the damage.
+        /// The first offset after the damage.
         to: i64,
-        /// What failed.
+        /// The check that failed.
         what: String,
     },
-    /// The directory as a whole can't be opened: the named part is damaged. Nothing was changed.
+    /// The directory cannot be opened because the named file is damaged. Nothing was changed.
     #[error("{what} is damaged: {why}")]
     Corrupt {
-        /// Which file.
+        /// The affected file.
         what: String,
-        /// What failed.
+        /// The check that failed.
         why: String,
     },
     /// The entry is larger than a frame can be.
@@ -97,46 +99,48 @@ pub enum Error {
     Diverged {
         /// Index of the frame.
         index: u64,
-        /// The chain that its fields would have behind this log's last entry.
+        /// The chain hash that the frame would have after this log's last entry.
         expected: u64,
-        /// The chain that it carries.
+        /// The chain hash in the frame.
         found: u64,
     },
-    /// A frame from elsewhere is not whole: header and payload don't belong together, or no leader writes them so.
+    /// A received frame is malformed, or its header and payload do not match.
     #[error("entry {index} is not a valid frame: {fault}")]
     InvalidFrame {
         /// Index of the frame.
         index: u64,
-        /// What is wrong with it.
+        /// The defect in the frame.
         fault: FrameFault,
     },
-    /// A file's map is still held by readers of entries that were cut off; retry later.
+    /// Readers of truncated entries still hold the segment's mapping. Retry later.
     #[error("{what} is still being read")]
     InUse {
-        /// Which file.
+        /// The affected file.
         what: String,
     },
-    /// Files of a snapshot are gone: it held more than the bound, or the replica was removed or replaced.
+    /// A snapshot's segments were released, because they exceeded the size limit or the replica was
+    /// removed or replaced.
     #[error("{what} is no longer part of the snapshot")]
     Released {
-        /// Which file.
+        /// The affected file.
         what: String,
     },
-    /// The caller broke a rule of the log, e.g. truncated what is committed.
+    /// The caller violated a precondition, for example by truncating committed entries.
     #[error("refused: {0}")]
     Refused(String),
-    /// The operating system refused.
+    /// An operating system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried, with the path.
+        /// The operation, including the path.
         what: String,
-        /// Its answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl Error {
-    /// Whether something is missing that comes again, space or file descriptors: nothing was written, and it may be tried again.
+    /// Whether disk space or file descriptors ran out. Nothing was written, and the operation can
+    /// be retried.
     pub fn is_shortage(&self) -> bool {
         match self {
             Error::StorageFull { .. } => true,
@@ -149,7 +153,7 @@ impl Error {
         matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Wraps an I/O error with what was tried.
+    /// Wraps an I/O error with a description of the operation.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
         let what = what.into();
         move |source| Error::Io { what, source }

@@ -1,7 +1,9 @@
-//! Logs whose last write found no file to go to, for another reason than a shortage. Nothing was written, so the directory is not poisoned, and
-//! each write tries again: without this list only its producers would know.
+//! Tracks logs whose last write could not obtain a segment, for reasons other than disk space or
+//! file descriptors.
 //!
-//! A log is listed until its next write finds a file, or it is removed. Not here: writes that fail halfway, which poison the directory.
+//! Such a failure writes nothing and does not poison the directory, so otherwise only producers
+//! would notice it. A log is listed until a write obtains a segment or the log is removed. Partial
+//! writes poison the directory and are not tracked here.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,14 +16,14 @@ use crate::store::Store;
 
 #[derive(Debug, Default)]
 pub(crate) struct FailedWrites {
-    /// The first error of each since its last success.
+    /// Each log's first error since its last success.
     errors: Mutex<BTreeMap<ReplicaId, String>>,
-    /// Spares other writes the lock.
+    /// Lets successful writes skip the lock.
     has_any: AtomicBool,
 }
 
 impl FailedWrites {
-    /// How a log's search for a file has ended.
+    /// Records the result of a log's attempt to obtain a writable segment.
     pub(crate) fn note(&self, replica: ReplicaId, error: Option<&Error>) {
         let error = error.filter(|error| matches!(error, Error::Io { .. }) && !error.is_shortage());
         if error.is_none() && !self.has_any.load(Ordering::Relaxed) {
@@ -37,7 +39,8 @@ impl FailedWrites {
 }
 
 impl Store {
-    /// The error of each log whose last write found no file to go to, by replica id. Shortages are left out.
+    /// Returns the error of each log whose last write could not obtain a segment, ordered by
+    /// replica ID. Excludes resource shortages.
     pub fn failed_writes(&self) -> Vec<String> {
         let failed = &self.shared().failed_writes;
         let mut errors = failed.errors.lock().clone();
@@ -82,7 +85,7 @@ mod tests {
             };
             store.create_replica(spec, LogConfig::default()).unwrap()
         });
-        // A file stands where the topic's directory belongs.
+        // Block the topic directory's path with a file.
         let in_the_way = store.shared().logs_dir().join(topic.simple().to_string());
         std::fs::write(&in_the_way, "").unwrap();
         for log in &logs {

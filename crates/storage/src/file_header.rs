@@ -1,34 +1,35 @@
-//! The header of a segment file: which replica it belongs to and which place of the log it continues.
+//! The segment header, which identifies the replica and the log position that the segment
+//! continues.
 //!
-//! It fills the file's first sector, so that it is there or not, never half. It is written once. A journal record
-//! carries it too, so that a file created just before a crash can be made again.
+//! The header is written once and occupies the first sector, so it cannot be torn. It is also
+//! journaled, so that recovery can recreate a segment created just before a crash.
 
 use crate::codec::{Malformed, Put, Reader, versioned_crc};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::position::LogPosition;
 
-/// Where a file's first frame lies, in bytes: behind the header's sector.
+/// The byte position of a segment's first frame, after the header sector.
 pub const FIRST_FRAME: u64 = 512;
 const MAGIC: &[u8; 8] = b"TBLSEGMT";
 pub(crate) const VERSION: u32 = 1;
 /// Bytes of the encoded header.
 pub(crate) const ENCODED_LEN: usize = 108;
 
-/// What a segment file says of itself.
+/// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileHeader {
-    /// Its own id.
+    /// The segment's file ID.
     pub(crate) id: FileId,
-    /// Whose it is.
+    /// The replica that owns the segment.
     pub(crate) spec: ReplicaSpec,
-    /// Where the file before ends and this one goes on: file and position are the cut.
+    /// The position in the previous segment from which this segment continues.
     pub(crate) cut: LogPosition,
 }
 
 /// Why a header was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderFault {
-    /// Not a whole header of ours.
+    /// The header is missing or corrupt.
     Bad,
     /// A newer version.
     Version(u32),

@@ -1,8 +1,8 @@
-//! The footer of a sealed segment: what it holds, and what a reader needs to find its way in it.
+//! The footer of a sealed segment, with its bounds, state and index.
 //!
-//! It lies behind the last frame; a trailer of [`TRAILER_LEN`] bytes ends the file and says where the footer begins.
-//! Nothing acknowledged depends on it: a segment whose footer is torn is sealed again, the checkpoint table holds
-//! the producer state too.
+//! The footer follows the last frame. A trailer of [`TRAILER_LEN`] bytes ends the file and points
+//! to it. No acknowledged data depends on the footer: a segment with a torn footer is sealed again,
+//! and the checkpoint table also holds the producer state.
 
 use crate::codec::{Malformed, Put, Reader, versioned_crc};
 use crate::disk::DiskFile;
@@ -18,19 +18,19 @@ pub(crate) const TRAILER_LEN: usize = 32;
 /// Longest footer that is read, in bytes.
 pub(crate) const FOOTER_LEN_MAX: u64 = 64 << 20;
 const MAGIC: &[u8; 8] = b"TBLFOOTR";
-/// Without transactions.
+/// The footer version without transactions.
 const PLAIN: u32 = 1;
-/// With transactions in the producer state, and the aborted ones in the index.
+/// The footer version with transaction state and an index of aborted transactions.
 const WITH_TRANSACTIONS: u32 = 2;
-/// Of a kept file.
+/// The footer version for compacted segments.
 const VERSION: u32 = 3;
 
-/// What a sealed segment's footer holds.
+/// The footer of a sealed segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Footer {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub(crate) first: LogPosition,
-    /// The place behind the last entry.
+    /// The position after the last entry.
     pub(crate) last: LogPosition,
     /// Producer state as of the last entry.
     pub(crate) producers: Producers,
@@ -38,7 +38,7 @@ pub(crate) struct Footer {
     pub(crate) index: SparseIndex,
     /// Membership as of the last entry, if it is known.
     pub(crate) membership: Membership,
-    /// Of a kept file: the chain of its own last frame.
+    /// The chain hash of the last frame, if the segment is compacted.
     pub(crate) kept: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ impl Footer {
         out
     }
 
-    /// The checksum in the trailer of what [`Footer::encode`] made.
+    /// Reads the trailer checksum from the output of [`Footer::encode`].
     pub(crate) fn crc_of(encoded: &[u8]) -> u32 {
         let trailer = encoded.len().checked_sub(TRAILER_LEN);
         let fields = trailer.and_then(|at| read_trailer(encoded.get(at..)?));
@@ -97,7 +97,8 @@ impl Footer {
         }
     }
 
-    /// Length and checksum of what lies behind `end` in a sealed file, if that is a footer by its trailer.
+    /// Returns the length and checksum of the bytes after `end`, if the trailer identifies them as
+    /// a footer.
     ///
     /// # Errors
     /// I/O errors.

@@ -1,13 +1,13 @@
-//! The frame: how one Raft entry lies in a segment file.
+//! Frames, the on-disk encoding of Raft entries.
 //!
-//! A frame is a header of [`FRAME_HEADER_LEN`] bytes, the payload, and zeros up to a multiple of 8. It counts in two
-//! number spaces: `index` counts entries, `base_offset` counts records. `docs/storage-format.md` has the bytes.
+//! A frame is a header of [`FRAME_HEADER_LEN`] bytes, the payload, and zero padding to a multiple
+//! of 8. `index` counts entries and `base_offset` counts records. See `docs/storage-format.md` for
+//! the layout.
 //!
-//! Invariants: a header that decodes was written by us, whole; a payload that passes [`FrameHeader::check_payload`]
-//! belongs to its header; the chain of a frame follows from the chain before it, so a frame of another history
-//! (INV-4) is told apart by eight bytes.
-//!
-//! Not here: positions in files, and what entries mean.
+//! Invariants:
+//! - A header that decodes is intact.
+//! - A payload that passes [`FrameHeader::check_payload`] belongs to its header.
+//! - Frames form a hash chain, so eight bytes identify a frame from a divergent history (INV-4).
 
 use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
 use uuid::Uuid;
@@ -20,7 +20,7 @@ pub(crate) const FRAME_VERSION: u8 = 1;
 /// Longest payload, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = 128 << 20;
 
-/// What an entry is.
+/// The type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// A record batch; takes offsets.
@@ -29,14 +29,14 @@ pub enum EntryKind {
     Noop,
     /// A change of membership; takes no offset.
     Config,
-    /// The log start moves up; takes no offset.
+    /// Advances the log start offset; takes no offset.
     LogStart,
     /// A command of a state log such as the cluster's metadata; takes no offset.
     Command,
     /// A decision to compact; takes no offset.
     Decision,
-    /// No entry, but what compaction left of a batch. Only kept files have it: there frames are numbered anew, have a chain of their own,
-    /// and may leave offsets out.
+    /// The retained part of a compacted batch, which is not a Raft entry. Occurs only in compacted
+    /// segments, whose frames are renumbered, have their own hash chain and may skip offsets.
     Kept,
 }
 
@@ -72,16 +72,17 @@ impl EntryKind {
     }
 }
 
-/// Why bytes are not the frame they should be.
+/// The reason that a frame is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameFault {
-    /// The header's checksum does not match: torn, rotten, or never written.
+    /// The header checksum does not match: the header is torn, corrupt or unwritten.
     #[error("header checksum does not match")]
     Header,
-    /// A newer version wrote it.
+    /// The frame was written in a newer format version.
     #[error("format version {0} is newer than this binary supports")]
     Version(u8),
-    /// The kind is unknown: a newer version wrote it. It must never be skipped.
+    /// The entry kind is unknown because a newer version wrote the frame. Such a frame must never
+    /// be skipped.
     #[error("unknown entry kind {0}")]
     Kind(u8),
     /// Header values that no writer produces.
@@ -90,7 +91,8 @@ pub enum FrameFault {
     /// The payload's checksum does not match.
     #[error("payload checksum does not match")]
     Payload,
-    /// The first 21 bytes of the batch, which its own checksum does not cover, disagree with the frame.
+    /// The first 21 bytes of the batch, which its own checksum does not cover, disagree with the
+    /// frame.
     #[error("batch header disagrees with the frame")]
     BatchHeader,
     /// The frame does not continue the entry before it.
@@ -104,23 +106,23 @@ pub enum FrameFault {
 /// A frame's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// What the entry is.
+    /// The entry type.
     pub kind: EntryKind,
     /// Bytes of the payload.
     pub payload_len: u32,
-    /// CRC-32C: for data the batch's own, otherwise of the whole payload.
+    /// The batch's own CRC-32C for a data entry, otherwise the CRC-32C of the whole payload.
     pub payload_crc: u32,
-    /// Term of the leader that proposed it.
+    /// Term of the leader that proposed the entry.
     pub term: u64,
     /// Position in the sequence of entries, from 1.
     pub index: u64,
     /// For data the offset of the first record; otherwise the next record's.
     pub base_offset: i64,
-    /// Offsets that its batch takes, with or without a record; 0 without a batch.
+    /// The number of offsets that the batch spans, including gaps; 0 for other entries.
     pub record_count: u32,
-    /// The leader's clock when it was appended, ms since the epoch; never goes back within a log.
+    /// The leader's time at the append, in Unix milliseconds. Never decreases within a log.
     pub append_time_ms: i64,
-    /// Digest of this entry and all before it.
+    /// Hash chain value that covers this entry and all earlier entries.
     pub chain: u64,
 }
 
@@ -198,7 +200,7 @@ impl FrameHeader {
         Ok(())
     }
 
-    /// The chain that this header must carry when the entry before it has the chain `previous`.
+    /// Computes this header's chain hash from that of the previous entry.
     pub fn chain_after(&self, previous: u64) -> u64 {
         let mut fields = [0u8; 45];
         fields[0] = self.kind.code();
@@ -249,7 +251,7 @@ impl FrameHeader {
                 Err(FrameFault::Payload)
             };
         }
-        // The batch's first 21 bytes are outside its checksum: the frame vouches for them.
+        // The batch checksum excludes the first 21 bytes, so compare them with the frame header.
         let batch = BatchHeader::decode(payload).map_err(|_| FrameFault::BatchHeader)?;
         let agrees = batch.base_offset == self.base_offset
             && batch.leader_epoch == leader_epoch(self.term)
@@ -273,7 +275,7 @@ pub fn frame_len(payload_len: usize) -> u64 {
     ((FRAME_HEADER_LEN + payload_len) as u64).next_multiple_of(8)
 }
 
-/// The chain before a partition's first entry.
+/// The initial value of a partition's hash chain.
 pub fn chain_seed(topic: Uuid, partition: u32) -> u64 {
     let mut bytes = [0; 20];
     bytes[..16].copy_from_slice(topic.as_bytes());
@@ -281,7 +283,7 @@ pub fn chain_seed(topic: Uuid, partition: u32) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// A term as clients see it.
+/// Converts a Raft term to the leader epoch that clients see.
 pub fn leader_epoch(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }

@@ -1,10 +1,11 @@
-//! How threads that live as long as the broker give free memory back.
+//! Returns the free memory of long-lived threads to the operating system.
 //!
-//! An allocator with pages for each thread lets only their owner release them, also when other threads have freed the blocks. So a
-//! thread that allocates much calls [`return_if_due`] in its loop, with no lock held, and wakes for that every [`RETURN_EVERY`].
+//! With per-thread allocator pages, only the owning thread can release a page, even if other
+//! threads freed its blocks. A thread that allocates heavily therefore wakes every [`RETURN_EVERY`]
+//! and calls [`return_if_due`] with no lock held.
 //!
-//! The program names the function that does it; without one the call does nothing. Blocks of medium size, which a [`SplitAllocator`] takes
-//! from glibc, are returned for all threads at once, by a [`Trimmer`].
+//! That call does nothing unless the binary has registered a hook. A [`Trimmer`] releases, for all
+//! threads at once, the medium-sized blocks that a [`SplitAllocator`] takes from glibc.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -13,10 +14,11 @@ use std::time::{Duration, Instant};
 use crate::system::allocator;
 pub use crate::system::allocator::SplitAllocator;
 
-/// Between two returns of one thread.
+/// The interval at which each thread releases its free memory.
 pub const RETURN_EVERY: Duration = Duration::from_secs(2);
 
-/// The pause behind a trim, in times of what it took: its time grows with the number of free blocks, and other threads may wait for it.
+/// The pause after a trim, as a multiple of its duration. Trimming slows down with the number of
+/// free blocks and may block other threads.
 const TRIM_PAUSE_TIMES: u32 = 200;
 
 static RETURN: OnceLock<fn()> = OnceLock::new();
@@ -25,7 +27,8 @@ thread_local! {
     static RETURNED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Names the function that returns the calling thread's free memory. The first call counts.
+/// Registers the function that releases the calling thread's free memory. Only the first call has
+/// an effect.
 pub fn return_by(function: fn()) {
     RETURN.get_or_init(|| function);
 }
@@ -42,21 +45,22 @@ pub fn return_if_due() {
     }
 }
 
-/// Returns the free memory that glibc has.
+/// Returns glibc's free memory to the operating system.
 #[derive(Debug)]
 pub struct Trimmer {
     next_at: Option<Instant>,
 }
 
 impl Trimmer {
-    /// To be made before threads start: it limits glibc to one arena for each core instead of eight. No trim returns the free end of an arena.
+    /// Call before starting threads. Limits glibc to one arena per core instead of eight, because
+    /// trimming does not release the free end of an arena.
     pub fn before_threads() -> Trimmer {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         allocator::limit_arenas(cores);
         Trimmer { next_at: None }
     }
 
-    /// Does it, unless the pause behind the last time still lasts.
+    /// Trims the heap if the pause after the previous trim has elapsed.
     pub fn trim_if_due(&mut self) {
         let began = Instant::now();
         if self.next_at.is_none_or(|at| at <= began) {

@@ -1,4 +1,5 @@
-//! The bound on open segment files and maps: the host allows about 65,000 maps and a limited number of descriptors.
+//! The bound on open segment files and maps: the host allows about 65,000 maps and a limited number
+//! of descriptors.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::segment::Segment;
 
-/// Deleted segments are taken out of the list only when it has at least this length.
+/// Minimum list length for pruning deleted segments.
 const PRUNED_FROM: usize = 128;
 
 /// Segments with an open handle, in the order in which they are considered for closing.
@@ -16,7 +17,8 @@ const PRUNED_FROM: usize = 128;
 pub(crate) struct Handles {
     open_files_max: usize,
     open: Mutex<VecDeque<Weak<Segment>>>,
-    /// The length at which deleted segments are taken out: each keeps its memory, and counts as open. Changed with `open` locked.
+    /// The list length that triggers pruning of deleted segments, which hold memory and count as
+    /// open. Written only while `open` is locked.
     prune_at: AtomicUsize,
 }
 
@@ -29,8 +31,8 @@ impl Handles {
         }
     }
 
-    /// Counts a segment that was just opened, and closes others when there are too many: second chance, unsynced
-    /// ones stay. Returns how many are open then.
+    /// Registers an opened segment and evicts surplus ones with a second-chance policy. Unsynced
+    /// segments stay open. Returns the number of open segments.
     pub(crate) fn register(&self, segment: &Arc<Segment>) -> usize {
         let mut open = self.open.lock();
         if open.len() >= self.prune_at.load(Ordering::Relaxed) {
@@ -44,12 +46,13 @@ impl Handles {
         open.len()
     }
 
-    /// Closes so many that hold no unsynced bytes. False: there was none.
+    /// Closes up to `count` fully synced segments. Returns whether any was closed.
     pub(crate) fn close_unused(&self, count: usize) -> bool {
         close(&mut self.open.lock(), count, None) > 0
     }
 
-    /// Closes sealed segments that nobody has used since the last call: their maps, indexes and descriptors would stay until the bound.
+    /// Closes sealed segments that were unused since the last call, freeing their maps, indexes and
+    /// descriptors.
     pub(crate) fn close_idle(&self) {
         let mut idle = Vec::new();
         self.open.lock().retain(|one| match one.upgrade() {
@@ -59,7 +62,7 @@ impl Handles {
             }
             other => other.is_some(),
         });
-        // Without the lock: ending a large map takes milliseconds.
+        // Close outside the lock, because unmapping a large segment takes milliseconds.
         for segment in idle {
             if !segment.close() {
                 self.put_back(&segment);
@@ -67,7 +70,7 @@ impl Handles {
         }
     }
 
-    /// Takes the next ones out, for whoever makes sure that they can be closed.
+    /// Removes up to `count` eviction candidates for the caller to sync and close.
     pub(crate) fn take(&self, count: usize, but: Option<&Arc<Segment>>) -> Vec<Arc<Segment>> {
         let mut open = self.open.lock();
         let mut taken = Vec::new();
@@ -87,7 +90,7 @@ impl Handles {
         taken
     }
 
-    /// Counts one again that was taken and is still open.
+    /// Registers a taken segment again because it is still open.
     pub(crate) fn put_back(&self, segment: &Arc<Segment>) {
         self.open.lock().push_back(Arc::downgrade(segment));
     }
@@ -101,7 +104,7 @@ impl Handles {
     }
 }
 
-/// Closes so many but one, as far as they hold no unsynced bytes; returns how many.
+/// Closes up to `count` fully synced segments other than `except`. Returns the number closed.
 fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, but: Option<&Arc<Segment>>) -> usize {
     let mut chances = 2 * open.len();
     let mut closed = 0;

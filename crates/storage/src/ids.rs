@@ -1,10 +1,11 @@
-//! Identities: replicas and files. Both count up and are never reused within a data directory.
+//! Replica and file IDs. Both increase and are never reused within a data directory.
 
 use std::fmt;
 
 use uuid::Uuid;
 
-/// One incarnation of a replica of a partition. A replica that lost its disk comes back under a new one.
+/// Identifies one incarnation of a partition replica. A replica that loses its disk rejoins with a
+/// new ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub u64);
 
@@ -19,9 +20,9 @@ impl fmt::Display for ReplicaId {
 pub struct FileId(pub u64);
 
 impl FileId {
-    /// Stands for "no file": the cut of a replica's first file points here.
+    /// No file. A replica's first segment has this ID as its predecessor.
     pub const NONE: FileId = FileId(0);
-    /// The entry lies in no file of this directory: an installed snapshot begins behind it.
+    /// The entry is in no local segment, because an installed snapshot starts after it.
     pub(crate) const ELSEWHERE: FileId = FileId(u64::MAX);
 }
 
@@ -31,12 +32,12 @@ impl fmt::Display for FileId {
     }
 }
 
-/// What a replica is a replica of.
+/// Identifies a replica and its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplicaSpec {
     /// The incarnation.
     pub replica: ReplicaId,
-    /// The topic's id. The nil id is the cluster's metadata.
+    /// The topic ID. The nil ID denotes the cluster metadata.
     pub topic: Uuid,
     /// The partition of the topic.
     pub partition: u32,

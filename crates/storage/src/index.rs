@@ -1,7 +1,7 @@
-//! The sparse index of a segment: every so many bytes, which entry, offset and time begin there.
+//! A segment's sparse index, which maps entry indexes, offsets and timestamps to file positions.
 //!
-//! Derived data: it is rebuilt from the frames, and where it was read from a footer, the frame at the position it
-//! names is checked before it is believed. A wrong index costs time, never a wrong answer.
+//! The index can be rebuilt from the frames. Entries loaded from a footer are checked against their
+//! frames before use, so a corrupt index cannot cause a wrong result.
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::frame::FrameHeader;
@@ -15,20 +15,20 @@ pub(crate) struct IndexEntry {
     pub(crate) index: u64,
     pub(crate) offset: i64,
     pub(crate) pos: u64,
-    /// Chain up to the entry before this frame, so that a check can begin here.
+    /// The previous entry's chain hash, so that verification can start at this frame.
     pub(crate) chain: u64,
     /// Largest record timestamp before this frame, within the segment.
     pub(crate) max_timestamp_before: i64,
 }
 
 impl IndexEntry {
-    /// Whether the frame at the entry's position is the one it tells of.
+    /// Whether `header` matches this index entry.
     pub(crate) fn confirmed_by(&self, header: &FrameHeader) -> bool {
         header.index == self.index && header.base_offset == self.offset
     }
 }
 
-/// What the index is told of a frame's payload.
+/// The payload properties that the index records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Noted {
     /// Largest record timestamp; the smallest possible for one without records.
@@ -46,7 +46,7 @@ impl Default for Noted {
     }
 }
 
-/// An aborted transaction, in the file of its marker.
+/// An aborted transaction, indexed in the segment that contains its marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Aborted {
     pub(crate) producer_id: i64,
@@ -54,7 +54,7 @@ pub(crate) struct Aborted {
     pub(crate) first: i64,
     /// Offset of the marker.
     pub(crate) marker: i64,
-    /// What began before this offset had ended by then.
+    /// All transactions that began before this offset had ended when the marker was written.
     pub(crate) stable: i64,
     /// Where the marker lies in the file.
     pub(crate) pos: u64,
@@ -64,7 +64,7 @@ pub(crate) struct Aborted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SparseIndex {
     entries: Vec<IndexEntry>,
-    /// In order.
+    /// Aborted transactions in marker order.
     aborted: Vec<Aborted>,
     /// Largest record timestamp of the segment so far.
     pub(crate) max_timestamp: i64,
@@ -79,7 +79,7 @@ impl SparseIndex {
         }
     }
 
-    /// Tells the index of a frame; it keeps the first and then one every [`INDEX_EVERY`] bytes.
+    /// Adds a frame. The first frame is indexed, and then one every [`INDEX_EVERY`] bytes.
     pub(crate) fn push(&mut self, index: u64, offset: i64, pos: u64, chain: u64, noted: Noted) {
         let due = self
             .entries
@@ -115,7 +115,7 @@ impl SparseIndex {
         after.checked_sub(1).map(|i| self.entries[i])
     }
 
-    /// The last indexed frame before which no record is as late as `timestamp`.
+    /// The last indexed frame that is preceded only by records older than `timestamp`.
     pub(crate) fn by_time(&self, timestamp: i64) -> Option<IndexEntry> {
         let after = self
             .entries
@@ -123,13 +123,13 @@ impl SparseIndex {
         after.checked_sub(1).map(|i| self.entries[i])
     }
 
-    /// Forgets what lies at or behind `pos`.
+    /// Removes the entries at or after `pos`.
     pub(crate) fn truncate(&mut self, pos: u64) {
         self.entries.retain(|e| e.pos < pos);
         self.aborted.retain(|one| one.pos < pos);
     }
 
-    /// `with_aborted`: for a footer that has room for it.
+    /// Encodes the index. Set `with_aborted` if the footer version includes aborted transactions.
     pub(crate) fn encode(&self, with_aborted: bool, out: &mut Vec<u8>) {
         out.i64(self.max_timestamp);
         out.u32(self.entries.len() as u32);

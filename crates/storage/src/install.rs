@@ -1,17 +1,18 @@
-//! The receiver's side of a snapshot: segments are staged beside the log, checked, synced, and made live at once.
+//! Receives a snapshot. Its segments are staged, verified, synced and then activated atomically.
 //!
 //! ```text
-//! begin ─► write … write ─► (each segment: checked, footer and header of its own, synced) ─► finish: row, directory
-//!                                                                                              └─► Log::install
+//! begin ─► write … write ─► verify, seal and sync each segment ─► finish ─► Log::install
 //! ```
 //!
-//! Staged files are in no table and no journal record, so a start deletes them: staging begins anew after a restart
-//! of the process. Within the process it may go on where it was: what is kept is told by
-//! index, term and chain, never by a file's name.
+//! Staged segments are in neither a checkpoint table nor the journal, so a restart deletes them.
+//! Within one process a transfer can resume; segments are matched by index, term and chain hash,
+//! never by name.
 //!
-//! Invariants: nothing of a peer is believed but what the frames prove, and producers and members of the last footer,
-//! which nothing here can prove and its checksum covers. Every byte that the row claims is synced before the row is,
-//! and the row before the journal's record that makes it live.
+//! Invariants:
+//! - All data from the peer is verified against the frames, except the producers and membership in
+//!   the last footer, which only its checksum covers.
+//! - The segments are synced before the checkpoint row that lists them, and the row before the
+//!   journal record that activates it.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -41,42 +42,43 @@ use crate::snapshot::{EntryPlace, SegmentManifest, SnapshotManifest};
 use crate::table::{InstallRow, TableFile, TableReplica};
 use crate::terms::TermRuns;
 
-/// Staged bytes of a segment are synced in pieces of this size. The journal's syncs wait behind each: with 4 MiB, p99 of acks under a
-/// rebuild was twice what it is, and in one burst a hundred times.
+/// Staged bytes between syncs. Journal syncs queue after these syncs: 4 MiB doubled the p99
+/// acknowledgement latency during a rebuild, and a single sync raised it a hundredfold.
 pub(crate) const SYNC_EVERY: u64 = 256 << 10;
 
-/// What a segment still lacks.
+/// The parts of a segment that have not been received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Missing {
-    /// Its place in the manifest.
+    /// The segment's index in the manifest.
     pub segment: usize,
-    /// Its first and last entry.
+    /// Indexes of the segment's first and last entries.
     pub indexes: (u64, u64),
-    /// Positions to be read from the sender, in order; none when only the space for its footer was missing, which
-    /// [`Install::finish`] tries again.
+    /// The byte ranges to request, in order. Empty if only writing the footer failed for lack of
+    /// space, which [`Install::finish`] retries.
     pub ranges: Vec<Range<u64>>,
 }
 
-/// A snapshot on its way in. Dropped before it is installed, it leaves nothing.
+/// An incoming snapshot. Dropping it before installation deletes the staged files.
 #[derive(Debug)]
 pub struct Install {
     log: Arc<Log>,
     manifest: SnapshotManifest,
     stages: Vec<Stage>,
-    /// Index and chain of the log's committed place when it began: a snapshot that holds the entry agrees with it.
+    /// The index and chain hash of the last committed entry when the transfer began. A snapshot
+    /// that contains this entry must match.
     committed: (u64, u64),
-    /// What finishing made: the file of the row, and the row.
+    /// The row file and checkpoint row, once finished.
     finished: Option<(Arc<Segment>, InstallRow)>,
     installed: bool,
 }
 
-/// One segment on its way in.
+/// The transfer state of one segment.
 #[derive(Debug, Default)]
 struct Stage {
-    /// Made with the first bytes.
+    /// Created when the first bytes arrive.
     open: Option<Staged>,
     received: Ranges,
-    /// Written since the last sync, bytes.
+    /// Bytes written since the last sync.
     unsynced: u64,
     checked: Option<Checked>,
 }
@@ -85,26 +87,26 @@ struct Stage {
 struct Staged {
     id: FileId,
     path: PathBuf,
-    /// Given up once it is synced.
+    /// Closed after the final sync.
     file: Option<Arc<dyn DiskFile>>,
 }
 
-/// What the frames of a whole segment prove, and what its footer says.
+/// The state extracted from a verified segment's frames and footer.
 #[derive(Debug)]
 struct Checked {
     /// First index and term of each run.
     terms: Vec<(u64, u64)>,
-    /// The last config entry in it.
+    /// The last config entry in the segment.
     config: Option<Membership>,
     state: Option<(Producers, Membership)>,
 }
 
 impl Log {
-    /// Begins to take in a snapshot that goes further than what is committed here. One at a time.
+    /// Starts receiving a snapshot that ends after the local commit index.
     ///
     /// # Errors
-    /// [`Error::Refused`]: one is under way, or it is of no use here. [`Error::Corrupt`]: no replica writes such a
-    /// manifest.
+    /// [`Error::Refused`] if a transfer is in progress or the snapshot does not apply.
+    /// [`Error::Corrupt`] if the manifest is invalid.
     pub fn begin_install(self: &Arc<Self>, manifest: SnapshotManifest) -> Result<Install> {
         let committed = self.check_useful(&manifest)?;
         if self.staging.swap(true, Ordering::AcqRel) {
@@ -144,16 +146,16 @@ impl Log {
 }
 
 impl Install {
-    /// What is being taken in.
+    /// The manifest of the incoming snapshot.
     pub fn manifest(&self) -> &SnapshotManifest {
         &self.manifest
     }
 
-    /// Goes on with another manifest, of the same sender or another one: segments that hold the same entries are
-    /// kept as far as they came, others are dropped.
+    /// Resumes with a new manifest from any sender. Segments with the same entries keep their
+    /// progress; the others are discarded.
     ///
     /// # Errors
-    /// As [`Log::begin_install`]; nothing is changed then.
+    /// As [`Log::begin_install`], leaving the transfer unchanged.
     pub fn resume(&mut self, manifest: SnapshotManifest) -> Result<()> {
         self.committed = self.log.check_useful(&manifest)?;
         self.drop_row();
@@ -185,7 +187,8 @@ impl Install {
         Ok(())
     }
 
-    /// The last segment's footer is needed: one that was checked as an inner segment may lack what it says.
+    /// Discards the last segment if it was verified as an inner segment and lacks the required
+    /// footer state.
     fn keep_state_of_last(&mut self) {
         let shared = &self.log.shared;
         if let Some(stage) = self.stages.last_mut()
@@ -208,19 +211,19 @@ impl Install {
             .collect()
     }
 
-    /// Bytes that are still to come.
+    /// The number of bytes not yet received.
     pub fn missing_bytes(&self) -> u64 {
         let ranges = self.missing().into_iter().flat_map(|m| m.ranges);
         ranges.map(|r| r.end - r.start).sum()
     }
 
-    /// Takes bytes of a segment, in any order, also again. The bytes that make a segment whole also have it checked
-    /// and synced, which takes as long as reading it. Blocking.
+    /// Writes part of a segment. Parts may repeat and arrive in any order. The write that completes
+    /// a segment also reads, verifies and syncs it. Blocking.
     ///
     /// # Errors
-    /// [`Error::InvalidFrame`], [`Error::Diverged`], [`Error::Corrupt`]: the segment is not what it should be, and
-    /// missing again as a whole. [`Error::Refused`] for bytes outside. [`Error::StorageFull`]: retry when space was
-    /// freed. [`Error::Poisoned`], I/O errors.
+    /// After [`Error::InvalidFrame`], [`Error::Diverged`] or [`Error::Corrupt`], the whole segment
+    /// must be sent again. [`Error::Refused`] for bytes outside the segment.
+    /// [`Error::StorageFull`]: retry after freeing space. [`Error::Poisoned`], I/O errors.
     pub fn write(&mut self, segment: usize, pos: u64, bytes: &[u8]) -> Result<()> {
         self.log.shared.check_poison()?;
         let Some(&manifest) = self.manifest.segments.get(segment) else {
@@ -252,7 +255,7 @@ impl Install {
         self.complete(segment)
     }
 
-    /// The staged file, made and with its space reserved.
+    /// Returns the staged file, creating and preallocating it if necessary.
     fn open(&mut self, segment: usize) -> Result<Arc<dyn DiskFile>> {
         let stage = &self.stages[segment];
         if let Some(file) = stage.open.as_ref().and_then(|open| open.file.clone()) {
@@ -306,7 +309,7 @@ impl Install {
         self.discard(segment);
     }
 
-    /// All bytes of a segment are there: checks them, makes footer and header its own, syncs the file.
+    /// Verifies a fully received segment, writes a local footer and header, and syncs it.
     fn complete(&mut self, segment: usize) -> Result<()> {
         match self.check(segment) {
             Ok(checked) => {
@@ -336,7 +339,7 @@ impl Install {
         };
         let mut walk = Walk::new(&manifest, self.committed);
         walk.run(&*file, &name)?;
-        // Space may be reserved beyond.
+        // Release any space reserved past the end.
         file.set_len(manifest.end())
             .map_err(self.io(segment, "cutting"))?;
         let theirs = match manifest.footer_len {
@@ -384,7 +387,7 @@ impl Install {
         })
     }
 
-    /// Whether the last footer says what the manifest does.
+    /// Checks that the last footer matches the manifest.
     fn check_state(&self, state: Option<&(Producers, Membership)>, name: &str) -> Result<()> {
         let manifest = &self.manifest;
         let agrees = state.is_some_and(|(_, members)| {
@@ -399,11 +402,12 @@ impl Install {
         }
     }
 
-    /// Checks the whole and makes it ready to be installed: files, directory and the row are durable then. Blocking.
+    /// Verifies the complete snapshot and makes its segments, directory and checkpoint row durable.
+    /// Blocking.
     ///
     /// # Errors
-    /// [`Error::Refused`]: bytes are missing. [`Error::Corrupt`]: the membership is not that of the entries.
-    /// [`Error::StorageFull`], [`Error::Poisoned`], I/O errors.
+    /// [`Error::Refused`] if bytes are missing, [`Error::Corrupt`] if the membership does not match
+    /// the entries, [`Error::StorageFull`], [`Error::Poisoned`], I/O errors.
     pub fn finish(&mut self) -> Result<()> {
         if self.finished.is_some() {
             return Ok(());
@@ -440,7 +444,7 @@ impl Install {
         Ok(())
     }
 
-    /// The log as it will be.
+    /// Builds the checkpoint row that describes the log after installation.
     fn row(&self) -> Result<InstallRow> {
         let manifest = &self.manifest;
         let mut files = Vec::with_capacity(self.stages.len());
@@ -496,7 +500,7 @@ impl Install {
                 commit: tail.index,
             },
             log_start: manifest.log_start,
-            // Bytes of a footer lie behind the last frame.
+            // A footer follows the last frame.
             tail_closed: true,
             broken: false,
             unproven: false,
@@ -514,18 +518,19 @@ impl Install {
         })
     }
 
-    /// Its last entry: index and term, and the membership as of it. As of a finished one this is proven.
+    /// Returns the index, term and membership at the snapshot's last entry. These are verified once
+    /// the transfer is finished.
     pub fn end(&self) -> (u64, u64, Bytes) {
         let last = self.manifest.last();
         (last.index, last.term, self.manifest.membership.clone())
     }
 
-    /// The log it is for.
+    /// The log that receives the snapshot.
     pub fn log(&self) -> &Arc<Log> {
         &self.log
     }
 
-    /// What was finished, to be made live: the files stay from here on.
+    /// Takes the finished snapshot for activation. Its files are no longer deleted on drop.
     pub(crate) fn into_live(mut self) -> Option<(Arc<Segment>, InstallRow, Vec<Arc<Segment>>)> {
         let (holder, row) = self.finished.take()?;
         let map_len = self.log.config().segment_bytes;
@@ -561,7 +566,7 @@ impl Drop for Install {
 }
 
 impl Stage {
-    /// Its bytes are of no use: they come again, into another file.
+    /// Deletes the staged data, so that it is received again into a new file.
     fn discard(&mut self, shared: &Shared) {
         if let Some(open) = self.open.take() {
             remove(shared, &open.path);
@@ -569,7 +574,8 @@ impl Stage {
         *self = Stage::default();
     }
 
-    /// The same frames with another footer behind them. A checked one has a footer of its own already.
+    /// Keeps the received frames and discards the sender's footer. A verified segment already has a
+    /// local footer.
     fn keep_frames(&mut self, segment: &SegmentManifest) {
         if self.checked.is_none() {
             self.received.cut(segment.frames_end);
@@ -577,8 +583,8 @@ impl Stage {
     }
 }
 
-/// What an installed file's first frame continues lies in no file of this directory. Its header says so: were it
-/// taken for a new file's, it would join nothing.
+/// Marks an installed segment as having no local predecessor, so that recovery cannot attach it to
+/// the log as a new segment.
 fn installed_first(segment: &SegmentManifest) -> LogPosition {
     segment.first.within(FileId::ELSEWHERE, 0)
 }
@@ -598,7 +604,7 @@ pub(crate) fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn 
     Ok(file)
 }
 
-/// A staged file that stays behind is deleted by the next start.
+/// Removes a staged file. If that fails, the next startup deletes it.
 pub(crate) fn remove(shared: &Shared, path: &std::path::Path) {
     let _ = shared.disk.remove_file(path);
     if let Some(dir) = path.parent() {
@@ -617,7 +623,7 @@ fn write_row(shared: &Shared, file: &dyn DiskFile, row: &InstallRow, id: FileId)
     shared.fatal(file.sync().map_err(what()))
 }
 
-/// The walk over a whole segment's frames.
+/// Verifies all frames of a received segment.
 struct Walk<'a> {
     manifest: &'a SegmentManifest,
     committed: (u64, u64),

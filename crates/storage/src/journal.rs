@@ -1,9 +1,12 @@
-//! The journal: one prewritten ring per data directory, one sync per cycle, however many partitions it touches.
+//! The journal is a prewritten ring file, one per data directory. Each group commit costs one sync,
+//! regardless of the number of partitions.
 //!
-//! Invariants: a cycle is written only after the one before it is synced; it carries boot number and sequence, so
-//! that nothing of an older lap is taken for it; a lap is freed when both checkpoint tables cover it.
+//! Invariants:
+//! - A group commit is written only after its predecessor is synced.
+//! - Boot and sequence numbers distinguish a group commit from those of earlier laps.
+//! - Space is freed when both checkpoint tables cover it.
 //!
-//! Not here: which records a cycle holds (`cycles`), and what they mean when they are read again (`recovery`).
+//! `group_commit` selects the records, and `recovery` replays them.
 
 pub(crate) mod cycle;
 pub(crate) mod ring;

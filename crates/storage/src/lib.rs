@@ -1,20 +1,23 @@
-//! The log: partitions as entries in memory-mapped segment files, one journal per data directory, recovery that
-//! keeps every acknowledged record.
+//! Log storage: memory-mapped segments for each partition, one journal per data directory, and
+//! crash recovery that preserves every acknowledged record.
 //!
 //! ```text
-//! Store ── a data directory: open (recovery), cycles, checkpoints, threads (Running)
+//! Store ── a data directory: open (recovery), group commits, checkpoints, threads (Running)
 //!   └─ Log ── one replica: append, truncate, commit, read, retention, compaction
 //!        └─ Segment ── one file: frames, sparse index, footer, map
 //! Disk ── all access to files: RealDisk, FaultDisk
 //! ```
 //!
-//! It is blocking and knows no network. It does not know Raft: it keeps entries with index and term, a hard state,
-//! and tells which entries are durable; who may append, and what is committed, is its caller's. The format of every
-//! file is in `docs/storage-format.md`, the reasons are in `docs/architecture.md`.
+//! The crate is blocking and implements neither networking nor Raft. It stores entries with their
+//! index and term, stores the hard state, and reports which entries are durable. The caller decides
+//! what is appended and committed. See `docs/storage-format.md` for the file formats and
+//! `docs/architecture.md` for the rationale.
 //!
-//! **Architecture invariant:** all disk access goes through [`disk::Disk`]; the only unsafe code is in `system`.
-//! **Architecture invariant:** work on the disk is a value ([`Work`], [`Checkpoint`]) that threads run in the product
-//! and a seeded test runs in any order.
+//! **Architecture invariant:** all disk access goes through [`disk::Disk`]; the only unsafe code is
+//! in `system`.
+//!
+//! **Architecture invariant:** disk work is represented as values ([`Work`], [`Checkpoint`]).
+//! Background threads run them in production; seeded tests run them in any order.
 #![deny(unsafe_code)]
 
 mod age;

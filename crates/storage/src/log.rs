@@ -1,19 +1,20 @@
-//! The log of one replica: entries in segment files, written by one shard, read by many.
+//! The log of one replica, stored in segments. One shard writes it, and many threads read it.
 //!
 //! ```text
-//! append ──► segment (page cache) ──► pending ──► cycle: journal copy or direct sync ──► durable index
-//!                                                                   commit_to ──► high watermark, seals, log start
+//! append ─► segment (page cache) ─► pending ─► journal copy or direct sync ─► durable index
+//! commit_to ─► high watermark, sealing, log start
 //! ```
 //!
 //! Invariants:
-//! - Indexes and offsets are given densely (INV-2); both continue across files and restarts.
-//! - Raft reads entries by index, from dense files. Readers read batches by offset, from the kept files before those, too.
-//! - No position of a live file is ever given new content: a truncation ends the file at a cut, the next append starts
-//!   another one; so does the first append after an unclean stop.
-//! - Readers see committed records only (INV-3), from the log start on.
-//! - A file comes into being with the first entry that needs it: an empty partition costs no file.
+//! - Indexes and offsets are assigned without gaps (INV-2), across segments and restarts.
+//! - Raft reads entries by index from uncompacted segments. Consumers read batches by offset from
+//!   all segments.
+//! - A live segment is never overwritten with different content. After a truncation or an unclean
+//!   shutdown, appends go to a new segment.
+//! - Readers see only committed records (INV-3) at or after the log start.
+//! - Segments are created on demand, so an empty partition has no files.
 //!
-//! Not here: when something is synced (`cycles`), what is replicated, and who may write.
+//! `group_commit` schedules syncs. Replication and write permission are the caller's concern.
 
 mod append;
 mod append_frame;
@@ -84,10 +85,10 @@ pub struct Log {
     pub(crate) shared: Arc<Shared>,
     config: RwLock<Arc<LogConfig>>,
     state: Outlined,
-    /// Live files in order. Written under `state`, read by readers alone.
+    /// The live segments in order. Writers must also hold `state`; readers need not.
     files: RwLock<Vec<Arc<Segment>>>,
     high_watermark: AtomicI64,
-    /// Set behind the high watermark, and read before it.
+    /// The last stable offset. Written after the high watermark and read before it.
     stable: AtomicI64,
     /// Offset of the last committed marker that aborted records; -1 without one.
     last_abort: AtomicI64,
@@ -95,97 +96,97 @@ pub struct Log {
     end_offset: AtomicI64,
     size_bytes: AtomicU64,
     compaction: Mutex<kept::Compaction>,
-    /// Readers get nothing below this offset (INV-13).
+    /// Records below this offset are withheld from readers (INV-13).
     withheld_below: AtomicI64,
     /// Where the last calls of [`Log::frames`] ended.
     hints: frames::Hints,
     /// Where the last replay ended: a state log is followed entry by entry.
     replayed: Mutex<Option<(FileId, u64)>>,
-    /// A snapshot is on its way in.
+    /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
 }
 
-/// What the writer, the flusher and the checkpoint share. Locked for one append at most, but for as long as the disk takes to
-/// make a file: whoever serves clients asks the outline.
+/// State shared by the writer, the flusher and checkpoints. The lock is held for at most one
+/// append, which may create a file, so client-facing code reads the summary instead.
 #[derive(Debug)]
 pub(crate) struct LogState {
     pub(crate) hard: HardState,
-    /// Counts the hard states that were set; the commit index alone does not count.
+    /// Incremented for each new hard state, but not for a change of the commit index alone.
     pub(crate) hard_version: u64,
     /// Hard states up to this version are durable.
     pub(crate) hard_durable: u64,
-    /// A commit index that is in a cycle that was synced.
+    /// The commit index in the last synced group commit.
     pub(crate) commit_durable: u64,
-    /// The replica itself is not in a cycle yet.
+    /// Whether the replica's creation has yet to be journaled.
     pub(crate) unborn: bool,
-    /// Whose the log was, while no cycle tells that it is this one's.
+    /// The previous replica ID, until the rename is journaled.
     pub(crate) renamed_from: Option<ReplicaId>,
-    /// Behind the last entry.
+    /// The position after the last entry.
     pub(crate) tail: LogPosition,
-    /// The next append starts a file.
+    /// Whether the next append starts a new segment.
     pub(crate) tail_closed: bool,
-    /// Because of how the last process ended, and nobody has looked yet whether it must be.
+    /// Whether recovery closed the tail, and the check for reopening it is still pending.
     closed_at_start: bool,
-    /// Entries behind the commit index, oldest first.
+    /// Entries after the commit index, oldest first.
     pub(crate) entries: VecDeque<Entry>,
-    /// Frames that no cycle took yet, oldest first.
+    /// Frames that are not yet in a group commit, oldest first.
     pub(crate) pending: VecDeque<Pending>,
     pub(crate) pending_bytes: u64,
-    /// An install that is in no cycle yet.
+    /// A snapshot installation that is not yet journaled.
     pub(crate) install: Option<install::InstallRecord>,
-    /// Files whose header is in no cycle yet.
+    /// Segments whose headers are not yet journaled.
     pub(crate) new_files: Vec<Arc<Segment>>,
-    /// Syncs under way, in the order of the entries they cover.
+    /// Syncs in progress, in the order of the entries they cover.
     pub(crate) marks: VecDeque<Mark>,
-    /// Every entry up to here is durable.
+    /// Every entry up to this index is durable.
     pub(crate) durable: u64,
-    /// Behind the last committed entry.
+    /// The position after the last committed entry.
     pub(crate) committed: LogPosition,
     /// Producer state as of the last entry, and as of the last committed one.
     pub(crate) producers: Producers,
     pub(crate) producers_committed: Producers,
-    /// Encoded `producers_committed`, while it did not change.
+    /// The cached encoding of `producers_committed`.
     pub(crate) producers_encoded: Option<Arc<Vec<u8>>>,
     /// Terms of the entries.
     pub(crate) terms: TermRuns,
     pub(crate) memberships: Memberships,
-    /// Damage took terms or config entries that nothing else tells of.
+    /// Set if damage destroyed terms or config entries that cannot be reconstructed.
     pub(crate) unproven: Option<String>,
     /// Files that are not part of the log any more; deleted after the next checkpoint.
     pub(crate) dead: Vec<Arc<Segment>>,
-    /// Entries before this one say nothing that it does not say, see [`Log::forget_before`].
+    /// The index of an entry that supersedes all earlier ones; see [`Log::forget_before`].
     restated_at: u64,
-    /// Waits in the queue for a cycle.
+    /// Whether the log is queued for a group commit.
     pub(crate) queued: bool,
-    /// A seal of a file is under way or waits.
+    /// Segments that are being sealed or are queued for sealing.
     pub(crate) sealing: Vec<FileId>,
-    /// Complete files whose successor is not announced yet.
+    /// Complete segments whose successor is not yet journaled.
     pub(crate) complete: Vec<seal::Complete>,
-    /// The newest end of a file that this process sealed, with what its footer says.
+    /// The end position and footer state of the newest segment that this process sealed.
     pub(crate) sealed: Option<snapshot::Sealed>,
-    /// Where a snapshot can end in the middle of a file.
+    /// A snapshot boundary in the middle of a segment.
     midway: Option<midway::Midway>,
     /// Snapshots that are being sent.
     pub(crate) pins: snapshot::Pins,
-    /// The time by which producers are forgotten, as the last look at the log's age had it.
+    /// The reference time for producer expiry, from the last age check.
     pub(crate) ages: Ages,
     /// Append time of the first entry of the active file, ms.
     pub(crate) active_since_ms: Option<i64>,
-    /// Damage that leaves the last index unprovable: nothing may be appended.
+    /// Set if damage makes the last index unknown. Appends are then rejected.
     pub(crate) broken: Option<String>,
-    /// All the same, what is missing is appended just now.
+    /// Temporarily allows a repair to append the missing entries to a broken log.
     refilling: bool,
     pub(crate) removed: bool,
 }
 
-/// What recovery or creation knows of a log.
+/// The initial state of a created or recovered log.
 #[derive(Debug)]
 pub(crate) struct LogParts {
     pub(crate) hard: HardState,
     pub(crate) unborn: bool,
     pub(crate) tail: LogPosition,
     pub(crate) tail_closed: bool,
-    /// The closed file may be gone on in if nothing lies behind its end.
+    /// Whether appends may resume in the closed segment if no data follows its end.
     pub(crate) may_reopen: bool,
     pub(crate) log_start: i64,
     pub(crate) committed: LogPosition,
@@ -238,7 +239,8 @@ impl Log {
         parts: LogParts,
     ) -> Log {
         let size = parts.files.iter().map(|f| f.end()).sum();
-        // When the active file's first entry was appended is not kept: the entry before it, or the last, is near.
+        // The append time of the active segment's first entry is not stored. Approximate it with
+        // the preceding or the last entry.
         let since = parts.files.last().map(|f| match f.first.time_ms {
             0 => parts.tail.time_ms,
             before => before,
@@ -302,17 +304,17 @@ impl Log {
         }
     }
 
-    /// What this is a replica of.
+    /// The replica's identity and partition.
     pub fn spec(&self) -> &ReplicaSpec {
         &self.spec
     }
 
-    /// The settings in force.
+    /// The current configuration.
     pub fn config(&self) -> Arc<LogConfig> {
         self.config.read().clone()
     }
 
-    /// Changes the settings; a new segment size counts from the next file on.
+    /// Changes the settings. A new segment size applies from the next segment.
     pub fn set_config(&self, config: LogConfig) {
         *self.config.write() = Arc::new(config);
     }
@@ -322,7 +324,8 @@ impl Log {
         self.state.look(|log| log.last_index)
     }
 
-    /// Unix milliseconds at which the last entry was appended; no later entry has an earlier time, also after a restart.
+    /// Unix milliseconds at which the last entry was appended; no later entry has an earlier time,
+    /// also after a restart.
     pub fn last_append_time_ms(&self) -> i64 {
         self.state.look(|log| log.last_time_ms)
     }
@@ -332,7 +335,7 @@ impl Log {
         self.state.look(|log| log.last_term)
     }
 
-    /// Chain up to the last entry.
+    /// The chain hash of the last entry.
     pub fn last_chain(&self) -> u64 {
         self.state.look(|log| log.last_chain)
     }
@@ -342,7 +345,7 @@ impl Log {
         self.state.look(|log| log.commit_index)
     }
 
-    /// First offset that is kept.
+    /// The log start offset.
     pub fn log_start(&self) -> i64 {
         self.log_start.load(Ordering::Acquire)
     }
@@ -362,7 +365,7 @@ impl Log {
         self.size_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes appended that no cycle took yet.
+    /// Appended bytes that are not yet in a group commit.
     pub(crate) fn pending_bytes(&self) -> u64 {
         self.state.look(|log| log.pending_bytes)
     }
@@ -379,7 +382,7 @@ impl Log {
         damage.map(|d| d.offsets.0..d.offsets.1).collect()
     }
 
-    /// Why nothing may be appended although the directory is writable: damage hides the last entry.
+    /// Returns the reason if appends are rejected because damage hides the last entry.
     pub fn broken(&self) -> Option<String> {
         self.state.look(|log| log.broken.clone())
     }
@@ -391,7 +394,7 @@ impl Log {
         work(&mut self.state.lock(), &self.files)
     }
 
-    /// Puts the log into the queue for the next cycle.
+    /// Queues the log for the next group commit.
     pub(crate) fn enqueue(self: &Arc<Self>, state: &mut LogState) {
         if !state.queued {
             state.queued = true;

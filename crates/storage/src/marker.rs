@@ -1,8 +1,8 @@
-//! Markers: the entries that end transactions in a partition.
+//! Transaction markers, which end a transaction in a partition.
 //!
-//! A marker is a control batch as Kafka's readers know it, with one record. Its value holds the transaction's number where Kafka has an
-//! epoch, and two headers tell what a reader would otherwise have to find out from all that lies before: where the transaction
-//! began in this partition, and the stable offset behind it.
+//! A marker is a Kafka control batch with one record. Its value holds the transaction number in
+//! place of Kafka's coordinator epoch. Two headers store the transaction's first offset and the
+//! last stable offset after the marker, so that readers need not scan earlier entries.
 
 use timberline_record::{
     BATCH_HEADER_LEN, Batch, BatchBuilder, BatchHeader, BatchOptions, Header, Limits, ProducerStamp,
@@ -10,7 +10,7 @@ use timberline_record::{
 
 use crate::error::{Error, Result};
 
-/// Bytes of a marker's batch at most.
+/// Maximum size of a transaction marker batch, in bytes.
 pub const MARKER_LEN_MAX: usize = 160;
 
 const FIRST: &[u8] = b"first";
@@ -19,23 +19,23 @@ const STABLE: &[u8] = b"stable";
 /// The end of a transaction in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// Whose transaction it is.
+    /// The producer ID.
     pub producer_id: i64,
-    /// The producer's epoch from here on: what older ones send is refused.
+    /// The producer's epoch after this marker. Older epochs are rejected.
     pub epoch: i16,
-    /// Counts the producer's transactions, from 1. The partition takes each number once.
+    /// The producer's transaction number, starting at 1. A partition accepts each number once.
     pub number: i32,
-    /// Whether the records count.
+    /// True for a commit, false for an abort.
     pub commits: bool,
 }
 
-/// A marker as it lies in a log.
+/// A marker as stored in a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Written {
     pub(crate) marker: Marker,
     /// Offset of the transaction's first record in this partition, if it has one here.
     pub(crate) first: Option<i64>,
-    /// The stable offset behind the marker.
+    /// The last stable offset after the marker.
     pub(crate) stable: i64,
 }
 
@@ -71,7 +71,8 @@ impl Written {
             .map_err(|error| Error::Refused(format!("cannot encode a transaction marker: {error}")))
     }
 
-    /// Reads a control batch from its header and what lies behind that. `None`: it ends no transaction.
+    /// Parses a control batch from its header and body. Returns `None` if it is not a transaction
+    /// marker.
     pub(crate) fn of(batch: &BatchHeader, records: &[u8]) -> Option<Written> {
         if !batch.is_control() || batch.producer_id < 0 {
             return None;

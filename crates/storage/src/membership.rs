@@ -1,7 +1,7 @@
-//! Membership: the payload of the last config entry, opaque here, and the entry's index.
+//! Raft membership: the opaque payload and the index of the last config entry.
 //!
-//! It is kept as of the committed place, with the config entries behind that apart: a truncation drops those. It is
-//! not derived data, since the entry's file may go; it is saved with seals and checkpoints.
+//! Uncommitted config entries are tracked separately, because a truncation may remove them. Footers
+//! and checkpoints store the committed membership, since its segment may be deleted.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,8 @@ use crate::codec::{Malformed, Put, Reader};
 
 /// Longest payload of a config entry, bytes.
 pub const CONFIG_LEN_MAX: usize = 64 << 10;
-/// Config entries that may be uncommitted at a time. Raft has one, or a few after changes of the leader.
+/// Config entries that may be uncommitted at a time. Raft has one, or a few after changes of the
+/// leader.
 pub(crate) const CONFIGS_UNCOMMITTED_MAX: usize = 1024;
 
 /// A config entry's index and payload; `(0, empty)` before any.
@@ -22,7 +23,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// Nothing at all before the first config entry; otherwise the index, then the payload to the end.
+    /// Encodes the index followed by the payload. Empty before the first config entry.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         if self.index > 0 {
@@ -48,7 +49,7 @@ impl Membership {
     }
 }
 
-/// The memberships of a log: the committed one, and config entries behind it.
+/// A log's committed membership and its uncommitted config entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Memberships {
     pub(crate) committed: Membership,
@@ -72,7 +73,7 @@ impl Memberships {
         self.uncommitted.push_back(Membership { index, payload });
     }
 
-    /// Entries up to the index are committed. Gives whether that makes another membership the committed one.
+    /// Commits the entries up to `index`. Returns whether the committed membership changed.
     pub(crate) fn commit(&mut self, index: u64) -> bool {
         let before = self.committed.index;
         while self.uncommitted.front().is_some_and(|m| m.index <= index) {
@@ -83,7 +84,7 @@ impl Memberships {
         self.committed.index != before
     }
 
-    /// Entries behind the index are gone.
+    /// Removes the config entries after `index`.
     pub(crate) fn cut(&mut self, index: u64) {
         while self.uncommitted.back().is_some_and(|m| m.index > index) {
             self.uncommitted.pop_back();
@@ -95,7 +96,7 @@ impl Memberships {
         self.uncommitted.iter()
     }
 
-    /// Of the newest config entry.
+    /// The membership in the newest config entry.
     pub(crate) fn last(&self) -> &Membership {
         self.uncommitted.back().unwrap_or(&self.committed)
     }

@@ -1,4 +1,4 @@
-//! Settings of a store and of a log, and the bounds that are not settings.
+//! Store and log settings, and fixed limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,51 +9,59 @@ use crate::ids::ReplicaId;
 /// Settings of a data directory.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Size of the journal ring, bytes. Fixed when the directory is made; an existing one keeps its size.
+    /// Size of the journal ring, bytes. Fixed when the directory is made; an existing one keeps its
+    /// size.
     pub journal_bytes: u64,
-    /// A file with at least this many new bytes in a cycle is synced directly instead of being copied into the
-    /// journal.
+    /// A segment with at least this many new bytes in a group commit is synced directly instead of
+    /// being copied into the journal.
     pub direct_sync_bytes: u64,
-    /// Write-back of a file starts ahead of the checkpoint when this many journaled bytes of it wait for one.
+    /// Write-back of a segment starts before the checkpoint once this many journaled bytes are
+    /// dirty.
     pub write_back_bytes: u64,
-    /// A checkpoint is due after this many directly synced bytes (and after a quarter of the journal).
+    /// A checkpoint is due after this many directly synced bytes (and after a quarter of the
+    /// journal).
     pub checkpoint_bytes: u64,
-    /// Segment files kept open, and so mapped, at most, beside those with unsynced bytes.
+    /// Maximum number of open and mapped segments, excluding those with unsynced bytes.
     pub open_files_max: usize,
-    /// Descriptors that segments may take. Beyond, also those with unsynced bytes are closed, after a sync of their own.
+    /// Maximum file descriptors for segments. Above this, segments with unsynced bytes are also
+    /// synced and closed.
     pub descriptors_max: usize,
-    /// Descriptors from this number on are left to others: segments are closed as long as no lower one is free.
+    /// Descriptors from this number up are reserved for other uses. Segments are closed while no
+    /// lower descriptor is free.
     pub descriptors_below: usize,
-    /// Bytes of one log that snapshots being sent may keep although they were trimmed or compacted; more, and they are let go.
+    /// Maximum trimmed or compacted bytes per log that outgoing snapshots may pin. Above this, the
+    /// pins are released.
     pub pinned_bytes_max: u64,
-    /// While several records come at a time, a cycle begins so long after the one before, at least: they share a sync and what
-    /// it wakes. A record that comes alone does not wait.
+    /// Minimum interval between group commits under concurrent load, so that records share syncs
+    /// and wakeups. A single record is not delayed.
     pub cycle_interval: Duration,
-    /// Threads that sync files beside the journal.
+    /// The number of threads that sync segments.
     pub sync_threads: usize,
-    /// Threads that compact.
+    /// The number of compaction threads.
     pub compaction_threads: usize,
-    /// Memory for keys, of all of them together. Less means more passes, and the same result.
+    /// Key map memory across all compaction threads. Less memory means more passes with the same
+    /// result.
     pub compaction_memory_bytes: u64,
-    /// What they read and write, all together.
+    /// The combined read and write rate limit of all compaction threads.
     pub compaction_bytes_per_second: u64,
-    /// Of a file that a follower writes and nobody reads, between this much and twice as much stays in the page cache behind a sync,
-    /// bytes. `None`: all that the system keeps.
+    /// After a sync, a follower's unread segment keeps between one and two times this many bytes in
+    /// the page cache. `None` leaves eviction to the kernel.
     pub follower_cache_bytes: Option<u64>,
-    /// Deleted segments that wait to become new ones, bytes at most; none wait while the disk has less than this free. 0: there is no
-    /// pool, and files are deleted as a whole.
+    /// Maximum bytes of deleted segments retained for reuse. The pool is emptied while free space
+    /// is below this value. With 0, segments are deleted in one step.
     pub pool_bytes: u64,
-    /// Of a deleted segment so much is freed at a time, bytes. Smaller ones never come to the pool.
+    /// Bytes of a deleted segment to free per step. Smaller segments bypass the pool.
     pub pool_step_bytes: u64,
-    /// Space kept back for what makes space, bytes: trims and deletions on a full disk.
+    /// Bytes reserved so that trims and deletions succeed on a full disk.
     pub spare_bytes: u64,
-    /// There are no other replicas of what lies here: where the end of a log is lost, what is found is all there is.
+    /// Whether the logs have no other replicas. Recovery then accepts a log with a lost tail as it
+    /// is.
     pub alone: bool,
-    /// Id of a directory that is made now; `None`: a random one. Fixed in tests that must repeat themselves.
+    /// The ID for a new directory, or `None` for a random one. Deterministic tests set it.
     pub directory_id: Option<uuid::Uuid>,
-    /// How the id is found again when the directory's own files have lost it; `None`: it is not.
+    /// An optional way to recover the directory ID if the files that store it are lost.
     pub identify: Option<Identify>,
-    /// A deliberate mistake, to prove that the tests would notice one.
+    /// An injected bug, used to check that the tests detect it.
     #[cfg(feature = "planted-bugs")]
     pub bug: Option<crate::bugs::Bug>,
 }
@@ -87,15 +95,15 @@ impl Default for StoreOptions {
     }
 }
 
-/// Gives what an entry tells, by its kind and payload.
+/// Extracts a value from an entry's kind and payload.
 type Look<T> = dyn Fn(EntryKind, &[u8]) -> Option<T> + Send + Sync;
 
-/// Finds a directory's id in what one of its logs says.
+/// Recovers a directory's ID from the entries of one of its logs.
 #[derive(Clone)]
 pub struct Identify {
-    /// Whose log it is.
+    /// The replica whose log is searched.
     pub replica: ReplicaId,
-    /// The id, if an entry tells it; the last one that does counts.
+    /// Extracts the ID from an entry. The last match wins.
     pub look: Arc<Look<uuid::Uuid>>,
 }
 
@@ -105,26 +113,28 @@ impl std::fmt::Debug for Identify {
     }
 }
 
-/// Smallest journal, bytes: four of the largest cycles and the reserve fit.
+/// Minimum journal size in bytes. It fits four maximum-size group commits and the reserve.
 pub const JOURNAL_BYTES_MIN: u64 = 256 << 10;
 
 /// Settings of one replica's log. They may change while it is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// A segment is full at this size, bytes.
+    /// The size in bytes at which a segment is rolled.
     pub segment_bytes: u64,
-    /// A segment is full when its first record is this old, or older than `retention_ms`, ms.
+    /// A segment is rolled when its first record reaches this age in milliseconds or is older than
+    /// `retention_ms`.
     pub segment_ms: u64,
-    /// Sealed segments beyond this total size go, bytes. `None`: no bound.
+    /// Sealed segments beyond this total size in bytes are deleted. `None` means unlimited.
     pub retention_bytes: Option<u64>,
-    /// Segments whose newest record is older than this go, ms: by its own timestamp, or by the time of the last append where
-    /// that is earlier. `None`: never.
+    /// Segments are deleted this many ms after their newest record timestamp or last append,
+    /// whichever is earlier. `None` means never.
     pub retention_ms: Option<u64>,
-    /// A producer that was silent for this long is forgotten when a segment is sealed, ms.
+    /// Producers idle for this many ms expire when a segment is sealed.
     pub producer_expiry_ms: u64,
-    /// Its entries make space: they may use what is kept back for that.
+    /// Whether this log's entries can free disk space, and may therefore use the reserved space.
     pub makes_space: bool,
-    /// Its deleted files may wait in the pool, with their records, to become new files of its topic.
+    /// Whether deleted segments, still containing their records, may be pooled for reuse within the
+    /// topic.
     pub reuses_files: bool,
 }
 
@@ -142,7 +152,7 @@ impl Default for LogConfig {
     }
 }
 
-/// What Raft must find again after a crash, beside its log.
+/// The Raft state that must survive a crash, in addition to the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// Latest term seen.

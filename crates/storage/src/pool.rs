@@ -1,21 +1,24 @@
-//! The pool of segments: deleted files, which become new ones or are freed in small steps.
+//! A pool of deleted segments, which are reused or freed incrementally.
 //!
 //! ```text
-//! no table lists it, nobody holds it ─► arrived ─► header and trailer erased ─► ready ─► the next file of a log that filled one
-//!                                          └──────► shrinking ◄── too many, too old ─┘
+//! deleted and unreferenced ─► arrived ─► header and trailer erased ─► ready ─► reused
+//!                                └──────► shrinking ◄── too many, too old ─┘
 //! ```
 //!
-//! Blocks that were written before take a sync without new metadata, and freeing a large file at once holds up every sync of the disk.
+//! Syncing previously written blocks needs no metadata update, and freeing a large file at once
+//! stalls all syncs on the disk.
 //!
 //! Invariants:
-//! - A file comes here only when no segment, handle or slice of it lives; one that is held is deleted as a whole.
-//! - Its content is changed only once its old name is durably gone, and it gets a new name only once its header and trailer are.
-//! - It goes to a log of the same topic that is past its last index. So no old frame can pass for a new one: every scan takes only frames
-//!   behind the place where a file begins.
-//! - Nothing here outlives the process. What a start finds is removed and never written: a power loss may have left it as a second name of
-//!   a live file.
+//! - A file enters the pool only if no segment, handle or slice refers to it. Otherwise it is
+//!   deleted in one step.
+//! - A file is modified only after its old name is durably removed, and gets a new name only after
+//!   its header and trailer are durably erased.
+//! - A file is reused only by a log of the same topic that has passed the file's last index. Scans
+//!   accept only frames after a segment's start, so stale frames are never mistaken for new ones.
+//! - Files found at startup are removed and never written, because after a power loss they may be a
+//!   second link to a live segment.
 //!
-//! Not here: which files are dead (`checkpoint`), and when a log asks for one (`log/append`).
+//! `checkpoint` supplies the files, and `log/append` requests them.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -38,29 +41,29 @@ use crate::store::Store;
 
 /// Name of the pool's directory in the data directory.
 const DIR: &str = "pool";
-/// A file that no log has taken for so long is freed: retention is a promise, too.
+/// An unused file is freed after this time, because retention also promises deletion.
 const READY_FOR: Duration = Duration::from_secs(300);
-/// Between two looks at the age of files and at the free space.
+/// The interval for checking file ages and free space.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The pause behind a step, in times of what the step took.
+/// The pause after a step, as a multiple of the step's duration.
 const PAUSE_TIMES: u32 = 3;
-/// The longest such pause.
+/// The maximum pause after a step.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The files, and the thread's signal.
+/// The pooled files and the signal that wakes the pool thread.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     files: Mutex<Files>,
     wake: Condvar,
-    /// Of all files, also the one that is being worked on.
+    /// The total size of all files, including one being processed.
     pub(crate) bytes: AtomicU64,
-    /// Files that logs have taken since the start.
+    /// The number of files reused since startup.
     pub(crate) reused: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Files {
-    /// Of an earlier process.
+    /// Files left by an earlier process.
     left_over: Vec<PoolFile>,
     arrived: VecDeque<Arrived>,
     /// Oldest first.
@@ -87,7 +90,7 @@ struct Arrived {
 struct Ready {
     file: PoolFile,
     topic: Uuid,
-    /// No frame in it has a higher index.
+    /// Upper bound on the indexes of the frames in the file.
     last_index: u64,
     since: Instant,
 }
@@ -97,14 +100,14 @@ impl Files {
         !(self.left_over.is_empty() && self.arrived.is_empty() && self.shrinking.is_empty())
     }
 
-    /// The file that is missed least.
+    /// Takes the least useful file.
     fn take_any(&mut self) -> Option<PoolFile> {
         let file = self.left_over.pop().or_else(|| self.shrinking.pop_back());
         file.or_else(|| Some(self.arrived.pop_back()?.file))
             .or_else(|| Some(self.ready.pop_front()?.file))
     }
 
-    /// Lets the oldest ready files go for as long as this holds.
+    /// Schedules the oldest ready files for freeing while `is_due` holds.
     fn free_while(&mut self, is_due: impl Fn(&VecDeque<Ready>) -> bool) {
         while is_due(&self.ready)
             && let Some(oldest) = self.ready.pop_front()
@@ -126,7 +129,7 @@ impl Shared {
         self.dir.join(DIR)
     }
 
-    /// Notes what an earlier process left in the pool.
+    /// Registers the files that a previous process left in the pool.
     pub(crate) fn list_pool(&self) {
         let dir = self.pool_dir();
         for entry in self.disk.list(&dir).unwrap_or_default() {
@@ -138,7 +141,7 @@ impl Shared {
         }
     }
 
-    /// Moves a file that no table lists into the pool. False: it is the caller's to delete.
+    /// Moves an obsolete segment into the pool. If this returns false, the caller must delete it.
     pub(crate) fn move_to_pool(&self, segment: Arc<Segment>) -> bool {
         let (bytes, is_reusable) = (segment.end(), segment.is_reusable());
         let (from, name) = (segment.path.clone(), format!("{:016x}", segment.id.0));
@@ -166,7 +169,8 @@ impl Shared {
         true
     }
 
-    /// Renames a ready file of about `bytes` to the segment with this header, and opens it. `None`: the pool has none for it.
+    /// Renames a ready file of about `bytes` to the segment with this header, and opens it. `None`:
+    /// the pool has none for it.
     pub(crate) fn take_from_pool(
         &self,
         header: &FileHeader,
@@ -189,7 +193,7 @@ impl Shared {
             .and_then(|()| self.open(&path, OpenMode::Existing));
         self.dirs.changed(&self.pool_dir());
         if opened.is_err() {
-            // Under whichever name it has; the caller makes a new file.
+            // Remove the file under both possible names. The caller creates a new one.
             let _ = self.disk.remove_file(&path);
             self.remove_from_pool(taken);
             return None;
@@ -199,7 +203,7 @@ impl Shared {
         opened.ok()
     }
 
-    /// Gives one file back to a disk that is full. False: there is none.
+    /// Deletes one pooled file to free disk space. Returns false if the pool is empty.
     pub(crate) fn give_from_pool(&self) -> bool {
         let file = self.pool.files.lock().take_any();
         file.map(|file| self.remove_from_pool(file)).is_some()
@@ -215,13 +219,14 @@ impl Shared {
         }
     }
 
-    /// Makes the move of a file durable, and the file ready or due to shrink.
+    /// Makes a file's move to the pool durable, then queues the file for reuse or shrinking.
     fn admit_to_pool(&self, arrived: Arrived) {
         let file = arrived.file;
         let dirs = [self.pool_dir(), arrived.from_dir];
         let synced = dirs.iter().try_for_each(|dir| self.dirs.sync(self, dir));
         if let Err(error) = synced {
-            // A topic's directory goes with its last file. Any other failed sync is final.
+            // A topic's directory is removed with its last segment. Any other sync failure is
+            // fatal.
             if !matches!(&error, Error::Io { source, .. } if source.kind() == ErrorKind::NotFound) {
                 self.poison(error.to_string());
             }
@@ -243,7 +248,8 @@ impl Shared {
         });
     }
 
-    /// Takes from a sealed file what would tell of a log. Returns its topic and last index; `None` where it does not tell them.
+    /// Erases a sealed segment's header and trailer. Returns its topic and last index, or `None` if
+    /// they cannot be read.
     fn erase_ends(&self, pooled: &PoolFile) -> Result<Option<(Uuid, u64)>> {
         let name = pooled.path.display().to_string();
         let io = || Error::io(format!("preparing {name}"));
@@ -263,7 +269,7 @@ impl Shared {
         Ok(Some((header.spec.topic, footer.last.index)))
     }
 
-    /// Frees one step of a file, from its end.
+    /// Truncates a file by one step.
     fn shrink(&self, mut file: PoolFile) {
         let left = file.bytes.saturating_sub(self.options.pool_step_bytes);
         let cut = || self.open(&file.path, OpenMode::Existing)?.set_len(left);
@@ -278,7 +284,8 @@ impl Shared {
 }
 
 impl Store {
-    /// Does the pool's next piece of work. False: there is none. Blocking; a thread of its own does it.
+    /// Runs one step of pool work, and returns false if there is none. Blocking; runs on the pool
+    /// thread.
     pub fn step_pool(&self) -> bool {
         let shared = self.shared();
         if shared.pool.bytes.load(Ordering::Relaxed) > 0 {
@@ -303,7 +310,7 @@ impl Store {
         true
     }
 
-    /// Lets the files of the pool go that have been ready for too long by then.
+    /// Schedules files for freeing that have been unused for too long at `now`.
     pub fn expire_pool(&self, now: Instant) {
         self.shared().pool.files.lock().free_while(|ready| {
             let oldest = ready.front();
@@ -312,7 +319,7 @@ impl Store {
     }
 }
 
-/// The thread's life. It sleeps while the pool is empty.
+/// The main loop of the pool thread, which sleeps while the pool is empty.
 pub(crate) fn run(store: &Store) {
     let shared = store.shared();
     let pool = &shared.pool;
@@ -326,7 +333,8 @@ pub(crate) fn run(store: &Store) {
         }
         if has_worked {
             let waiting: u64 = files.shrinking.iter().map(|file| file.bytes).sum();
-            // Without pauses it is as fast as deleting whole files: what waits is bounded.
+            // Skip the pause when the backlog is large. Freeing is then as fast as plain deletion,
+            // which bounds the backlog.
             if files.arrived.is_empty() && waiting <= shared.options.pool_bytes {
                 let pause = (began.elapsed() * PAUSE_TIMES).min(PAUSE_MAX);
                 pool.wake.wait_for(&mut files, pause);

@@ -1,20 +1,20 @@
-//! A place in a log: where an entry ends, and what the next one must continue.
+//! A log position: the end of an entry, and the state that the next entry must continue.
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::ids::FileId;
 
-/// The state of a log right behind one of its entries.
+/// The state of a log immediately after an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogPosition {
     /// File that holds the entry; [`FileId::NONE`] before the first file.
     pub(crate) file: FileId,
-    /// Position behind the entry in that file, bytes.
+    /// The byte position after the entry in that segment.
     pub(crate) pos: u64,
     /// The entry's index; 0 before the first.
     pub(crate) index: u64,
     /// The entry's term.
     pub(crate) term: u64,
-    /// The chain up to the entry.
+    /// The entry's chain hash.
     pub(crate) chain: u64,
     /// Offset of the next record.
     pub(crate) next_offset: i64,

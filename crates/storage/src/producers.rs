@@ -1,15 +1,16 @@
-//! Producer state: what an idempotent producer wrote last, so that a repeated batch is answered, not appended (INV-8), and which
-//! transactions are open.
+//! Producer state, used to deduplicate batches of idempotent producers (INV-8) and to track open
+//! transactions.
 //!
-//! The last five batches of an id and epoch are remembered, as Kafka's clients expect. The state is not derived
-//! data, since old segments go: it is saved with seals and checkpoints, and replayed from there. Two copies are
-//! kept: one as of the commit index, one as of the last entry; a truncation goes back to the first and replays.
+//! The last five batches per producer ID and epoch are retained, as Kafka clients expect. Old
+//! segments are deleted, so the state is saved in footers and checkpoints and replayed from there.
+//! One copy is as of the commit index and one as of the last entry; a truncation rebuilds the
+//! second from the first.
 //!
-//! A producer that the partition forgot may go on in the middle of its sequences. What it sent before that is not known to be
-//! written, and is never answered as if it were.
+//! An expired producer may resume mid-sequence. Its earlier batches are then never acknowledged as
+//! duplicates, because they are not known to be written.
 //!
-//! A marker ends a transaction. What the producer wrote before is not remembered behind it, only the sequence that comes next: one
-//! that is used again is no repetition.
+//! A transaction marker clears the producer's batches and retains only the next sequence, so a
+//! reused sequence is not treated as a duplicate.
 
 mod saved;
 
@@ -24,66 +25,67 @@ pub(crate) use self::saved::has_transactions;
 
 /// Batches remembered for each producer.
 pub const BATCHES_REMEMBERED: usize = 5;
-/// Producers remembered for each partition; the one silent for longest is forgotten first. As many may be in a transaction.
+/// Maximum producers tracked per partition, and maximum open transactions. The longest-idle
+/// producer is evicted first.
 pub const PRODUCERS_MAX: usize = 10_000;
 
-/// The answer to "may this batch be appended?".
+/// The result of checking a batch's producer epoch and sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SequenceCheck {
-    /// It is next.
+    /// The batch may be appended.
     Accept,
-    /// It was appended before.
+    /// The batch was already appended.
     Duplicate {
-        /// Index of the entry that holds it.
+        /// Index of the entry that contains the batch.
         index: u64,
-        /// Where its first record lies.
+        /// The offset of the batch's first record.
         base_offset: i64,
-        /// When it was appended, ms since the epoch.
+        /// The batch's append time in Unix milliseconds.
         append_time_ms: i64,
     },
-    /// It was appended before, longer ago than is remembered.
+    /// The batch was already appended, but is older than the tracked batches.
     TooOld,
-    /// Batches behind it were appended, and this one may never have been.
+    /// Later batches were appended, but this one may not have been.
     Skipped,
-    /// A batch before it is missing.
+    /// An earlier batch is missing.
     OutOfOrder {
         /// The sequence that would be next.
         expected: i32,
     },
     /// A newer epoch of the same producer has written.
     Fenced {
-        /// That epoch.
+        /// The producer's current epoch.
         current_epoch: i16,
     },
-    /// The id is not known here, and the batch is not a first one.
+    /// The producer ID is unknown, and the batch does not start at sequence 0.
     Unknown,
 }
 
-/// What a partition knows of a producer's transactions.
+/// A producer's transaction state in one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransactionState {
-    /// The epoch in which one is open.
+    /// The epoch of the open transaction, if any.
     pub open_epoch: Option<i16>,
-    /// Number of the last one that ended here; 0: none is known.
+    /// The number of the last completed transaction, or 0 if none is known.
     pub ended: i32,
-    /// The entry that ended it.
+    /// The entry index of that transaction's marker.
     pub ended_at: u64,
 }
 
-/// A producer, for whoever looks for a fault.
+/// A diagnostic view of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerView {
-    /// Its id.
+    /// The producer ID.
     pub id: i64,
     /// The newest epoch.
     pub epoch: i16,
-    /// Of its newest batch that is remembered.
+    /// The last sequence of the newest tracked batch.
     pub last_sequence: Option<i32>,
-    /// When it wrote, or ended a transaction, last; ms since the epoch.
+    /// The time of the last batch or marker, in Unix milliseconds.
     pub last_ms: i64,
-    /// Number of the last transaction that ended here; 0: none is known.
+    /// The number of the last completed transaction, or 0 if none is known.
     pub ended: i32,
-    /// First offset of the one that is open.
+    /// The first offset of the open transaction.
     pub open_since: Option<i64>,
 }
 
@@ -104,27 +106,28 @@ struct Ended {
     time_ms: i64,
 }
 
-/// Of a producer that has been in transactions.
+/// The state of a producer that has used transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Transactions {
-    /// First offset of the one that is open.
+    /// The first offset of the open transaction.
     open: Option<i64>,
     ended: Ended,
-    /// The sequence that follows, while no batch is remembered.
+    /// The next expected sequence while no batch is tracked.
     next_sequence: i32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Producer {
     epoch: i16,
-    /// The first batch of this epoch had sequence 0: all before the newest were appended.
+    /// Whether this epoch started at sequence 0, so that all earlier batches are known to be
+    /// appended.
     whole: bool,
     /// Oldest first; most producers write a single batch.
     marks: Vec<Mark>,
     transactions: Option<Box<Transactions>>,
 }
 
-/// What the sets of [`Producers`] go by.
+/// A producer's key in the ordered sets of [`Producers`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Standing {
     last_ms: i64,
@@ -150,7 +153,7 @@ impl Producer {
         }
     }
 
-    /// The sequence that follows; `None`: any may.
+    /// The next expected sequence, or `None` if any is accepted.
     fn next_sequence(&self) -> Option<i32> {
         let newest = self.marks.last();
         let newest = newest.map(|mark| sequence_after(mark.last_sequence, 1));
@@ -195,7 +198,7 @@ impl Producer {
     }
 }
 
-/// One batch or marker that was appended, as the state sees it.
+/// The producer state update from one batch or marker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProducerWrite {
     pub(crate) id: i64,
@@ -211,15 +214,15 @@ enum Write {
     },
     End {
         ended: Ended,
-        /// Where the marker lies.
+        /// The marker's offset.
         offset: i64,
-        /// It aborts records of this partition.
+        /// Whether the marker aborts records in this partition.
         aborts: bool,
     },
 }
 
 impl ProducerWrite {
-    /// `None` for a batch without a producer. `records`: what lies behind the batch's header.
+    /// Returns `None` for a batch without a producer ID. `records` is the batch body.
     pub(crate) fn of(
         batch: &BatchHeader,
         records: &[u8],
@@ -272,16 +275,16 @@ fn sequence_after(sequence: i32, steps: i32) -> i32 {
 pub(crate) struct Producers {
     // Ordered, so that what is saved does not depend on a hasher.
     map: BTreeMap<i64, Arc<Producer>>,
-    /// Those in no transaction, by when each wrote last: the one silent for longest comes first.
+    /// Producers without an open transaction, longest idle first.
     silent: BTreeSet<(i64, i64)>,
-    /// Those in a transaction, by where it began. They are not forgotten.
+    /// Producers with an open transaction, ordered by its first offset. These are never evicted.
     open: BTreeSet<(i64, i64)>,
     /// Offset of the last marker that aborted records.
     last_abort: Option<i64>,
 }
 
 impl Producers {
-    /// A batch that was written before others that are known.
+    /// Applies a repaired write, which may precede writes that are already tracked.
     pub(crate) fn restore(&mut self, write: &ProducerWrite) {
         let Some(producer) = self.map.get_mut(&write.id) else {
             self.apply(write);
@@ -316,7 +319,7 @@ impl Producers {
                     return;
                 }
                 known.ended = ended;
-                // What is open began behind it.
+                // An open transaction must have begun after this marker.
                 known.open = known.open.map(|first| first.max(offset + 1));
                 if producer.marks.iter().all(|mark| mark.index < ended.index) {
                     producer.end(write.epoch, ended);
@@ -377,7 +380,7 @@ impl Producers {
         let Some(expected) = producer.next_sequence() else {
             return SequenceCheck::Accept;
         };
-        // Half the number space counts as behind.
+        // Sequences wrap, so half of the range counts as earlier.
         let ahead = (i64::from(first) - i64::from(expected)).rem_euclid(1 << 31);
         match ahead {
             0 => SequenceCheck::Accept,
@@ -387,7 +390,7 @@ impl Producers {
         }
     }
 
-    /// The entry with what the producer wrote last under this epoch.
+    /// The entry index of the producer's last write in this epoch.
     pub(crate) fn last_entry(&self, id: i64, epoch: i16) -> Option<u64> {
         let producer = self.map.get(&id)?;
         let newest = producer.marks.last().map(|mark| mark.index);
@@ -395,7 +398,7 @@ impl Producers {
         newest.or_else(ended).filter(|_| producer.epoch == epoch)
     }
 
-    /// What is known of the producer's transactions.
+    /// The producer's transaction state.
     pub(crate) fn transaction_of(&self, id: i64) -> TransactionState {
         let producer = self.map.get(&id);
         let known = producer.and_then(|one| Some((one.epoch, one.transactions.as_deref()?)));
@@ -408,7 +411,7 @@ impl Producers {
         })
     }
 
-    /// All that are known, by id.
+    /// All tracked producers, ordered by ID.
     pub(crate) fn views(&self) -> Vec<ProducerView> {
         let view = |(id, one): (&i64, &Arc<Producer>)| {
             let standing = one.standing();
@@ -425,7 +428,7 @@ impl Producers {
         self.map.iter().map(view).collect()
     }
 
-    /// Where the producer's open transaction began.
+    /// The first offset of the producer's open transaction.
     pub(crate) fn open_since(&self, id: i64) -> Option<i64> {
         self.map.get(&id)?.standing().open
     }
@@ -435,13 +438,13 @@ impl Producers {
         self.open.len() < PRODUCERS_MAX
     }
 
-    /// Where the oldest open transaction began, but for this producer's.
+    /// The first offset of the oldest open transaction of any other producer.
     pub(crate) fn stable_without(&self, id: i64) -> Option<i64> {
         let mut others = self.open.iter().filter(|(_, one)| *one != id);
         others.next().map(|(first, _)| *first)
     }
 
-    /// Where the oldest open transaction began.
+    /// The first offset of the oldest open transaction.
     pub(crate) fn stable(&self) -> Option<i64> {
         self.open.first().map(|(first, _)| *first)
     }
@@ -451,7 +454,8 @@ impl Producers {
         self.last_abort
     }
 
-    /// A batch or a marker was appended. Where another producer was forgotten for it: how long that one had been silent, ms.
+    /// Applies an appended batch or marker. If this evicts a producer, returns that producer's idle
+    /// time in ms.
     pub(crate) fn apply(&mut self, write: &ProducerWrite) -> Option<i64> {
         let known = self.map.entry(write.id).or_insert_with(|| {
             Arc::new(Producer {
@@ -488,7 +492,7 @@ impl Producers {
         Some(after.last_ms.saturating_sub(silent_since_ms))
     }
 
-    /// A write that `latest` has was committed. What both know of its producer is kept once.
+    /// Applies a committed write. Shares the producer's state with `latest` if both are identical.
     pub(crate) fn commit(&mut self, write: &ProducerWrite, latest: &Producers) {
         let newest = latest.map.get(&write.id);
         let Some(producer) = newest.filter(|producer| producer.is_as_of(write)) else {
@@ -503,7 +507,7 @@ impl Producers {
         self.keep_to_bound();
     }
 
-    /// Forgets one if there are too many; when that one wrote last, ms.
+    /// Evicts one producer if the limit is exceeded, and returns its last write time in ms.
     fn keep_to_bound(&mut self) -> Option<i64> {
         if self.silent.len() <= PRODUCERS_MAX.saturating_sub(self.open.len()) {
             return None;
@@ -512,7 +516,8 @@ impl Producers {
         self.map.remove(&id).map(|_| last_ms)
     }
 
-    /// Forgets producers in no transaction whose last batch is older than `before_ms`. Whether there were any.
+    /// Expires producers that have no open transaction and last wrote before `before_ms`. Returns
+    /// whether any expired.
     pub(crate) fn expire(&mut self, before_ms: i64) -> bool {
         let count = self.map.len();
         while let Some(&(last_ms, id)) = self.silent.first()
@@ -526,7 +531,7 @@ impl Producers {
 }
 
 impl ProducerWrite {
-    /// Where the marker lies, if it makes records of the partition void.
+    /// The marker's offset, if it aborts records in this partition.
     fn aborted_at(&self) -> Option<i64> {
         match self.what {
             Write::End {
@@ -538,7 +543,7 @@ impl ProducerWrite {
         }
     }
 
-    /// Whether all of its epoch follows from here on.
+    /// Whether an epoch that starts with this write has no earlier batches.
     fn begins(&self) -> bool {
         match self.what {
             Write::Batch { mark, .. } => mark.first_sequence == 0,
@@ -575,7 +580,7 @@ mod tests {
         for id in 0..PRODUCERS_MAX as i64 {
             assert_eq!(all.apply(&write(id, 0, 1 + id as u64, id)), None);
         }
-        // The first one writes again, so that the second one goes.
+        // The first producer writes again, so the second is evicted.
         assert_eq!(all.apply(&write(0, 1, 20_000, 20_000)), None);
         assert_eq!(all.apply(&write(-5, 0, 20_001, 20_001)), Some(20_000));
         assert!(all.map.contains_key(&0) && !all.map.contains_key(&1));
@@ -674,12 +679,12 @@ mod tests {
             all.check(&batch(1, 0, 1)),
             SequenceCheck::Duplicate { .. }
         ));
-        // The epoch stays with older clients, and the sequence goes on.
+        // Older clients keep the epoch and continue the sequence.
         let mut old = all.clone();
         old.apply(&end(1, 0, 1, 12, true));
         assert_eq!(old.check(&batch(1, 0, 1)), SequenceCheck::TooOld);
         assert_eq!(old.check(&batch(1, 0, 2)), SequenceCheck::Accept);
-        // A newer epoch begins anew, and shuts the older one out.
+        // A newer epoch restarts the sequence and fences the older epoch.
         all.apply(&end(1, 1, 1, 12, true));
         assert_eq!(all.check(&batch(1, 1, 0)), SequenceCheck::Accept);
         assert_eq!(
@@ -727,7 +732,7 @@ mod tests {
             all.apply(&in_transaction(write(id, 0, 1 + id as u64, id)));
         }
         assert!(!all.may_open());
-        // One without a transaction is forgotten at once.
+        // A producer without a transaction is evicted immediately.
         all.apply(&write(-5, 0, 20_001, 20_001));
         assert_eq!(
             (all.map.len(), all.open.len()),

@@ -30,7 +30,7 @@ impl Ranges {
         }
     }
 
-    /// What of `from..to` is in no range.
+    /// Returns the parts of `from..to` that are not covered.
     pub(crate) fn gaps(&self, from: u64, to: u64) -> Vec<std::ops::Range<u64>> {
         let mut gaps = Vec::new();
         let mut at = from;
@@ -46,7 +46,7 @@ impl Ranges {
         gaps
     }
 
-    /// Drops what lies at or behind a position.
+    /// Removes everything at or after `at`.
     pub(crate) fn cut(&mut self, at: u64) {
         self.ranges.retain(|r| r.0 < at);
         if let Some(last) = self.ranges.last_mut() {

@@ -1,18 +1,21 @@
-//! Recovery: from a directory after any stop to logs that hold all that was acknowledged.
+//! Recovers every acknowledged entry of a data directory after any kind of shutdown.
 //!
 //! ```text
-//! identity → tables → journal from the newer table on → per replica: which files, what is proven, walk → checkpoint
+//! identity → checkpoint tables → journal replay → scan of each replica → checkpoint
 //! ```
 //!
-//! Proof is a contiguous prefix per log: what the table covers, what a cycle holds, what a cycle names. The walk
-//! accepts proven frames only; what lies behind the first hole was never acknowledged, and is cut. A proven frame
-//! that is bad is damage: quarantined, never cut. Recovery ends in a checkpoint, so what it counted is durable
-//! before anybody sees it; and in files nothing is written behind a tail that may have bytes behind it.
+//! Each log has a contiguous prefix that is known to be durable: the bytes covered by the
+//! checkpoint table, by journaled frames, or by direct-sync records. Anything after the first gap
+//! was never acknowledged and is truncated. A corrupt frame within the prefix is quarantined, never
+//! truncated. Recovery ends with a checkpoint, so its result is durable before it is visible.
+//! Appends never continue in a segment that may have stray bytes after its tail.
 //!
-//! Where the journal is lost, or both tables, the segments tell what they can (`lost`): each log ends with its last whole
-//! frame, and takes no part until another replica has told what is missing, if there is another one.
+//! If the journal or both tables are lost, `lost` rebuilds each log from its segments, up to the
+//! last intact frame. If other replicas exist, the log stays out of service until one of them
+//! supplies the missing entries.
 //!
-//! Cost: the bytes since the last checkpoint. A replica that nothing happened to is taken from its table row.
+//! The cost is proportional to the bytes written since the last checkpoint. Unchanged replicas are
+//! loaded from their table rows.
 
 pub(crate) mod files;
 pub(crate) mod format;
@@ -47,41 +50,41 @@ use crate::table::{Table, TableReplica};
 use files::Listing;
 use replica::Replay;
 
-/// What recovery met.
+/// The findings of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The last stop was clean: nothing had to be replayed.
+    /// Whether the last shutdown was clean, so that no replay was needed.
     pub clean: bool,
-    /// The directory was made just now.
+    /// Whether the directory was newly created.
     pub created: bool,
-    /// Cycles replayed.
+    /// The number of group commits replayed.
     pub cycles: u64,
     /// Frames copied from the journal into segments.
     pub frames: u64,
     /// Bytes of segments read and checked.
     pub bytes_walked: u64,
-    /// Logs whose files were looked at.
+    /// The number of logs whose segments were scanned.
     pub logs_walked: u64,
-    /// Dead files deleted.
+    /// The number of obsolete files deleted.
     pub files_deleted: u64,
-    /// One checkpoint table was not whole.
+    /// Whether a checkpoint table was missing or corrupt.
     pub table_lost: bool,
-    /// The journal, a part of it, or both tables are lost: logs end with what could be found, which need not be all that was
-    /// acknowledged.
+    /// Whether part of the journal or both checkpoint tables were lost. Logs may then lack
+    /// acknowledged entries at their ends.
     pub ends_lost: bool,
-    /// Damage met, one line each.
+    /// A one-line description of each damage found.
     pub damage: Vec<String>,
-    /// Files that no rule explains, left alone.
+    /// Unrecognized files, which were left untouched.
     pub foreign: Vec<String>,
 }
 
-/// File ids of one boot, as a power of two: more than a process can make.
+/// Each boot has 2 to this power file IDs, more than a process can use.
 const BOOT_SHIFT: u32 = 32;
 
-/// What the directory's own files say.
+/// The directory's checkpoint table and journal as read at startup.
 struct OwnFiles {
     table: Table,
-    /// The table was lost, and this one is made from the files that are there.
+    /// Whether the table was lost and rebuilt from the segments.
     made_anew: bool,
     slot: usize,
     slots: [Arc<dyn DiskFile>; 2],
@@ -102,21 +105,21 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
                 "the checkpoint tables belong to another directory than the logs; nothing was changed",
             ));
         }
-        // The tables came with the logs, so the identity did not.
+        // The tables match the logs, so the identity file is the one that is wrong.
         report.damage.push(
             "the identity file is missing or belongs to another directory; rewriting it".into(),
         );
         format::write_identity(&shared, found.table.directory)?;
     }
     let boot = found.scan.boot + 1;
-    // A lost table was the newer one: its time may have left bytes behind any tail.
+    // Assume that a lost table was the newer one, so stray bytes may follow any tail.
     report.clean = found.table.clean && found.scan.cycles.is_empty() && !report.table_lost;
     let next_file = listing
         .max_id()
         .max(found.table.next_file.saturating_sub(1))
         + 1;
-    // A file that was removed, and whose removal was not durable, comes back after a power loss: its id must not be another
-    // file's by then. What was given out since the table is known only from what is left.
+    // A power loss can resurrect a file whose removal was not durable, so its ID must not be
+    // reused. IDs allocated since the checkpoint are known only from the remaining files.
     let of_this_boot = if report.clean { 0 } else { boot << BOOT_SHIFT };
     shared.files_begin_at(next_file.max(of_this_boot));
     let mut replay = Replay::new(&shared, &found.table, report.clean, &listing);
@@ -144,7 +147,7 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     let recovered = replay.finish(&mut report)?;
     let (dead, dying) = (recovered.dead, recovered.dying);
     let store = assemble(shared, lock, found, boot, recovered.logs);
-    // The table before is still to be replayed from when the new one is lost.
+    // Keep these files in case the new table is lost and replay starts from the previous one.
     store.inner.checkpoints.lock().graveyard = dying;
     conclude(&store, &mut report, dead)?;
     let logs = store.logs();
@@ -158,7 +161,7 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     })
 }
 
-/// Walks what a log has behind its committed place once more, after damage was mended.
+/// Rescans a log from its commit position after a repair.
 pub(crate) fn prove_row(
     shared: &Arc<Shared>,
     row: &TableReplica,
@@ -215,7 +218,7 @@ fn read_found(
             let ring = journal.clone().map(Ring::whole).transpose()?;
             let ring = ring.filter(|ring| ring.len() > 0);
             let bytes = format::journal_bytes(shared);
-            // An install that was under way may have given out later ids.
+            // An unfinished snapshot installation may have allocated higher IDs.
             let mut table = lost::table(&*shared.disk, &listing.files, directory, ring, bytes)?;
             table.next_file = listing.max_id() + 1;
             (format::TABLES[0], table)
@@ -233,10 +236,11 @@ fn read_found(
     let len = journal.len().map_err(Error::io("reading the journal"))?;
     if len < table.journal_bytes {
         if table.clean && !report.table_lost {
-            // After a clean stop it has nothing to tell.
+            // After a clean shutdown, the journal has nothing to replay.
             format::reserve_journal(shared, &*journal, table.journal_bytes)?;
         } else {
-            // It stays short until what is lost is counted, so that a start after this one counts it, too.
+            // Leave the journal short until the loss is checkpointed, so that another restart also
+            // detects it.
             report
                 .damage
                 .push("the journal is missing or truncated".into());
@@ -256,7 +260,7 @@ fn read_found(
             OpenMode::CreateOrOpen,
         )?,
     ];
-    // One that was missing has a name again.
+    // A missing file may have been recreated.
     shared.dirs.changed(&shared.dir);
     let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
     let rules = ScanRules {
@@ -265,7 +269,7 @@ fn read_found(
     };
     let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, rules)?;
     if let Some((_, why)) = &scan.damaged {
-        // Which logs the lost cycles touched is not known.
+        // The lost group commits may have affected any log.
         report.damage.push(format!("the journal is damaged: {why}"));
         report.ends_lost = true;
     }
@@ -344,10 +348,11 @@ fn assemble(
     }
 }
 
-/// Recovery ends in a checkpoint: what it counted is durable, the boot number is raised, dead files may go.
+/// Ends recovery with a checkpoint that persists the recovered state and boot number, then deletes
+/// obsolete files.
 fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>) -> Result<()> {
     let dead = match report.ends_lost {
-        // What seems dead may be what is missing elsewhere.
+        // A segment that appears obsolete may contain the lost data.
         true => store.set_aside(dead).map(|()| Vec::new())?,
         false => dead,
     };

@@ -1,9 +1,10 @@
-//! The threads of a data directory: one flusher, a few that sync, one that works ahead in small pieces (of the
-//! checkpoint: write-back of journaled bytes; of the journal's head: its first lap), one for upkeep (seals, checkpoints, idle files),
-//! one for the pool of segments, and those that compact.
+//! The background threads of a data directory: the flusher, sync threads, a thread for early
+//! write-back and journal prewriting, a maintenance thread (sealing, checkpoints, idle segments),
+//! the segment pool thread and compaction threads.
 //!
-//! All wait on condition variables or channels. The flusher writes one closing mark a moment after the last cycle; beyond that,
-//! idle threads wake only to return [free memory](crate::free_memory).
+//! All wait on condition variables or channels. The flusher writes one closing mark shortly after
+//! the last group commit. Otherwise idle threads wake only to release [free
+//! memory](crate::free_memory).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,29 +23,29 @@ use crate::store::Store;
 
 /// How long the journal is idle before it writes a closing mark.
 const CLOSING_AFTER: Duration = Duration::from_millis(300);
-/// How long seals that found no space, or a reader in their way, wait before they are tried again.
+/// Retry interval for seals that were blocked by a full disk or a reader.
 const SEAL_RETRY: Duration = Duration::from_secs(5);
 
-/// A sealed file that nobody has used for so long, or twice as long, is closed.
+/// A sealed segment is closed after being unused for one to two times this duration.
 const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(30);
 
-/// Between two syncs of a checkpoint that has time, at most.
+/// Maximum pause between the syncs of a non-urgent checkpoint.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
-/// Records of a cycle that came together, in one batch or several: more of them are on their way.
+/// A group commit with at least this many records suggests that more are about to arrive.
 const COMPANY: usize = 4;
 
-/// Work for the pool.
+/// A task for the sync threads.
 enum Sync {
     Direct(DirectSync),
     Checkpoint(CheckpointSync, Sender<Result<()>>),
 }
 
-/// Work ahead of need: none of it is waited for.
+/// Optional background work that no caller waits for.
 enum Ahead {
-    /// Of a checkpoint.
+    /// Write-back ahead of a checkpoint.
     WriteBack(WriteBack),
-    /// Of the journal's head.
+    /// Zeroing ahead of the journal's head.
     Prewrite,
 }
 
@@ -56,10 +57,11 @@ pub struct Running {
 }
 
 impl Store {
-    /// Starts the threads.
+    /// Starts the storage threads.
     ///
     /// # Errors
-    /// [`Error::Refused`] when it runs already; [`Error::Io`] when the host gives no thread.
+    /// [`Error::Refused`] if the store is already running; [`Error::Io`] if a thread cannot be
+    /// spawned.
     pub fn start(&self, listener: Arc<dyn Listener>) -> Result<Running> {
         self.shared().listen(listener)?;
         let (work, queue) = channel();
@@ -109,7 +111,7 @@ fn spawn(
     let store = store.clone();
     let contained = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
-            // Whoever waits for this thread is told, instead of waiting for ever.
+            // Poison the store so that callers waiting for this thread fail instead of hanging.
             let thread = std::thread::current();
             let name = thread.name().unwrap_or_default();
             store.shared().poison(format!("the thread {name} panicked"));
@@ -125,7 +127,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
     let shared = store.shared();
     let mut closing = false;
     let mut wait_for_ring = false;
-    // When the next cycle may begin.
+    // The earliest start of the next group commit.
     let mut next = Instant::now();
     loop {
         free_memory::return_if_due();
@@ -144,7 +146,8 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             }
             if !has_work || wait_for_ring {
                 closing = shared.wake.wait_for(&mut queue, CLOSING_AFTER).timed_out();
-                // Nobody waits for the journal with the queue locked: others lock them the other way round.
+                // Do not block on the journal while holding the queue lock; that would invert the
+                // lock order.
                 let is_closed = || {
                     store
                         .inner
@@ -153,7 +156,8 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                         .is_some_and(|journal| journal.closed)
                 };
                 if closing && is_closed() && !wait_for_ring {
-                    // Work that came between the time-out and the lock has woken nobody.
+                    // Work that arrived between the timeout and reacquiring the lock caused no
+                    // wakeup.
                     if !queue.has_work() && queue.asked.is_empty() && !queue.stop {
                         shared.wake.wait_for(&mut queue, RETURN_EVERY);
                     }
@@ -182,7 +186,8 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
         if let Some(cycle) = work.cycle {
             let mut has_company = cycle.records() >= COMPANY;
             if store.run_cycle(&cycle).is_ok() {
-                // Nobody was answered yet: what came meanwhile is of somebody else.
+                // No acknowledgement has been sent yet, so new writes indicate concurrent
+                // producers.
                 has_company |= !shared.queue.lock().dirty.is_empty();
                 store.finish_cycle(cycle);
             }
@@ -203,7 +208,7 @@ fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
                 }
             }
             Ok(Sync::Checkpoint(sync, done)) => {
-                // Whoever waits may be gone after a poison.
+                // The receiver may be gone if the store was poisoned.
                 let _ = done.send(store.run_checkpoint_sync(&sync));
             }
             Err(_) => return,
@@ -211,7 +216,7 @@ fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
     }
 }
 
-/// One small piece at a time: the journal's own syncs must not wait behind more than that.
+/// Runs one small task at a time, which bounds the delay for journal syncs.
 fn run_ahead(store: &Store, work: &Receiver<Ahead>) {
     while let Ok(next) = work.recv() {
         match next {
@@ -226,7 +231,7 @@ fn run_ahead(store: &Store, work: &Receiver<Ahead>) {
 
 fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
     let shared = store.shared();
-    // When those seals are tried again that were refused.
+    // When to retry deferred seals.
     let mut retry_at = None;
     let mut closed_at = Instant::now();
     loop {
@@ -267,7 +272,8 @@ fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
             let _ = run_checkpoint(store, pool);
         }
         if let Some(seal) = store.begin_seal() {
-            // One that is refused waits; other errors are the log's, or have poisoned the directory.
+            // A deferred seal is retried. Other errors concern only the log, or have poisoned the
+            // directory.
             let _ = store.run_seal(seal);
         }
         store.read_next_age();
@@ -280,7 +286,8 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
         return Ok(());
     };
     let mut syncs = checkpoint.take_syncs();
-    // Nobody waits for these, unless files are to go after them for want of space, and who waits for the journal shares the disk.
+    // Throttle these syncs unless space is low, because they compete with journal syncs for the
+    // disk.
     while !store.is_ring_short()
         && !store.is_full()
         && !store.shared().queue.lock().stop
@@ -302,10 +309,10 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
 }
 
 impl Running {
-    /// Ends the threads after what was appended is durable, and writes a last checkpoint that says so. Blocking.
+    /// Makes all appends durable, stops the threads and writes a clean checkpoint. Blocking.
     ///
     /// # Errors
-    /// What the last syncs answered; the directory recovers from any of it.
+    /// Errors from the final syncs. The directory is recoverable after any of them.
     pub fn stop(mut self) -> Result<()> {
         self.end_threads();
         self.store.close()
@@ -331,10 +338,10 @@ impl Drop for Running {
 }
 
 impl Store {
-    /// Writes out what is pending and a last, clean checkpoint. Only when no threads run.
+    /// Flushes pending writes and writes a clean checkpoint. The threads must not be running.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], and what the syncs answered.
+    /// [`Error::Poisoned`], and sync errors.
     pub fn close(&self) -> Result<()> {
         self.shared().check_poison()?;
         loop {
@@ -356,10 +363,10 @@ impl Store {
         self.checkpoint_now(true)
     }
 
-    /// A checkpoint on this thread.
+    /// Runs a checkpoint on the calling thread.
     ///
     /// # Errors
-    /// What the syncs answered.
+    /// Sync errors.
     pub fn checkpoint_now(&self, clean: bool) -> Result<()> {
         let Some(mut checkpoint) = self.capture(clean) else {
             return Ok(());

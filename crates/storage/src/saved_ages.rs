@@ -1,7 +1,8 @@
-//! The time by which ages were told last, kept across restarts: after one, it is the only clock that is known not to run ahead.
+//! Persists the reference time for age calculations. After a restart, it is the only time known not
+//! to be in the future.
 //!
-//! A file of one sector, written in place and never synced: it outlives the process, and where it is missing or torn the newest
-//! time in the logs has to do.
+//! The one-sector file is overwritten in place and never synced. If it is missing or torn, the
+//! newest time in the logs is used.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,7 @@ use crate::disk::OpenMode;
 use crate::error::{Error, Result};
 use crate::store::Store;
 
-/// Its name in the data directory.
+/// The file name in the data directory.
 const FILE: &str = "time";
 const MAGIC: &[u8; 8] = b"TBLTIMES";
 const VERSION: u32 = 1;
@@ -22,7 +23,7 @@ impl Store {
         self.shared().dir.join(FILE)
     }
 
-    /// What was saved last; `None` where nothing can be read.
+    /// Returns the last saved time, or `None` if it is unreadable.
     pub fn saved_ages(&self) -> Option<Ages> {
         let disk = &self.shared().disk;
         let file = disk.open(&self.time_file(), OpenMode::ReadOnly).ok()?;
@@ -31,13 +32,13 @@ impl Store {
         decode(bytes.get(..read)?)
     }
 
-    /// Has the upkeep thread save the time.
+    /// Queues the time to be saved by the maintenance thread.
     pub fn save_ages(&self, ages: Ages) {
         self.shared().queue.lock().save = Some(ages);
         self.shared().wake_upkeep.notify_one();
     }
 
-    /// Writes what [`Store::save_ages`] was given. Blocking; the upkeep thread does it.
+    /// Writes the time queued by [`Store::save_ages`]. Blocking; runs on the maintenance thread.
     pub fn write_ages(&self) {
         let ages = self.shared().queue.lock().save.take();
         if let Some(Err(error)) = ages.map(|ages| self.write(&ages)) {

@@ -1,7 +1,7 @@
-//! Reading frames one after the other through the file, every check applied.
+//! Reads and validates frames sequentially with file I/O.
 //!
-//! Used where bytes are not trusted yet: recovery, cold reads, replay, verification. It also finds the next whole
-//! frame behind damage.
+//! Used for unverified data in recovery, cold reads, replay and verification. Also finds the next
+//! intact frame after damage.
 
 use std::io;
 
@@ -11,7 +11,8 @@ use crate::frame::{FRAME_HEADER_LEN, FrameFault, FrameHeader};
 
 /// Bytes read at a time.
 const READ_AHEAD: usize = 1 << 20;
-/// The same in files up to [`SMALL_FILE_BYTES`]. A start reads many of those side by side, and the allocator keeps what their buffers took.
+/// The read size for files up to [`SMALL_FILE_BYTES`]. Startup reads many of them concurrently, and
+/// the allocator retains their buffer memory.
 const SMALL_READ_AHEAD: usize = 64 << 10;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
 const EIO: i32 = 5;
@@ -20,17 +21,17 @@ const EIO: i32 = 5;
 pub(crate) struct FrameScan<'a> {
     file: &'a dyn DiskFile,
     name: String,
-    /// Nothing is read behind this position.
+    /// The position at which the scan stops.
     end: u64,
     from_device: bool,
-    /// Frames up to this index are not the file's own.
+    /// Frames up to this index are left over from the file's previous use.
     first_index: Option<u64>,
     buf: Vec<u8>,
     buf_at: u64,
 }
 
 impl<'a> FrameScan<'a> {
-    /// A scan up to `end`. `from_device` reads past the page cache.
+    /// Creates a scan up to `end`. `from_device` bypasses the page cache.
     pub(crate) fn new(file: &'a dyn DiskFile, name: String, end: u64, from_device: bool) -> Self {
         FrameScan {
             file,
@@ -43,7 +44,7 @@ impl<'a> FrameScan<'a> {
         }
     }
 
-    /// The same for a file that begins behind an entry.
+    /// Restricts the scan to frames after entry `index`.
     pub(crate) fn behind(self, index: u64) -> Self {
         FrameScan {
             first_index: Some(index),
@@ -51,7 +52,8 @@ impl<'a> FrameScan<'a> {
         }
     }
 
-    /// The frame at a position, its payload checked. The inner error says what is wrong with the bytes.
+    /// The frame at a position, its payload checked. The inner error says what is wrong with the
+    /// bytes.
     pub(crate) fn frame(&mut self, pos: u64) -> Result<Result<(FrameHeader, &[u8]), FrameFault>> {
         let header = match self.header(pos)? {
             Ok(header) => header,
@@ -68,7 +70,7 @@ impl<'a> FrameScan<'a> {
         Ok(header.check_payload(payload).map(|()| (header, payload)))
     }
 
-    /// Whether the whole frame at a position came with the last read.
+    /// Whether the whole frame at `pos` is already buffered.
     pub(crate) fn has_frame(&self, pos: u64) -> bool {
         let rest = pos
             .checked_sub(self.buf_at)
@@ -78,7 +80,7 @@ impl<'a> FrameScan<'a> {
         })
     }
 
-    /// The header at a position, the payload not looked at.
+    /// Reads the header at `pos` without checking the payload.
     pub(crate) fn header(&mut self, pos: u64) -> Result<Result<FrameHeader, FrameFault>> {
         if pos + FRAME_HEADER_LEN as u64 > self.end {
             return Ok(Err(FrameFault::Short));
@@ -93,15 +95,16 @@ impl<'a> FrameScan<'a> {
         })
     }
 
-    /// The first whole frame behind `pos` whose index is above `index` and plausible: what follows it must continue
-    /// it, or it must end the file. Bytes of a payload that look like a frame are not enough.
+    /// Finds the first intact frame after `pos` with a plausible index above `index`. The frame
+    /// must end the file or be continued by the next one, so that payload bytes are not mistaken
+    /// for a frame.
     pub(crate) fn next_whole(
         &mut self,
         pos: u64,
         index: u64,
     ) -> Result<Option<(u64, FrameHeader)>> {
         let mut at = pos + 8;
-        // A file that was cut short has nothing behind its end.
+        // The file may be shorter than expected.
         let len = self.file.len();
         let len = len.map_err(Error::io(format!("reading {}", self.name)))?;
         while at + FRAME_HEADER_LEN as u64 <= self.end.min(len) {
@@ -128,7 +131,7 @@ impl<'a> FrameScan<'a> {
         }))
     }
 
-    /// `len` bytes at `pos`; `None` where the device can't read them.
+    /// Returns `len` bytes at `pos`, or `None` if the device cannot read them.
     fn load(&mut self, pos: u64, len: usize) -> Result<Option<&[u8]>> {
         let have = self.buf_at..self.buf_at + self.buf.len() as u64;
         if !(have.contains(&pos) && pos + len as u64 <= have.end) {

@@ -1,8 +1,11 @@
-//! One segment file: where it lies, how far it is written, synced and verified, and its index.
+//! A segment file, its index, and its written, synced and verified positions.
 //!
-//! Invariants: bytes below `end` are never written again; a slice is handed out only of a range that this process
-//! wrote or verified; what is cut off is not overwritten (by a footer) while slices of it may live; the file's handle and map are opened when needed and given up under pressure, but never while
-//! bytes of it are unsynced (an error of the write-back would be lost with the handle).
+//! Invariants:
+//! - Bytes below `end` are never overwritten.
+//! - Slices cover only ranges that this process wrote or verified.
+//! - A footer does not overwrite truncated bytes while slices of them may exist.
+//! - The handle and map are opened on demand and may be evicted, but never with unsynced bytes,
+//!   because a write-back error would be lost.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -24,18 +27,18 @@ use crate::scan::FrameScan;
 use crate::shared::Shared;
 use crate::trusted::TrustedFrom;
 
-/// What is written back ahead of a sync are multiples of this, bytes: a page that still fills would go twice.
+/// The unit of early write-back in bytes. A partial page would be written twice.
 pub(crate) const PAGE: u64 = 4096;
-/// Fills a page behind a frame.
+/// Padding for the rest of a page after a frame.
 static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// First extent reserved for a new segment, in bytes.
 const EXTENT_MIN: u64 = 16 << 10;
-/// A map that became too short grows by this, bytes: each new map stays as long as slices of it live.
+/// The growth step of a map in bytes. Each map stays alive as long as its slices do.
 const MAP_STEP: u32 = 64 << 20;
 /// Largest extent reserved at a time, in bytes.
 const EXTENT_MAX: u64 = 32 << 20;
 
-/// Offsets that can't be served, and where in the file they would be.
+/// A range of unreadable offsets and its byte positions in the segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DamagedRange {
     pub(crate) pos: (u64, u64),
@@ -50,12 +53,12 @@ pub(crate) struct Handle {
     map: OnceLock<Arc<dyn MappedFile>>,
 }
 
-/// The maps there are: see [`Segment::is_cut_part_held`] and [`Segment::end_unless_held`].
+/// Tracks live maps for [`Segment::is_cut_part_held`] and [`Segment::end_unless_held`].
 #[derive(Debug, Default)]
 struct Maps {
-    /// Made since the last cut.
+    /// Maps created since the last truncation.
     made: Vec<Weak<dyn MappedFile>>,
-    /// Their slices may reach behind a cut.
+    /// Maps whose slices may include truncated bytes.
     cut: Vec<Weak<dyn MappedFile>>,
 }
 
@@ -63,33 +66,34 @@ struct Maps {
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) id: FileId,
-    /// The place that its first entry continues.
+    /// The position that the first entry continues.
     pub(crate) first: LogPosition,
     pub(crate) path: PathBuf,
-    /// Of a file that compaction made: the chain of its own last frame.
+    /// The chain hash of the last frame, if the segment is compacted.
     pub(crate) kept: Option<u64>,
-    /// Other files have taken its place: readers look their offsets up again.
+    /// Whether the segment was replaced. Readers must then look up their offsets again.
     replaced: AtomicBool,
     /// Length of the map, bytes; no frame lies beyond.
     map_len: AtomicU64,
-    /// Behind the last frame.
+    /// The position after the last frame.
     end: AtomicU64,
-    /// Space is reserved up to here. Only the writer changes it.
+    /// The end of the reserved space. Only the writer changes it.
     reserved: AtomicU64,
-    /// A finished sync covers the bytes below.
+    /// The position up to which the segment is synced.
     synced: AtomicU64,
-    /// Write-back of the bytes below was asked for.
+    /// Write-back has been requested up to this position.
     written_back: AtomicU64,
     sealed: AtomicBool,
-    /// A synced cycle or a table tells of the file: nothing is lost when the one before it is closed for good.
+    /// Whether the segment is recorded durably in the journal or a checkpoint table, so that its
+    /// predecessor can be sealed.
     announced: AtomicBool,
-    /// The file is being deleted: work on it that is still under way has become pointless.
+    /// Set when the file is being deleted, so that work in progress on it can be abandoned.
     deleted: AtomicBool,
-    /// Once it is deleted, it may become another file of its topic.
+    /// Whether the file may be reused within its topic after deletion.
     reusable: AtomicBool,
-    /// Its last batch came from a leader elsewhere.
+    /// Whether the last batch was replicated from a leader.
     follows: AtomicBool,
-    /// This process wrote everything from here to `end`, and has not let its pages go.
+    /// This process wrote everything from here to `end`, and has not evicted those pages.
     own_from: TrustedFrom,
     verified: Mutex<Ranges>,
     damaged: Mutex<Vec<DamagedRange>>,
@@ -98,7 +102,7 @@ pub(crate) struct Segment {
     maps: Mutex<Maps>,
     /// Held while the file is synced.
     syncing: Mutex<()>,
-    /// How old its records are.
+    /// The age of the segment's records.
     pub(crate) age: FileAge,
     used: AtomicBool,
     /// Counted in the registry of open handles.
@@ -106,7 +110,7 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// A segment that recovery found; nothing of it is trusted yet.
+    /// Creates a segment for an existing file, with no verified ranges.
     pub(crate) fn found(
         id: FileId,
         first: LogPosition,
@@ -144,13 +148,13 @@ impl Segment {
         }
     }
 
-    /// The same, as a kept file if it has such a chain.
+    /// Marks the segment as compacted if a chain hash is given.
     pub(crate) fn with_kept(self, kept: Option<u64>) -> Segment {
         Segment { kept, ..self }
     }
 
-    /// Creates the file, reserves its first extent and writes its header. Neither is durable yet. `may_reuse`: it is likely to be filled,
-    /// and may be one of the pool.
+    /// Creates the file, reserves its first extent and writes its header, without syncing. Set
+    /// `may_reuse` to allow a pooled file when the segment is likely to fill.
     pub(crate) fn create(
         shared: &Shared,
         header: &FileHeader,
@@ -207,10 +211,10 @@ impl Segment {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Cuts the segment: what lies behind `end` is not part of the log.
+    /// Logically truncates the segment at `end`.
     pub(crate) fn cut_at(&self, end: u64) {
         self.end.store(end, Ordering::Release);
-        // New slices come of a new map, and end before the cut.
+        // New slices use a new map and end before the truncation point.
         let mut handle = self.handle.lock();
         if let Some(open) = handle.as_ref() {
             *handle = Some(Arc::new(Handle {
@@ -229,7 +233,7 @@ impl Segment {
         }
     }
 
-    /// Whether anybody may hold bytes that were cut off.
+    /// Whether a reader may still hold truncated bytes.
     pub(crate) fn is_cut_part_held(&self) -> bool {
         let mut maps = self.maps.lock();
         maps.cut.retain(|map| map.strong_count() > 0);
@@ -269,7 +273,8 @@ impl Segment {
         self.synced_to(u64::MAX);
     }
 
-    /// Whether it may become another file: only a sealed one tells the highest index in it.
+    /// Whether the file can be reused. It must be sealed, because the footer records its highest
+    /// index.
     pub(crate) fn is_reusable(&self) -> bool {
         self.reusable.load(Ordering::Acquire) && self.is_sealed() && self.damaged.lock().is_empty()
     }
@@ -278,7 +283,7 @@ impl Segment {
         self.reusable.store(true, Ordering::Release);
     }
 
-    /// Drops it. True: that was the last reference to the file, and no slice of it lives.
+    /// Drops the segment. Returns true if no other reference or slice remains.
     pub(crate) fn end_unless_held(self: Arc<Self>) -> bool {
         let Some(Segment { handle, maps, .. }) = Arc::into_inner(self) else {
             return false;
@@ -288,7 +293,7 @@ impl Segment {
         made.iter().chain(&cut).all(|map| map.strong_count() == 0)
     }
 
-    /// A scan of its file up to `end`. Frames of the file's earlier use are none of its own.
+    /// Scans the file up to `end`, rejecting frames from its previous use.
     pub(crate) fn scan<'a>(
         &self,
         file: &'a dyn DiskFile,
@@ -302,8 +307,8 @@ impl Segment {
         self.synced.load(Ordering::Acquire) < self.end() && !self.is_missing()
     }
 
-    /// Whole pages that wait for a checkpoint, once there are `after` bytes of them: in one burst they would hold up
-    /// the journal's own syncs. Each is given once.
+    /// Takes the full dirty pages for write-back once they total `after` bytes. Leaving them to the
+    /// checkpoint would delay journal syncs. Each range is returned once.
     pub(crate) fn take_write_back(&self, after: u64) -> Option<(u64, u64)> {
         let to = self.end() / PAGE * PAGE;
         let asked = self.written_back.load(Ordering::Relaxed);
@@ -319,7 +324,7 @@ impl Segment {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Nothing of it is known to be synced: recovery wrote to it, or counted what it read.
+    /// Marks the whole segment as unsynced, because recovery wrote to it or relies on its content.
     pub(crate) fn mark_unsynced(&self) {
         self.synced.store(0, Ordering::Release);
     }
@@ -332,8 +337,9 @@ impl Segment {
         self.follows.store(follows, Ordering::Relaxed);
     }
 
-    /// Lets synced pages of a follower's file go, unless somebody reads it. The next write gets these pages instead of fresh ones, which
-    /// cost more than the copy into them; and the page cache is left to logs that are read.
+    /// Evicts the synced pages of a follower's segment unless it is being read. Later writes then
+    /// reuse those pages, which is cheaper than using fresh ones, and the cache stays available for
+    /// logs with readers.
     pub(crate) fn drop_synced_pages(&self, shared: &Shared) {
         let kept = shared.options.follower_cache_bytes;
         let Some(kept) = kept.filter(|_| self.follows.load(Ordering::Relaxed)) else {
@@ -347,14 +353,14 @@ impl Segment {
         }
     }
 
-    /// The open file; opens it when it is not.
+    /// Returns the file handle, opening the file if necessary.
     pub(crate) fn handle(self: &Arc<Self>, shared: &Shared) -> Result<Arc<Handle>> {
         self.used.store(true, Ordering::Relaxed);
         let open = self.handle.lock().clone();
         let handle = match open {
             Some(handle) => handle,
             None => {
-                // Not under the lock: others may have to be closed for it.
+                // Open outside the lock, because other segments may need to be closed first.
                 let file = shared
                     .open(&self.path, OpenMode::Existing)
                     .inspect_err(|error| {
@@ -381,8 +387,8 @@ impl Segment {
         }
     }
 
-    /// Syncs the file; a failure poisons the directory before another sync of it can begin. That one would find
-    /// clean pages and succeed, although the bytes are lost.
+    /// Syncs the file. A failure poisons the directory before another sync can start, because a
+    /// retry would succeed although the bytes are lost.
     pub(crate) fn sync(self: &Arc<Self>, shared: &Shared) -> Result<()> {
         let handle = self.handle(shared)?;
         let _one_at_a_time = self.syncing.lock();
@@ -396,10 +402,10 @@ impl Segment {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// Gives up handle and map unless bytes are unsynced.
+    /// Closes the handle and map. Returns false if there are unsynced bytes.
     pub(crate) fn close(&self) -> bool {
         let mut handle = self.handle.lock();
-        // Under the lock: a writer looks there when its bytes count.
+        // Check under the lock, which a writer takes after advancing the end.
         if self.is_dirty() {
             return false;
         }
@@ -428,7 +434,7 @@ impl Segment {
         let handle = self.handle(shared)?;
         let map = match handle.map.get() {
             Some(map) => map.clone(),
-            // What was trusted is not there while the file is made again.
+            // Previously verified bytes are unavailable while the file is being recreated.
             None if self.is_missing() => {
                 return Err(Error::Damaged {
                     from: self.first.next_offset,
@@ -458,7 +464,8 @@ impl Segment {
         Ok(map.bytes(from, len))
     }
 
-    /// [`Segment::slice`] where no map can be made. Short if a cut comes in between.
+    /// The fallback for [`Segment::slice`] without a map. A concurrent truncation may shorten the
+    /// result.
     fn copy(&self, file: &dyn DiskFile, from: u64, len: usize) -> Result<Bytes> {
         let mut bytes = vec![0; len];
         let read = file.read_at(from, &mut bytes);
@@ -466,8 +473,8 @@ impl Segment {
         Ok(bytes.into())
     }
 
-    /// At most `want` bytes from a position on, as far as they are trusted; none where they are not. The part behind
-    /// a cut that comes in between is left out.
+    /// Returns up to `want` trusted bytes at `from`, possibly none. Excludes concurrently truncated
+    /// bytes.
     pub(crate) fn window(self: &Arc<Self>, shared: &Shared, from: u64, want: u64) -> Result<Bytes> {
         loop {
             let until = self.trusted_until(from).min(from.saturating_add(want));
@@ -476,14 +483,14 @@ impl Segment {
                 return Ok(Bytes::new());
             }
             let window = self.slice(shared, from, len)?;
-            // Either the cut shows here, or the slice is of a map that the cut knows of.
+            // Either this check sees a truncation, or the truncation tracks the slice's map.
             if self.end() >= until {
                 return Ok(window);
             }
         }
     }
 
-    /// Reserves space up to `to` for frames and `spare` bytes behind them. Extents grow with use.
+    /// Reserves space up to `to`, plus `spare` bytes. Extents grow with use.
     pub(crate) fn reserve(
         self: &Arc<Self>,
         shared: &Shared,
@@ -540,7 +547,8 @@ impl Segment {
             .write_at(pos, &bufs)
             .map_err(|error| Error::io(format!("writing {}", self.name()))(error))?;
         if pos + len > self.map_len.load(Ordering::Acquire) {
-            // A frame larger than a segment: the next map is long enough. Slices of the old one stay valid.
+            // A frame larger than a segment: the next map is long enough. Slices of the old one
+            // stay valid.
             self.map_len.store(
                 (pos + len).next_multiple_of(u64::from(MAP_STEP)),
                 Ordering::Release,
@@ -551,7 +559,8 @@ impl Segment {
             }));
         }
         self.end.store(pos + len, Ordering::Release);
-        // Closed meanwhile, while nothing was unsynced: these bytes need the descriptor that wrote them.
+        // Restore the handle if it was closed concurrently. Unsynced bytes need the descriptor that
+        // wrote them.
         self.handle.lock().get_or_insert(handle);
         self.count_open(shared);
         Ok(())
@@ -568,8 +577,8 @@ impl Segment {
         self.index.lock().clone()
     }
 
-    /// Takes an index that was built up to `built_to`. False when the writer went on meanwhile: index the rest first.
-    /// An index that the writer keeps is never replaced.
+    /// Installs an index built up to `built_to`. Returns false if newer frames must be indexed
+    /// first. An index maintained by the writer is never replaced.
     pub(crate) fn install_index(&self, index: &SparseIndex, built_to: u64) -> bool {
         let mut slot = self.index.lock();
         if slot.is_some() && !self.is_sealed() {
@@ -582,7 +591,7 @@ impl Segment {
         true
     }
 
-    /// How far from `pos` on the bytes may be served from the map.
+    /// Returns the end of the range from `pos` that may be served from the map.
     pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
         let end = self.end();
         let own_from = self.own_from.get();
@@ -614,7 +623,7 @@ impl Segment {
         self.damage_at(0).is_some_and(|d| d.pos.1 == u64::MAX)
     }
 
-    /// The file is gone, and with it the records below this offset.
+    /// Marks the file as missing and its records up to `end_offset` as damaged.
     pub(crate) fn set_missing(&self, end_offset: i64) {
         self.add_damage(DamagedRange {
             pos: (0, u64::MAX),
@@ -640,14 +649,14 @@ impl Segment {
         }
     }
 
-    /// All of it was read and is whole.
+    /// Clears the recorded damage after the whole segment has been verified.
     pub(crate) fn forget_damage(&self) {
         if std::mem::take(&mut *self.damaged.lock()).is_empty() {
             return;
         }
         tracing::info!(file = %self.path.display(), "damaged records have been repaired");
         if self.own_from.get() > FIRST_FRAME {
-            // It may have been made around the damage.
+            // The index may skip the formerly damaged ranges.
             self.index.lock().take();
         }
     }
@@ -669,15 +678,15 @@ fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile
     }
     .map_err(|e| full_or(e, EXTENT_MIN, what()))?;
     if let Err(e) = file.reserve(0, EXTENT_MIN) {
-        // Leave no empty file behind for every refused append.
+        // Do not leave an empty file for each rejected append.
         let _ = shared.disk.remove_file(path);
         return Err(full_or(e, EXTENT_MIN, what()));
     }
     Ok(file)
 }
 
-/// Zeros up to the end of a page that a write at the file's end begins. A file of the pool has old bytes there, and for a part of a page the
-/// writer would wait until they are read from the disk.
+/// Returns zero padding for a page that an append starts. In a reused file, a partial page write
+/// would first have to read the old page from disk.
 fn rest_of_page(shared: &Shared, pos: u64, len: u64) -> &'static [u8] {
     let end = pos + len;
     match shared.options.pool_bytes > 0 && pos.next_multiple_of(PAGE) < end {

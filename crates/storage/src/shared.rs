@@ -1,4 +1,5 @@
-//! What the store, its logs and its threads share: the disk, the queue of work, the poison.
+//! State shared by the store, its logs and its threads: the disk, the work queue and the failure
+//! status.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -24,25 +25,26 @@ use crate::pool::Pool;
 use crate::segment::Segment;
 use crate::spare::{Need, Spare};
 
-/// Told of what becomes durable. Called on storage threads: it must not block and must not call back into the log.
+/// Receives durability notifications on storage threads. Implementations must not block or call
+/// back into the log.
 pub trait Listener: Send + Sync {
-    /// Every entry of the replica up to the index is on stable storage. Also called, with the same index again, when
-    /// a hard state became durable: see [`Log::durability`].
+    /// Every entry of the replica up to the index is on stable storage. Also called, with the same
+    /// index again, when a hard state became durable: see [`Log::durability`].
     fn durable(&self, updates: &[(ReplicaId, u64)]);
-    /// Nothing will become durable any more until a restart.
+    /// Reports a fatal error. Nothing becomes durable until a restart.
     fn poisoned(&self, why: &str);
-    /// A sync took this long.
+    /// Reports the duration of a sync.
     fn synced(&self, kind: SyncKind, took: Duration) {
         let _ = (kind, took);
     }
 }
 
-/// What was synced.
+/// The kind of a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SyncKind {
-    /// A cycle of the journal.
+    /// A group commit in the journal.
     Journal,
-    /// One segment, beside the journal.
+    /// A direct sync of one segment, bypassing the journal.
     Direct,
     /// One segment, for a checkpoint.
     Checkpoint,
@@ -50,7 +52,7 @@ pub enum SyncKind {
     Table,
 }
 
-/// Called by the flusher when it comes around.
+/// A liveness callback that the flusher runs on its next iteration.
 pub(crate) struct Asked(Box<dyn FnOnce() + Send>);
 
 impl Asked {
@@ -65,33 +67,33 @@ impl std::fmt::Debug for Asked {
     }
 }
 
-/// Work that waits for the flusher. Its size is bounded by what callers may have unacknowledged.
+/// Pending background work. Its size is bounded by the callers' limits on unacknowledged writes.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// Logs with something for the next cycle, in the order in which they got it.
+    /// Logs with work for the next group commit, in arrival order.
     pub(crate) dirty: VecDeque<Arc<Log>>,
-    /// Finished direct syncs that no cycle names yet.
+    /// Completed direct syncs that are not yet recorded in the journal.
     pub(crate) named: Vec<(Arc<Log>, FileId, u64)>,
     /// Replicas whose removal is not in the journal yet.
     pub(crate) removed: Vec<ReplicaId>,
     /// Segments whose last entry is committed.
     pub(crate) seals: VecDeque<SealDue>,
-    /// Those that could not be sealed when they were tried.
+    /// Seals that failed temporarily and will be retried.
     pub(crate) refused_seals: Vec<SealDue>,
-    /// Sealed segments whose footer should tell how old their records are.
+    /// Sealed segments whose newest timestamp must be loaded from the footer.
     pub(crate) ages: VecDeque<Arc<Segment>>,
-    /// The time by which ages are told, to be saved.
+    /// The reference time waiting to be saved.
     pub(crate) save: Option<Ages>,
-    /// Somebody asked for a checkpoint.
+    /// Whether a checkpoint has been requested.
     pub(crate) checkpoint_wanted: bool,
-    /// Who asks whether the flusher's loop turns.
+    /// Pending liveness probes for the flusher.
     pub(crate) asked: Vec<Asked>,
     /// The threads must end.
     pub(crate) stop: bool,
 }
 
 impl Queue {
-    /// Whether the next cycle has something to write.
+    /// Whether the next group commit has anything to write.
     pub(crate) fn has_work(&self) -> bool {
         !self.dirty.is_empty() || !self.named.is_empty() || !self.removed.is_empty()
     }
@@ -111,27 +113,28 @@ pub(crate) struct Shared {
     pub(crate) compactors: Compactors,
     /// Held while a checkpoint captures the logs.
     pub(crate) capturing: Mutex<()>,
-    /// Counts captures as they begin, and names the last one whose table is durable.
+    /// The number of captures started. `captured_durably` is the last one whose table is durable.
     pub(crate) captures: AtomicU64,
     pub(crate) captured_durably: AtomicU64,
-    /// Producers that were forgotten before their time, because others came, and when the last one was, ms.
+    /// The number of producers evicted before their expiry. `producer_dropped_ms` is the time of
+    /// the last eviction.
     pub(crate) producers_dropped: AtomicU64,
-    /// Of frames that are not durable yet, of all logs.
+    /// Memory held by non-durable frames across all logs, in bytes.
     pub(crate) held_bytes: Arc<AtomicU64>,
     pub(crate) producer_dropped_ms: AtomicI64,
-    /// A segment's file was not there to be opened, and nobody has looked for the others since.
+    /// Set when a segment file was not found, until all segments have been checked.
     pub(crate) missed_a_file: AtomicBool,
     next_file: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     /// Wakes the flusher.
     pub(crate) wake: Condvar,
-    /// Wakes whoever seals and checkpoints.
+    /// Wakes the maintenance thread.
     pub(crate) wake_upkeep: Condvar,
     poison: OnceLock<String>,
     listener: OnceLock<Told>,
 }
 
-/// A listener inside a `Debug` structure.
+/// Wraps a listener to implement `Debug`.
 struct Told(Arc<dyn Listener>);
 
 impl std::fmt::Debug for Told {
@@ -168,15 +171,15 @@ impl Shared {
         }
     }
 
-    /// Free bytes of the data directory's file system, or of that of the segments if they are mounted from a fuller one; and which
-    /// directory that is.
+    /// Returns the free bytes and path of the data directory or the logs directory, whichever has
+    /// less space.
     pub(crate) fn least_free(&self) -> Option<(u64, PathBuf)> {
         let free = |dir: PathBuf| Some((self.disk.free_bytes(&dir).ok()?, dir));
         let dirs = [self.dir.clone(), self.logs_dir()];
         dirs.into_iter().filter_map(free).min()
     }
 
-    /// Where segments lie: a directory for each topic.
+    /// The directory that contains one segment directory per topic.
     pub(crate) fn logs_dir(&self) -> PathBuf {
         self.dir.join("logs")
     }
@@ -188,7 +191,7 @@ impl Shared {
             .join(format!("{:05}-{:016x}.seg", spec.partition, file.0))
     }
 
-    /// The path of the row that an install makes live, beside the segments.
+    /// The path of the file with a snapshot installation's checkpoint row.
     pub(crate) fn install_path(&self, spec: &ReplicaSpec, file: FileId) -> PathBuf {
         self.segment_path(spec, file).with_extension("ins")
     }
@@ -201,14 +204,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Fills what is kept back, as far as there is space.
+    /// Refills the reserved space if the disk has room.
     pub(crate) fn keep_spare(&self) {
         if let Err(error) = self.spare.fill(&*self.disk, &self.dir) {
             tracing::debug!(%error, "could not reserve spare disk space");
         }
     }
 
-    /// Tries again what found no space, for as long as the pool gives some, and then what was kept back.
+    /// Runs `work`, and retries on a full disk after freeing pooled files and then reserved space.
     pub(crate) fn with_spare<T>(
         &self,
         need: Need,
@@ -224,8 +227,8 @@ impl Shared {
         }
     }
 
-    /// The next file's id. The caller holds its log's state until the file is part of it: a checkpoint that reads
-    /// the counter and then the logs misses no file.
+    /// Allocates a file ID. The caller holds the log state lock until the segment is added, so a
+    /// checkpoint that reads the counter before the logs misses no segment.
     pub(crate) fn allocate_file(&self) -> FileId {
         FileId(self.next_file.fetch_add(1, Ordering::AcqRel))
     }
@@ -242,7 +245,7 @@ impl Shared {
         self.poison.get().map(String::as_str)
     }
 
-    /// Refuses once something failed for good.
+    /// Returns an error if the store is poisoned.
     pub(crate) fn check_poison(&self) -> Result<()> {
         match self.poisoned() {
             None => Ok(()),
@@ -252,8 +255,8 @@ impl Shared {
         }
     }
 
-    /// The directory is read-only from here on: a failed sync can't be repeated, the page cache may show bytes that
-    /// the disk does not have.
+    /// Makes the directory read-only. A failed sync cannot be retried, because the page cache may
+    /// show bytes that the disk lacks.
     pub(crate) fn poison(&self, why: String) {
         if self.poison.set(why.clone()).is_ok() {
             tracing::error!(dir = %self.dir.display(), %why, "writing stops until a restart");
@@ -265,13 +268,13 @@ impl Shared {
         self.wake_upkeep.notify_all();
     }
 
-    /// Somebody has deleted a file that is written to.
+    /// Poisons the store because a file in use for writing was deleted externally.
     pub(crate) fn poison_for_deletion(&self, path: &Path) {
         let path = path.display();
         self.poison(format!("{path} was deleted while the broker was running"));
     }
 
-    /// Poisons on an error and hands it on.
+    /// Poisons the store if `result` is an error, and returns it.
     pub(crate) fn fatal<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
             self.poison(error.to_string());
@@ -288,7 +291,7 @@ impl Shared {
         self.wake.notify_one();
     }
 
-    /// Has the flusher call this when it comes around next; let go when it is to end.
+    /// Queues a callback for the flusher's next iteration. The callback is dropped during shutdown.
     pub(crate) fn ask_flusher(&self, turned: Box<dyn FnOnce() + Send>) {
         {
             let mut queue = self.queue.lock();
@@ -300,7 +303,7 @@ impl Shared {
         self.wake.notify_one();
     }
 
-    /// Has the upkeep thread read how old a sealed file's records are.
+    /// Queues a sealed segment for the maintenance thread to load its newest timestamp.
     pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
         self.queue.lock().ages.push_back(Arc::clone(segment));
         self.wake_upkeep.notify_one();
@@ -311,7 +314,7 @@ impl Shared {
         self.wake_upkeep.notify_one();
     }
 
-    /// Sets who is told, once.
+    /// Sets the listener. Fails if one is already set.
     pub(crate) fn listen(&self, listener: Arc<dyn Listener>) -> Result<()> {
         self.listener
             .set(Told(listener))

@@ -1,11 +1,11 @@
-//! What a snapshot is: sealed segments, told of by a manifest. No data passes through here.
+//! The manifest that describes a snapshot's sealed segments.
 //!
-//! A replica is described by places that are free of file ids: the receiver has files of its own. The bytes of a
-//! segment are those of its file from [`crate::FIRST_FRAME`] on, frames and then the footer, at the same positions on
-//! both sides; frames are the same bytes on every replica (INV-4), footers are not and are made anew.
+//! Positions contain no file IDs, because the receiver allocates its own. A segment's frames and
+//! footer are transferred from [`crate::FIRST_FRAME`] on, at the same byte positions on both sides.
+//! Frames are identical on all replicas (INV-4); footers are not, and the receiver rewrites them.
 //!
-//! Invariants: segments follow each other without a gap; all entries are committed at the sender. What a manifest
-//! claims of entries is not believed: the receiver computes it from the frames.
+//! Invariants: the segments are contiguous, and all entries are committed on the sender. The
+//! receiver verifies the manifest against the frames.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -18,19 +18,19 @@ use crate::ids::FileId;
 use crate::membership::CONFIG_LEN_MAX;
 use crate::position::LogPosition;
 
-/// Segments of one snapshot, at most.
+/// Maximum number of segments in a snapshot.
 pub const SNAPSHOT_SEGMENTS_MAX: usize = 1 << 16;
-/// Longest segment that is taken, bytes.
+/// Maximum accepted segment size in bytes.
 const SEGMENT_LEN_MAX: u64 = 1 << 40;
 
-/// The state of a log right behind an entry, the same on every replica.
+/// The state of a log immediately after an entry, identical on all replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryPlace {
     /// The entry's index; 0 before the first.
     pub index: u64,
     /// Its term.
     pub term: u64,
-    /// The chain up to it.
+    /// The entry's chain hash.
     pub chain: u64,
     /// Offset of the next record.
     pub next_offset: i64,
@@ -41,22 +41,23 @@ pub struct EntryPlace {
 /// One segment of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentManifest {
-    /// What its first frame continues.
+    /// The position before the first frame.
     pub first: EntryPlace,
-    /// Behind its last frame.
+    /// The position after the last frame.
     pub last: EntryPlace,
-    /// Position behind its last frame, bytes; the first lies at [`crate::FIRST_FRAME`].
+    /// The byte position after the last frame. The first frame is at [`crate::FIRST_FRAME`].
     pub frames_end: u64,
-    /// Bytes of footer and trailer behind that; 0 when the sender has none. The last segment has one.
+    /// The size of the footer and trailer, or 0 if the sender has none. The last segment always has
+    /// them.
     pub footer_len: u64,
-    /// The footer's checksum, as its trailer has it.
+    /// The footer's checksum, as stored in the trailer.
     pub footer_crc: u32,
-    /// Of a file that compaction made: the chain of its own last frame.
+    /// The chain hash of the last frame, if the segment is compacted.
     pub kept: Option<u64>,
 }
 
 impl SegmentManifest {
-    /// Position behind the last byte that is shipped.
+    /// The position after the last byte to transfer.
     pub fn end(&self) -> u64 {
         self.frames_end + self.footer_len
     }
@@ -68,32 +69,32 @@ impl SegmentManifest {
     }
 }
 
-/// What a snapshot holds.
+/// The contents of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotManifest {
     /// The topic of the log.
     pub topic: Uuid,
     /// Its partition.
     pub partition: u32,
-    /// First offset that is kept, as of the last entry or later.
+    /// The log start offset, as of the last entry or later.
     pub log_start: i64,
     /// Index of the last config entry up to the snapshot's end.
     pub membership_index: u64,
     /// That entry's payload.
     pub membership: Bytes,
-    /// In order, at least one.
+    /// One or more segments, in order.
     pub segments: Vec<SegmentManifest>,
-    /// What was decided up to the last entry, and how far the segments are compacted at least.
+    /// The last compaction decision and a lower bound on the segments' progress.
     pub compaction: CompactionState,
 }
 
 impl SnapshotManifest {
-    /// What the first entry continues.
+    /// The position before the first entry.
     pub fn first(&self) -> EntryPlace {
         self.segments.first().map(|s| s.first).unwrap_or_default()
     }
 
-    /// Behind the last entry.
+    /// The position after the last entry.
     pub fn last(&self) -> EntryPlace {
         self.segments.last().map(|s| s.last).unwrap_or_default()
     }
@@ -104,7 +105,7 @@ impl SnapshotManifest {
         self.segments.iter().map(of).sum()
     }
 
-    /// Whether a replica could have written this: bounds, and segments that follow each other.
+    /// Validates the bounds and checks that the segments are contiguous.
     ///
     /// # Errors
     /// [`Error::Corrupt`].
@@ -174,7 +175,7 @@ impl EntryPlace {
         }
     }
 
-    /// The same place in a file.
+    /// Converts to a position in a local segment.
     pub(crate) fn within(&self, file: FileId, pos: u64) -> LogPosition {
         LogPosition {
             file,

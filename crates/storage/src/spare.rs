@@ -1,7 +1,8 @@
-//! Space that is kept back on a disk for what makes space: a file that shrinks when such an entry finds none.
+//! A reserve file that shrinks when an operation that frees space finds the disk full.
 //!
-//! A trim, a deletion, and the no-op behind which they stand are entries like any other, and after an unclean stop an entry needs
-//! a file. So does recovery. The last half is for the log that deletions go through.
+//! Trims, deletions and the no-op that precedes them are ordinary entries, and after an unclean
+//! shutdown an entry needs a new segment. Recovery also needs space. The last half is reserved for
+//! the log that records deletions.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -13,23 +14,23 @@ use crate::error::Error;
 
 /// Name of the file.
 const SPARE: &str = "spare";
-/// Given at a time, bytes, at least.
+/// Minimum bytes to release at a time.
 const PIECE: u64 = 64 << 10;
-/// It is filled again when so much more is free, bytes.
+/// The reserve is refilled only if this many bytes remain free afterwards.
 const AMPLE: u64 = 1 << 20;
 
-/// Who asks for it.
+/// How much of the reserve an operation may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// An entry that can wait.
+    /// None of the reserve.
     None,
-    /// Half of it may be used.
+    /// Half of the reserve.
     Some,
-    /// All of it.
+    /// The whole reserve.
     All,
 }
 
-/// What is kept back in one directory.
+/// The reserved space of one directory.
 #[derive(Debug, Default)]
 pub(crate) struct Spare {
     bytes: u64,
@@ -44,7 +45,7 @@ impl Spare {
         }
     }
 
-    /// Takes the space, if there is some to spare. What fails is tried again another time.
+    /// Refills the reserve if enough space is free. A later call retries after a failure.
     pub(crate) fn fill(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let _one = self.one_at_a_time.lock();
         if self.bytes == 0 {
@@ -57,12 +58,12 @@ impl Spare {
             return Ok(());
         }
         file.reserve(has, self.bytes)?;
-        // After a loss of power it is needed most.
+        // The reserve must survive a power loss, when it is needed most.
         file.sync()?;
         disk.sync_dir(dir)
     }
 
-    /// Gives some of it back to the disk. False when there is nothing left for this need.
+    /// Releases part of the reserve. Returns false if nothing is left for `need`.
     pub(crate) fn give(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Need) -> bool {
         let keep = match need {
             Need::None => return false,
@@ -83,7 +84,7 @@ impl Spare {
     }
 }
 
-/// Whether it is for want of space.
+/// Whether the error indicates a full disk.
 pub(crate) fn is_full(error: &Error) -> bool {
     match error {
         Error::StorageFull { .. } => true,

@@ -20,12 +20,12 @@ use crate::recovery::{self, RecoveryReport};
 use crate::shared::{Queue, Shared};
 use crate::spare::{Need, is_full};
 
-/// Of the space that is kept back, bytes at a time.
+/// Bytes of reserved space to release for each recovery attempt.
 const GIVEN_TO_RECOVERY: u64 = 1 << 20;
-/// A disk with less than this free is full, bytes.
+/// A disk with fewer free bytes than this is considered full.
 const FULL_BELOW: u64 = 1 << 20;
 
-/// A data directory, open. Clones are handles of the same one.
+/// An open data directory. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(crate) inner: Arc<Inner>,
@@ -41,29 +41,29 @@ pub(crate) struct Inner {
     pub(crate) boot: u64,
     pub(crate) recovered_cycle: u64,
     pub(crate) figures: JournalFigures,
-    /// Held as long as anything of the store lives.
+    /// Held until every part of the store is dropped.
     pub(crate) lock: DirLock,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // What waits holds logs, which hold the queue.
+        // Break the reference cycle between the queue and the logs in it.
         *self.shared.queue.lock() = Queue::default();
     }
 }
 
-/// What [`Store::open`] gives back.
+/// The result of [`Store::open`].
 #[derive(Debug)]
 pub struct Opened {
     /// The directory.
     pub store: Store,
-    /// The logs found, by replica id.
+    /// The logs found, by replica ID.
     pub logs: Vec<Arc<Log>>,
-    /// What recovery met.
+    /// The findings of recovery.
     pub report: RecoveryReport,
 }
 
-/// Figures of a store.
+/// Store statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Bytes in segments.
@@ -74,46 +74,47 @@ pub struct StoreStats {
     pub mapped_segments: usize,
     /// Bytes of deleted segments in the pool.
     pub pool_bytes: u64,
-    /// Segments that were made of deleted ones since the start.
+    /// Segments created from pooled files since startup.
     pub reused_segments: u64,
-    /// Bytes appended that no cycle took yet.
+    /// Appended bytes that are not yet in a group commit.
     pub pending_bytes: u64,
-    /// Cycles written since the start.
+    /// Group commits written since startup.
     pub journal_cycles: u64,
-    /// Bytes written to the journal since the directory was made; over the ring's length, its laps.
+    /// Total bytes ever written to the journal. Divide by the ring length for the number of laps.
     pub journal_position: u64,
-    /// Files synced beside the journal since the start.
+    /// Direct segment syncs since startup.
     pub direct_syncs: u64,
     /// Checkpoints since the start.
     pub checkpoints: u64,
     /// Bytes that compaction has read and written since the start.
     pub compaction_bytes: u64,
-    /// Passes that it has completed.
+    /// Completed compaction passes.
     pub compaction_passes: u64,
     /// Passes that failed.
     pub compaction_failures: u64,
-    /// Producers that leaders forgot before their time, because a partition had too many, since the start. Their repeated batches would
-    /// be written again.
+    /// Producers that leaders evicted since startup because a partition had too many. Their retried
+    /// batches could be duplicated.
     pub producers_dropped: u64,
-    /// When the last of them was, ms since the epoch; `None`: there is none.
+    /// The time of the last eviction in Unix milliseconds, if any.
     pub producer_dropped_ms: Option<i64>,
-    /// Bytes free on the file system, or on that of the segments if it has fewer; `None` when it can't be asked.
+    /// Free bytes in the data or logs directory, whichever is less, or `None` if the query fails.
     pub disk_free_bytes: Option<u64>,
     /// Size of the file system, bytes.
     pub disk_total_bytes: Option<u64>,
 }
 
 impl Store {
-    /// Bytes in memory that wait for the disk, of all logs.
+    /// Memory held by non-durable entries across all logs, in bytes.
     pub fn held_bytes(&self) -> u64 {
         self.shared().held_bytes.load(Ordering::Relaxed)
     }
 
-    /// Opens a data directory, makes one when it is empty or missing, and recovers what is in it. Blocking. Nothing
-    /// runs yet: see [`Store::start`].
+    /// Opens a data directory, makes one when it is empty or missing, and recovers what is in it.
+    /// Blocking. Nothing runs yet: see [`Store::start`].
     ///
     /// # Errors
-    /// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] (the directory is left as it was), I/O errors.
+    /// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] (the directory is left as it
+    /// was), I/O errors.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: StoreOptions) -> Result<Opened> {
         create_all(&*disk, dir)?;
         loop {
@@ -127,7 +128,7 @@ impl Store {
             let shared = Arc::new(shared);
             shared.list_pool();
             match recovery::open(shared.clone(), lock) {
-                // What it has done so far it finds again.
+                // Recovery can safely restart after space is freed.
                 Err(error) if is_full(&error) && shared.give_from_pool() => {}
                 Err(error)
                     if is_full(&error)
@@ -141,12 +142,12 @@ impl Store {
         }
     }
 
-    /// Takes back the space that is kept for what makes space, if there is enough again. Blocking.
+    /// Refills the reserved space if the disk has room. Blocking.
     pub fn keep_spare(&self) {
         self.shared().keep_spare();
     }
 
-    /// Whether new records find no space, or hardly any: asks the file system.
+    /// Queries the file system for whether the disk is full or nearly full.
     pub fn is_full(&self) -> bool {
         let free = self.shared().least_free();
         free.is_some_and(|(free, _)| free < FULL_BELOW)
@@ -156,35 +157,36 @@ impl Store {
         &self.inner.shared
     }
 
-    /// The directory's id, made with it; a copy of the directory has the same.
+    /// The ID assigned when the directory was created. A copy of the directory has the same ID.
     pub fn directory_id(&self) -> Uuid {
         self.inner.directory
     }
 
-    /// Counts the starts on this directory, from 1.
+    /// The number of startups on this directory, counting from 1.
     pub fn boot(&self) -> u64 {
         self.inner.boot
     }
 
-    /// Where it lies.
+    /// The directory's path.
     pub fn dir(&self) -> PathBuf {
         self.shared().dir.clone()
     }
 
-    /// All logs, by replica id.
+    /// All logs, by replica ID.
     pub fn logs(&self) -> Vec<Arc<Log>> {
         self.inner.logs.read().values().cloned().collect()
     }
 
-    /// One log.
+    /// The log of a replica, if it exists.
     pub fn log(&self, replica: ReplicaId) -> Option<Arc<Log>> {
         self.inner.logs.read().get(&replica).cloned()
     }
 
-    /// Makes a replica. It is durable with the next cycle, and costs no file until its first entry.
+    /// Creates a replica. It becomes durable with the next group commit and has no files until its
+    /// first entry.
     ///
     /// # Errors
-    /// [`Error::Refused`] for an id that exists, [`Error::Poisoned`].
+    /// [`Error::Refused`] if the ID exists, [`Error::Poisoned`].
     pub fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>> {
         self.shared().check_poison()?;
         let log = Arc::new(Log::new(
@@ -207,9 +209,10 @@ impl Store {
     /// Takes a replica out of service; its files are deleted after the next checkpoint.
     ///
     /// # Errors
-    /// [`Error::Refused`] for an unknown id.
+    /// [`Error::Refused`] for an unknown ID.
     pub fn remove_replica(&self, replica: ReplicaId) -> Result<()> {
-        // Held until it is in the queue: of one that is not here it is known whether that is durable.
+        // Hold the lock until the removal is queued, so that a missing replica's removal is always
+        // tracked for durability.
         let mut logs = self.inner.logs.write();
         let log = logs.remove(&replica);
         let log = log.ok_or_else(|| Error::Refused(format!("there is no replica {replica}")))?;
@@ -224,18 +227,19 @@ impl Store {
         Ok(())
     }
 
-    /// The number of the last cycle that this start found in the journal.
+    /// The sequence number of the last group commit found at startup.
     pub fn recovered_cycle(&self) -> u64 {
         self.inner.recovered_cycle
     }
 
-    /// The number of the last cycle that is synced: the next start finds it, or a later one. Never blocks.
+    /// The sequence number of the last synced group commit. Recovery will find at least this one.
+    /// Never blocks.
     pub fn synced_cycle(&self) -> u64 {
         self.inner.figures.synced_seq.load(Ordering::Relaxed)
     }
 
-    /// Whether all replicas that are removed by now stay so, whatever happens. Does not wait for the disk: false while the journal is
-    /// being written.
+    /// Whether all replica removals so far are durable. Returns false instead of waiting while the
+    /// journal is being written.
     pub fn are_removals_durable(&self) -> bool {
         self.inner.journal.try_lock().is_some_and(|journal| {
             journal.removal_seq <= journal.synced_seq
@@ -243,8 +247,9 @@ impl Store {
         })
     }
 
-    /// Looks whether somebody has deleted the directory or its journal. Then the store is read-only: what is written to deleted files is
-    /// gone with the process, and only a start finds out what is left. After a reader has missed a segment it looks for all of them.
+    /// Makes the store read-only if the directory or journal was deleted, because further writes
+    /// would be lost on exit and only recovery can determine what remains. Also checks all segments
+    /// if a reader found one missing.
     pub fn look_for_directory(&self) {
         let shared = self.shared();
         if !self.inner.lock.is_there() {
@@ -263,18 +268,19 @@ impl Store {
         }
     }
 
-    /// Why nothing is written any more, if so.
+    /// The reason that the store is read-only, if it is.
     pub fn poisoned(&self) -> Option<String> {
         self.shared().poisoned().map(str::to_owned)
     }
 
-    /// Has the flusher call `turned` when it comes around next: its loop turns then. It must not block. Dropped uncalled
-    /// when the threads are to end; a caller keeps no more than one under way.
+    /// Checks liveness by having the flusher run `callback` on its next iteration. The callback
+    /// must not block and is dropped during shutdown. A caller should have at most one pending.
     pub fn ask_flusher(&self, turned: impl FnOnce() + Send + 'static) {
         self.shared().ask_flusher(Box::new(turned));
     }
 
-    /// Figures of now. Walks all logs: for a scrape, not for a loop. Waits for nobody who writes.
+    /// Returns current statistics without waiting for writers. Visits all logs, so avoid calling it
+    /// in a hot loop.
     pub fn stats(&self) -> StoreStats {
         let shared = self.shared();
         let (mut log_bytes, mut segments, mut pending_bytes) = (0, 0, 0);

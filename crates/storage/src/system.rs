@@ -1,4 +1,5 @@
-//! What the system offers only through `unsafe`, behind safe types: the one module of the workspace that has it.
+//! Safe wrappers for system facilities. This is the only module in the workspace with `unsafe`
+//! code.
 #![allow(unsafe_code)]
 
 pub(crate) mod allocator;

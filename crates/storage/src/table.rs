@@ -1,7 +1,8 @@
-//! The checkpoint table: the state of every replica at one moment, so that the journal before it may be reused.
+//! The checkpoint table, which records the state of every replica so that earlier journal space can
+//! be reused.
 //!
-//! Two files, written in turn, each with a generation and a checksum over all of it; the whole one with the higher
-//! generation counts. `docs/storage-format.md` has the bytes.
+//! Two files are written alternately, each with a generation and a checksum. Recovery uses the
+//! intact one with the higher generation. See `docs/storage-format.md` for the layout.
 
 use std::sync::Arc;
 
@@ -20,35 +21,35 @@ use crate::segment::full_or;
 use crate::terms::TermRuns;
 
 const MAGIC: &[u8; 8] = b"TBLTABLE";
-/// Without transactions in any producer state.
+/// The table version without transactions or compaction.
 const PLAIN: u32 = 2;
-/// Without compaction in any log.
+/// The table version with transactions but without compaction.
 const WITH_TRANSACTIONS: u32 = 3;
 const VERSION: u32 = 4;
 /// Magic, version, checksum, length.
 const HEAD_LEN: usize = 24;
-/// Longest table, bytes: a million replicas fit.
+/// Maximum size of a checkpoint table in bytes, enough for a million replicas.
 const TABLE_BYTES_MAX: u64 = 1 << 30;
 
 /// Flags of a replica.
 const TAIL_CLOSED: u8 = 1;
 const BROKEN: u8 = 2;
 const UNPROVEN: u8 = 4;
-/// Says of a file that it is sealed, and kept.
+/// Marks a segment as sealed and compacted.
 const KEPT: u8 = 2;
-/// Space reserved for a table at least, bytes.
+/// Minimum space reserved for a table, in bytes.
 const SLOT_BYTES_MIN: u64 = 64 << 10;
 
 /// A segment as the table lists it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TableFile {
     pub(crate) id: FileId,
-    /// The place its first entry continues.
+    /// The position that the first entry continues.
     pub(crate) first: LogPosition,
-    /// Behind its last frame, bytes.
+    /// The byte position after the last frame.
     pub(crate) end: u64,
     pub(crate) sealed: bool,
-    /// Of a kept file: the chain of its own last frame.
+    /// The chain hash of the last frame, if the segment is compacted.
     pub(crate) kept: Option<u64>,
 }
 
@@ -58,17 +59,17 @@ pub(crate) struct TableReplica {
     pub(crate) spec: ReplicaSpec,
     pub(crate) hard: HardState,
     pub(crate) log_start: i64,
-    /// The next append starts a file, because bytes may lie behind the tail.
+    /// Whether the next append starts a new segment, because stray bytes may follow the tail.
     pub(crate) tail_closed: bool,
-    /// Damage hides what the last entry was: nothing may be appended, at any later start either.
+    /// Whether damage hides the last entry. Appends are then rejected, even after a restart.
     pub(crate) broken: bool,
-    /// Damage took terms or config entries.
+    /// Whether terms or config entries were lost to damage.
     pub(crate) unproven: bool,
-    /// Behind the last entry; everything up to here is durable once the table is.
+    /// The position after the last entry. All entries are durable once the table is.
     pub(crate) tail: LogPosition,
-    /// Behind the last committed entry.
+    /// The position after the last committed entry.
     pub(crate) committed: LogPosition,
-    /// Live files in order.
+    /// Live segments in order.
     pub(crate) files: Vec<TableFile>,
     /// Producer state as of `committed`, encoded.
     pub(crate) producers: Arc<Vec<u8>>,
@@ -76,7 +77,7 @@ pub(crate) struct TableReplica {
     pub(crate) membership: Membership,
     /// Terms of the entries up to `tail`.
     pub(crate) terms: TermRuns,
-    /// As of `committed`, and of `files`.
+    /// The compaction state that matches `committed` and `files`.
     pub(crate) compaction: CompactionState,
 }
 
@@ -86,15 +87,15 @@ pub(crate) struct Table {
     pub(crate) generation: u64,
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
-    /// Absolute journal position from which cycles are replayed.
+    /// The absolute journal position at which replay starts.
     pub(crate) journal_from: u64,
-    /// Sequence of the last cycle before it.
+    /// The sequence number of the last group commit before `journal_from`.
     pub(crate) journal_seq: u64,
     /// Length of the journal ring, bytes.
     pub(crate) journal_bytes: u64,
-    /// Files with an id below this that no replica lists are dead.
+    /// Files with a lower ID are obsolete unless a replica lists them.
     pub(crate) next_file: u64,
-    /// Written by a clean shutdown: nothing lies behind any tail.
+    /// Whether a clean shutdown wrote the table, so that no bytes follow any tail.
     pub(crate) clean: bool,
     pub(crate) replicas: Vec<TableReplica>,
 }
@@ -166,7 +167,8 @@ impl Table {
         slot.sync().map_err(what())
     }
 
-    /// Makes sure that a table of this length can be written, and some larger ones if there is space.
+    /// Makes sure that a table of this length can be written, and some larger ones if there is
+    /// space.
     ///
     /// # Errors
     /// [`Error::StorageFull`] changes nothing.
@@ -179,7 +181,7 @@ impl Table {
         grown.map_err(|e| full_or(e, len, Error::io("reserving a checkpoint table")))
     }
 
-    /// Reads a slot from the device: `None` when it holds no whole table.
+    /// Reads a slot from the device. Returns `None` if it holds no intact table.
     ///
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
@@ -194,7 +196,7 @@ impl Table {
     }
 }
 
-/// A row as an install makes it live.
+/// The checkpoint row of an installed snapshot.
 #[derive(Debug)]
 pub(crate) struct InstallRow {
     pub(crate) row: TableReplica,
@@ -205,7 +207,7 @@ pub(crate) struct InstallRow {
 const INSTALL_MAGIC: &[u8; 8] = b"TBLINSTL";
 
 impl TableReplica {
-    /// The file of an install: the same row as in a table, with the table's version, bound to the file's id.
+    /// Encodes an install file: the file's ID and this row, in the table's format and version.
     pub(crate) fn encode_install(&self, file: FileId) -> Vec<u8> {
         let mut body = Vec::with_capacity(1024);
         body.u64(file.0);
@@ -220,7 +222,7 @@ impl TableReplica {
         out
     }
 
-    /// Reads the file of an install from the device: `None` when it is not whole.
+    /// Reads an install file from the device. Returns `None` if it is damaged.
     ///
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
@@ -340,7 +342,7 @@ impl TableReplica {
     }
 }
 
-/// The oldest version that tells all of these rows.
+/// The oldest format version that can represent these rows.
 fn version_for(replicas: &[TableReplica]) -> u32 {
     let is_compacted = |row: &TableReplica| {
         row.compaction != CompactionState::default()
@@ -356,7 +358,7 @@ fn version_for(replicas: &[TableReplica]) -> u32 {
     }
 }
 
-/// The version and the body of a file with a head and a checksum; `None` when it is not whole.
+/// Returns the version and body of a checksummed file, or `None` if it is damaged.
 fn read_whole(
     file: &dyn DiskFile,
     wanted: &[u8; 8],
@@ -405,7 +407,8 @@ fn read_whole(
     Ok(Some((version, bytes)))
 }
 
-/// What the places of a row tell of its terms, up to the committed one; recovery walks what lies behind.
+/// Infers the terms up to the commit position from the segment positions. Recovery scans the later
+/// entries.
 fn terms_of_version_1(files: &[TableFile], committed: &LogPosition) -> TermRuns {
     let mut places: Vec<LogPosition> = files.iter().map(|f| f.first).collect();
     if places.is_empty() {

@@ -1,15 +1,15 @@
-//! Runs of terms: which term each entry has, kept in memory, since Raft asks several times for each entry.
+//! A run-length encoding of entry terms, held in memory because Raft queries each term several
+//! times.
 //!
-//! Terms never fall along a log, so a log is a few runs of entries of one term. The first run begins at the *base*,
-//! the lowest index whose term is known; below it nothing is said. The runs are written with each checkpoint and
-//! extended by recovery's walk.
+//! Terms never decrease, so a log has few runs. The first run starts at the *base*, the lowest
+//! index whose term is known. Checkpoints save the runs, and recovery extends them.
 
 use std::collections::VecDeque;
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::position::LogPosition;
 
-/// Runs kept for a log; more, and its base rises over the oldest.
+/// Maximum runs per log. Beyond this, the oldest run is dropped and the base rises.
 pub(crate) const TERM_RUNS_MAX: usize = 1024;
 
 /// Entries of one term.
@@ -20,22 +20,22 @@ struct Run {
     term: u64,
 }
 
-/// The terms of a log's entries. Never empty; the end is the log's own.
+/// The terms of a log's entries. Never empty; the last run extends to the end of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TermRuns {
     runs: VecDeque<Run>,
 }
 
 impl TermRuns {
-    /// Knows the term of one entry; of the origin it is 0.
+    /// Starts with the term of one entry. Index 0 has term 0.
     pub(crate) fn at(index: u64, term: u64) -> TermRuns {
         TermRuns {
             runs: VecDeque::from([Run { first: index, term }]),
         }
     }
 
-    /// What places of one log, in order, say for certain as of the last of them: terms do not fall, so between two
-    /// places of the same term there is no other.
+    /// Infers the last run from ordered positions. Terms never decrease, so all entries between two
+    /// positions of one term have that term.
     pub(crate) fn of_places<'a>(
         places: impl DoubleEndedIterator<Item = &'a LogPosition>,
         last: &LogPosition,
@@ -53,7 +53,7 @@ impl TermRuns {
         self.runs.front().map_or(0, |r| r.first)
     }
 
-    /// The term of an entry that is not behind the end; `None` below the base.
+    /// The term at `index`, or `None` below the base. `index` must not exceed the last entry.
     pub(crate) fn get(&self, index: u64) -> Option<u64> {
         let after = self.runs.partition_point(|r| r.first <= index);
         after.checked_sub(1).map(|at| self.runs[at].term)
@@ -67,7 +67,7 @@ impl TermRuns {
             || self.runs.get(1).is_none_or(|r| r.first <= committed)
     }
 
-    /// An entry is appended. `committed`: the base does not rise above it.
+    /// Records an appended entry. The base never rises above `committed`.
     pub(crate) fn push(&mut self, index: u64, term: u64, committed: u64) {
         if self.runs.back().is_none_or(|r| r.term != term) {
             self.runs.push_back(Run { first: index, term });
@@ -77,7 +77,7 @@ impl TermRuns {
         }
     }
 
-    /// Entries behind `index`, which has this term, are gone.
+    /// Removes the entries after `index`, whose term is `term`.
     pub(crate) fn cut(&mut self, index: u64, term: u64) {
         while self.runs.back().is_some_and(|r| r.first > index) {
             self.runs.pop_back();
@@ -87,7 +87,7 @@ impl TermRuns {
         }
     }
 
-    /// Entries before `index` are gone; its own term stays known.
+    /// Removes the entries before `index`.
     pub(crate) fn drop_below(&mut self, index: u64) {
         while self.runs.get(1).is_some_and(|r| r.first <= index) {
             self.runs.pop_front();
@@ -97,7 +97,7 @@ impl TermRuns {
         }
     }
 
-    /// Takes over what `other`, which agrees up to here, knows of the entries behind `from` up to `to`.
+    /// Copies the runs after `from` up to `to` from `other`, which must agree up to `from`.
     pub(crate) fn extend_from(&mut self, other: &TermRuns, from: u64, to: u64) {
         let known = other
             .runs

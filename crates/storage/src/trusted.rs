@@ -1,14 +1,14 @@
-//! From where on a file's bytes may be served from its map without a look at them.
+//! The position from which a segment can be served from its map without verification.
 //!
-//! These are the bytes that this process wrote, less those whose pages it has let go: a reader gets them by a cold read, on a thread that
-//! may wait for the disk. Once anybody has asked, the position stays, so what a reader was told holds while it reads.
+//! It covers the bytes that this process wrote, excluding evicted pages, which require a blocking
+//! cold read. The position is frozen when first read, so it stays valid for that reader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Marks a position that somebody has asked for.
+/// The bit that marks the position as read and frozen.
 const ASKED: u64 = 1 << 63;
 
-/// A position in a file that rises until it is first asked for.
+/// A file position that can advance until it is first read.
 #[derive(Debug)]
 pub(crate) struct TrustedFrom(AtomicU64);
 
@@ -17,7 +17,7 @@ impl TrustedFrom {
         TrustedFrom(AtomicU64::new(pos.min(!ASKED)))
     }
 
-    /// The position, which is final from here on.
+    /// Returns the position and freezes it.
     pub(crate) fn get(&self) -> u64 {
         match self.0.load(Ordering::Acquire) {
             pos if pos & ASKED != 0 => pos & !ASKED,
@@ -25,7 +25,7 @@ impl TrustedFrom {
         }
     }
 
-    /// Moves it up. False: it is there already, or final.
+    /// Advances the position. Returns false if it is frozen or already at least `to`.
     pub(crate) fn raise(&self, to: u64) -> bool {
         let raised = |pos| (pos & ASKED == 0 && pos < to).then_some(to);
         self.0

@@ -1,11 +1,11 @@
-//! Checking a directory at rest: every frame, checksum, chain and footer. Nothing is changed.
+//! Offline, read-only verification of a data directory's frames, checksums, hash chains and
+//! footers.
 //!
-//! It takes the directory's lock, so a broker can't run beside it. What the checkpoint table covers must be whole: a fault
-//! there is damage. What lies behind the table in a directory that was not closed cleanly is proven by the journal,
-//! which recovery reads at the next start; here those frames are checked as far as they chain, and the rest is counted, not
-//! judged.
+//! Verification takes the directory lock, so no broker can be running. Any fault in data that the
+//! checkpoint table covers is damage. After an unclean shutdown, later data depends on journal
+//! replay: it is checked as far as its hash chain continues, and the rest is only counted.
 //!
-//! Invariant: memory is bounded by one frame, one footer and the table, whatever the directory holds.
+//! Invariant: memory use is bounded by one frame, one footer and the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -28,7 +28,7 @@ use crate::recovery::lost;
 use crate::scan::FrameScan;
 use crate::table::{Table, TableFile, TableReplica};
 
-/// Damaged places listed at most; more are counted in a note.
+/// Maximum damaged ranges to list. The rest are counted in a note.
 const DAMAGE_LISTED_MAX: usize = 10_000;
 
 /// The directory's own files, see `docs/storage-format.md`.
@@ -36,69 +36,70 @@ const IDENTITY: &str = "identity";
 const TABLES: [&str; 2] = ["table.0", "table.1"];
 const JOURNAL: &str = "journal";
 const LOGS: &str = "logs";
-/// Where the directory's id begins in its identity, bytes.
+/// The byte offset of the directory ID in the identity file.
 const IDENTITY_ID: usize = 16;
 
-/// What a directory holds, and what is wrong with it.
+/// The contents of a data directory and the problems found in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// The directory's id.
+    /// The directory ID.
     pub directory: Uuid,
     /// The last stop was clean: everything is covered by the checkpoint table.
     pub clean: bool,
-    /// Cycles in the journal that the next start replays.
+    /// The number of group commits that the next startup will replay.
     pub journal_cycles: u64,
     /// Every log of the table.
     pub logs: Vec<VerifiedLog>,
-    /// Every damaged place.
+    /// The damaged ranges.
     pub damage: Vec<VerifiedDamage>,
-    /// What is worth knowing and is no damage.
+    /// Findings that are not damage.
     pub notes: Vec<String>,
 }
 
 /// One replica's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerifiedLog {
-    /// Whose it is.
+    /// The replica's identity.
     pub spec: ReplicaSpec,
     /// Segment files.
     pub files: u64,
-    /// Whole frames.
+    /// The number of intact frames.
     pub frames: u64,
-    /// Records in them.
+    /// The number of records in the intact frames.
     pub records: u64,
     /// Bytes of frames checked.
     pub bytes: u64,
-    /// First offset kept.
+    /// The log start offset.
     pub log_start: i64,
     /// Offset of the next record, as far as the checked frames go.
     pub next_offset: i64,
-    /// Bytes behind the checkpoint that do not continue the log as they lie there; the journal may.
+    /// Bytes after the checkpoint that do not continue the log. Journal replay may still recover
+    /// them.
     pub unproven_bytes: u64,
 }
 
-/// One damaged place.
+/// A damaged range of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedDamage {
     /// The file.
     pub file: String,
-    /// Where in it, bytes.
+    /// The byte position in the file.
     pub position: u64,
-    /// How many bytes can't be used.
+    /// The number of unusable bytes.
     pub bytes: u64,
     /// Offsets `[from, to)` that are lost with it, if that is known.
     pub offsets: Option<(i64, i64)>,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
 }
 
-/// Checks a data directory that no broker has open. Blocking; it reads everything once.
+/// Verifies a data directory that no broker has open, reading all data once. Blocking.
 ///
 /// # Errors
-/// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] when the directory's own files can't be read, I/O errors.
-/// Damage of logs is no error but in the report.
+/// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] if the directory's metadata files
+/// are unreadable, I/O errors. Damaged logs are listed in the report instead.
 pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
-    // Where there is no directory, the lock would make a file.
+    // Check first, because locking a missing directory would create a file.
     disk.list(dir).map_err(Error::io(format!(
         "reading the data directory {}",
         dir.display()
@@ -132,7 +133,7 @@ pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport>
     Ok(report)
 }
 
-/// One of the directory's own files is not what it should be.
+/// Describes damage to one of the directory's metadata files.
 fn own_file(path: PathBuf, what: &str) -> VerifiedDamage {
     VerifiedDamage {
         file: path.display().to_string(),
@@ -148,11 +149,11 @@ struct Verifier<'a> {
     dir: &'a Path,
     report: VerifyReport,
     unlisted: u64,
-    /// Of logs that were not closed: which one in the report, and how far its frames go.
+    /// The report index and tail position of each log that was not closed cleanly.
     tails: BTreeMap<ReplicaId, (usize, LogPosition)>,
 }
 
-/// How far a walk over frames came.
+/// The progress of a frame scan.
 struct Walk {
     place: LogPosition,
     pos: u64,
@@ -226,7 +227,7 @@ impl Verifier<'_> {
         Ok(table)
     }
 
-    /// The directory's id as its identity tells it.
+    /// Reads the directory ID from the identity file.
     fn identity(&self) -> Result<Option<Uuid>> {
         let path = self.dir.join(IDENTITY);
         let file = match self.open(&path) {
@@ -242,7 +243,7 @@ impl Verifier<'_> {
         Ok(id.filter(|_| read == bytes.len()))
     }
 
-    /// All segment files; others are noted.
+    /// Lists all segment files and reports any other files.
     fn list(&mut self) -> Result<Paths> {
         let mut present = Paths::new();
         let logs = self.dir.join(LOGS);
@@ -261,7 +262,7 @@ impl Verifier<'_> {
                     Some((id, true)) => {
                         present.insert(id, path);
                     }
-                    // The row of an install: the next start replays or deletes it.
+                    // The next startup replays or deletes a snapshot install file.
                     Some(_) => {}
                     None => self
                         .report
@@ -312,7 +313,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// One file: header, frames up to where the table says it ends, footer; of the last one also what follows.
+    /// Checks a segment's header, checkpointed frames and footer, and any later frames of the last
+    /// segment.
     fn segment(
         &mut self,
         replica: &TableReplica,
@@ -427,7 +429,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Files that no row of the table names: dead ones, and those made since the checkpoint.
+    /// Checks files that the table does not list: obsolete ones, and those created since the
+    /// checkpoint.
     fn rest(&mut self, table: &Table, present: &Paths, live: &BTreeSet<FileId>) -> Result<()> {
         let (mut dead, mut unknown) = (0, 0);
         for (id, path) in present.iter().filter(|(id, _)| !live.contains(id)) {
@@ -452,7 +455,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks a file that goes on where a log ends, or begins one.
+    /// Checks a segment that continues a log or starts a new one.
     fn continues(&mut self, id: FileId, path: &Path) -> Result<bool> {
         let name = path.display().to_string();
         let handle = self.open(path)?;
@@ -463,7 +466,7 @@ impl Verifier<'_> {
         let known = known.or_else(|| self.renamed(&header));
         let (at, tail) = match known {
             Some(known) => known,
-            // The first file of a log that the table does not know yet.
+            // The first segment of a log that is not yet in the checkpoint table.
             None if header.cut.file == FileId::NONE => {
                 self.report.logs.push(VerifiedLog {
                     spec: header.spec,
@@ -529,7 +532,8 @@ impl Walk {
     }
 }
 
-/// Frames behind the checkpoint, checked as far as they continue the log; returns the place behind them.
+/// Checks the frames after the checkpoint as far as they continue the log. Returns the position
+/// after them.
 fn behind_the_table(
     handle: &dyn DiskFile,
     name: &str,
@@ -566,7 +570,7 @@ fn follows(header: &FrameHeader, place: &LogPosition) -> bool {
         .is_ok()
 }
 
-/// What is wrong with a file's header.
+/// Returns the defect in a segment's header, if any.
 fn header_fault(
     handle: &dyn DiskFile,
     replica: &TableReplica,
@@ -599,7 +603,8 @@ fn read_header(handle: &dyn DiskFile, name: &str) -> Result<Result<FileHeader, H
     Ok(FileHeader::decode(&bytes[..read]))
 }
 
-/// Bytes from `from` to the last one that is not zero: space is reserved ahead.
+/// The number of bytes from `from` to the last non-zero byte. Trailing zeros are preallocated
+/// space.
 fn written_bytes(handle: &dyn DiskFile, name: &str, from: u64, to: u64) -> Result<u64> {
     const STEP: usize = 1 << 20;
     let mut written = 0;
@@ -716,7 +721,7 @@ mod tests {
         log.commit_to(log.last_index());
         drop(log);
         drop(store);
-        // Recovery ends in a checkpoint that covers all.
+        // Recovery ends with a checkpoint that covers all entries.
         let options = StoreOptions::default();
         let again = Arc::new(disk.clone()) as Arc<dyn Disk>;
         drop(Store::open(again, Path::new(DIR), options).unwrap());
@@ -725,7 +730,7 @@ mod tests {
         assert_eq!(report.logs[0].frames, 5);
         let path = segment(&disk);
         let end = FIRST_FRAME + report.logs[0].bytes;
-        // Frames are 64 + 100 bytes and padding: every place of headers and payloads that carries meaning.
+        // Frames have 64 + 100 bytes plus padding. Flip the significant header and payload bytes.
         let mut at = FIRST_FRAME;
         while at < end {
             let in_frame = (at - FIRST_FRAME) % 168;

@@ -1,6 +1,6 @@
-//! A process that may open far fewer files than there are logs, all of them written.
+//! Writes to far more logs than the process has file descriptors.
 //!
-//! A test program of its own: the limit is the process's.
+//! This is a separate test binary because the limit is per process.
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::sync::Arc;
@@ -59,7 +59,7 @@ fn logs_outnumber_the_files_that_may_be_open() {
     let current = Some(LIMIT);
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
     let bound = LIMIT as usize / 2;
-    // First the store knows its bound, then it meets the system's.
+    // Test with a configured limit first, then with only the system limit.
     for descriptors_max in [bound, usize::MAX] {
         let dir = tempfile::tempdir().unwrap();
         let open = |descriptors_max| {
@@ -85,7 +85,7 @@ fn logs_outnumber_the_files_that_may_be_open() {
         while logs.iter().any(|log| log.durable_index() < 2) {
             std::thread::yield_now();
         }
-        // Without the checkpoint of a clean stop: all of them are restored from the journal.
+        // Skip the shutdown checkpoint, so that all logs are restored from the journal.
         drop((logs, running, store));
         let opened = open(bound).unwrap();
         assert!(!opened.report.clean);

@@ -1,9 +1,10 @@
-//! The on-disk format, pinned: a small data directory is written the same way each time and compared with the
-//! committed one, byte for byte; the committed one is opened and must give back everything.
+//! Pins the on-disk format. A deterministic data directory must match the committed fixture byte
+//! for byte, and the fixture must be fully readable.
 //!
-//! Two moments are kept. `running`: after a kill, the journal holds what the table does not. `closed`: after a clean
-//! stop, with sealed segments. Those of older versions are read alike. `UPDATE_FIXTURES=1` rewrites them, which is right only together with
-//! `docs/storage-format.md` and a higher version of what changed.
+//! The `running` fixture is taken after a kill and needs journal replay. The `closed` fixture is
+//! taken after a clean shutdown and has sealed segments. Fixtures of older versions must stay
+//! readable. `UPDATE_FIXTURES=1` rewrites the fixtures; also raise the format version and update
+//! `docs/storage-format.md`.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 #[path = "format/dump.rs"]
@@ -74,7 +75,7 @@ fn log(opened: &Opened, replica: u64) -> Arc<Log> {
     opened.store.log(ReplicaId(replica)).unwrap()
 }
 
-/// What both moments hold, once everything is committed.
+/// Checks the contents common to both fixtures, once everything is committed.
 fn check_contents(opened: &Opened) {
     assert_eq!(opened.report.damage, Vec::<String>::new());
     assert_eq!(opened.report.foreign, Vec::<String>::new());
@@ -120,7 +121,7 @@ fn check_contents(opened: &Opened) {
             append_time_ms: 5_004
         }
     ));
-    // The truncated one is forgotten.
+    // The truncated batch is no longer tracked.
     assert_eq!(check(2), SequenceCheck::Accept);
 
     let state = log(opened, 2);
@@ -149,7 +150,7 @@ fn terms(log: &Arc<Log>) -> Vec<Option<u64>> {
     (0..=log.last_index() + 1).map(|i| log.term_at(i)).collect()
 }
 
-/// What version 1 did not have.
+/// Checks the membership and terms that version 1 did not store.
 fn check_members(opened: &Opened) {
     let known = |of: &[u64]| {
         of.iter()
@@ -224,7 +225,7 @@ fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
             (vec![2, 3], 5, 0)
         );
         assert_eq!(log.offset_for_time(0).unwrap(), Some((2, 1_002)));
-        // Kafka's clients take an earlier end for a truncation.
+        // Kafka clients interpret an earlier end offset as a truncation.
         assert_eq!(log.end_of_term(3).unwrap(), Some((3, 3)));
         let repeated = log.check_producer(history::produced("x", 0, 0).header());
         assert!(matches!(
@@ -248,7 +249,7 @@ fn transactions_are_as_they_were() {
         let log = log(&opened, 7);
         assert_eq!(log.last_index(), last);
         log.commit_to(last);
-        // One is open since offset 1.
+        // A transaction that began at offset 1 is still open.
         assert_eq!(
             (log.stable_offset(), log.high_watermark()),
             (1, last as i64)
@@ -265,7 +266,8 @@ fn transactions_are_as_they_were() {
 #[test]
 fn an_install_is_replayed_and_what_it_replaced_is_dead() {
     let disk = disk_with(&Tree::load(INSTALLED));
-    // Again when the table that recovery writes is lost: the row stays until both tables list its files.
+    // Repeat after losing the checkpoint table that recovery writes. The row remains until both
+    // tables list its segments.
     for _ in 0..2 {
         let opened = open(&disk).unwrap();
         assert_eq!(opened.report.damage, Vec::<String>::new());
@@ -298,7 +300,7 @@ fn an_install_is_replayed_and_what_it_replaced_is_dead() {
 #[test]
 fn a_rename_is_replayed_and_the_old_id_is_gone() {
     let disk = disk_with(&Tree::load(RENAMED));
-    // Again when the table that recovery writes is lost.
+    // Repeat after losing the checkpoint table that recovery writes.
     for _ in 0..2 {
         let opened = open(&disk).unwrap();
         assert_eq!(opened.report.damage, Vec::<String>::new());
@@ -379,12 +381,13 @@ fn the_older_table_and_the_journal_make_the_same() {
 fn a_version_1_row_tells_the_terms_that_its_places_prove() {
     let opened = open(&disk_with(&Tree::load(CLOSED_V1))).unwrap();
     let data = log(&opened, 1);
-    // The third file begins behind entry 4 of term 1, the last entry is 6 of term 2: where 2 began is not told.
+    // The third segment starts after entry 4 (term 1) and ends at entry 6 (term 2), so the start of
+    // term 2 is unknown.
     assert_eq!((data.first_index(), data.first_stored_index()), (7, 1));
     assert_eq!((data.term_at(5), data.term_at(6)), (None, Some(2)));
     let opened = open(&disk_with(&Tree::load(RUNNING_V1))).unwrap();
     let data = log(&opened, 1);
-    // The table's last entry is 3; the walk went on from there.
+    // The checkpoint table ends at entry 3, and recovery scanned the later entries.
     let known = [
         None,
         None,
@@ -434,7 +437,7 @@ fn newer_versions_are_refused_and_left_alone() {
             let mut bytes = vec![0; file.len().unwrap() as usize];
             file.read_at(0, &mut bytes).unwrap();
             bytes[8] = 99;
-            // The version is under the checksum: a newer program writes a matching one.
+            // The checksum covers the version, so update it as a newer binary would.
             let body = if *name == "identity" {
                 16..32
             } else {

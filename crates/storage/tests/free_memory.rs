@@ -1,4 +1,5 @@
-//! The threads of an idle store return free memory. A program of its own: the function that does it is named once in a process.
+//! The threads of an idle store release free memory. This is a separate test binary because the
+//! hook can be set only once per process.
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::sync::{Arc, Mutex};

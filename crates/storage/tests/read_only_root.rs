@@ -1,4 +1,4 @@
-//! A data directory below directories that can't be synced, as on the squashfs root of an appliance.
+//! Tests a data directory whose ancestors cannot be synced, as on an appliance's squashfs root.
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::path::Path;
@@ -10,7 +10,7 @@ use timberline_storage::{JOURNAL_BYTES_MIN, Store, StoreOptions};
 #[test]
 fn ancestors_that_have_no_sync_are_left_out() {
     let dir = tempfile::tempdir().unwrap();
-    // The same directory; the file system of processes has no syncs either, and says so in the same way.
+    // Reach the directory through procfs, which rejects syncs in the same way as squashfs.
     let below = Path::new("/proc/self/root").join(dir.path().strip_prefix("/").unwrap());
     let disk = Arc::new(RealDisk::new());
     let refused = disk.sync_dir(Path::new("/proc/self")).unwrap_err();

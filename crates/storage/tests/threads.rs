@@ -1,7 +1,8 @@
-//! The store with its real threads under appends from several others: nothing may stall, nothing may be lost.
+//! Stress test of the store's real threads under concurrent appends.
 //!
-//! A ring so small that cycles overflow and wait for checkpoints, segments so small that they roll and seal all the
-//! time, replicas that come and go, readers that begin cold. A watchdog turns a deadlock into a failure.
+//! A small journal makes group commits wait for checkpoints, and small segments roll and seal
+//! constantly. Replicas are created and removed, and reads start cold. A watchdog detects
+//! deadlocks.
 #![allow(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::path::Path;
@@ -101,7 +102,7 @@ fn write(store: &Store, writer: u64) {
                 .unwrap();
             log.commit_to(log.durable_index());
         }
-        // One comes and goes beside them.
+        // Also create and remove a short-lived replica.
         let passing = store
             .create_replica(spec(first + 500 + round), config())
             .unwrap();
@@ -162,7 +163,7 @@ fn nothing_stalls_and_nothing_is_lost_with_real_threads() {
     }
 }
 
-/// Panics when something becomes durable, and hands on what it is told then.
+/// A listener that panics on durability updates and forwards the resulting failure message.
 struct Faulty(Mutex<Sender<String>>);
 
 impl Listener for Faulty {

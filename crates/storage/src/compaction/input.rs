@@ -1,4 +1,4 @@
-//! A file of the log, read in pieces with every check. What fails one is noted as damage.
+//! Reads a segment in chunks with full validation, and records failed checks as damage.
 
 use std::sync::Arc;
 
@@ -11,10 +11,11 @@ use crate::segment::Handle;
 
 pub(super) struct Input {
     pub(super) file: Stretch,
-    /// It stays readable when retention deletes it.
+    /// Keeps the segment readable if retention deletes it.
     handle: Arc<Handle>,
     pos: u64,
-    /// Index, next offset and chain that the next frame continues; not known in the middle of a file.
+    /// The index, next offset and chain hash that the next frame must continue. Unknown when
+    /// reading starts mid-segment.
     before: Option<(u64, i64, u64)>,
 }
 
@@ -60,7 +61,8 @@ impl Input {
         self.before.is_some_and(|(_, next, _)| next >= offset)
     }
 
-    /// Calls `each` with the frames of one read, a MiB at most unless one is larger; returns their bytes.
+    /// Calls `each` with the frames of one read, which is at most 1 MiB unless a single frame is
+    /// larger. Returns their size in bytes.
     pub(super) fn read(
         &mut self,
         log: &Log,

@@ -1,17 +1,20 @@
-//! The newest offset of each key, in a fixed amount of memory. A key is known by its XXH3 of 128 bits.
+//! The newest offset of each key, in a fixed amount of memory. A key is known by its XXH3 of 128
+//! bits.
 //!
-//! A general hash map would need twice as much: it rounds its size up to a power of two, and pads its entries.
+//! A general hash map would need twice as much: it rounds its size up to a power of two, and pads
+//! its entries.
 
 use timberline_record::RecordRef;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-/// Four words of the hash, then the offset counted from [`KeyMap::before`]; 0 there: the slot is free.
+/// Four hash words, then the offset relative to [`KeyMap::before`]. An offset of 0 marks a free
+/// slot.
 type Slot = [u32; 5];
 
-/// Of 100 slots so many are used at most: probing is linear.
+/// The maximum load factor for linear probing, in percent.
 const LOAD_PERCENT: usize = 80;
 
-/// A key as one map knows it: its hash, and where probing for it begins.
+/// A key's hash and its first probe slot in a specific map.
 #[derive(Clone, Copy)]
 pub(super) struct Hashed {
     words: [u32; 4],
@@ -23,12 +26,12 @@ pub(super) struct KeyMap {
     slots: Vec<Slot>,
     room: usize,
     seed: u64,
-    /// The offset before the first one that was put in.
+    /// The offset preceding the first inserted offset.
     before: Option<i64>,
 }
 
 impl KeyMap {
-    /// For so many keys, as far as they fit into `memory_bytes`; for one in any case.
+    /// Creates a map for `keys` keys, limited by `memory_bytes`. At least one key always fits.
     pub(super) fn new(keys: u64, memory_bytes: u64, seed: u64) -> KeyMap {
         let slots = keys
             .saturating_mul(2)
@@ -42,7 +45,8 @@ impl KeyMap {
         }
     }
 
-    /// Notes a key; offsets come in order. False: there is no room for it, and nothing is changed.
+    /// Records a key's offset. Offsets must increase. Returns false and changes nothing if the
+    /// entry does not fit.
     pub(super) fn insert(&mut self, key: Hashed, offset: i64) -> bool {
         let Ok(distance) = u32::try_from(offset - *self.before.get_or_insert(offset - 1)) else {
             return false;
@@ -58,15 +62,15 @@ impl KeyMap {
         true
     }
 
-    /// The last offset that was noted for a key.
+    /// The latest offset recorded for a key.
     pub(super) fn newest(&self, key: Hashed) -> Option<i64> {
         let before = self.before?;
         let distance = self.slots[self.slot_of(key)][4];
         (distance > 0).then(|| before + i64::from(distance))
     }
 
-    /// Replaces `keys` with those of the records, and brings their slots into the processor's cache. In a tight loop the misses overlap;
-    /// one by one they are half of a pass.
+    /// Fills `keys` with the records' key hashes and prefetches their slots. A tight loop overlaps
+    /// the cache misses, which would otherwise take half of a pass.
     pub(super) fn hash_all(&self, records: &[RecordRef<'_>], keys: &mut Vec<Option<Hashed>>) {
         keys.clear();
         keys.extend(records.iter().map(|one| one.key.map(|key| self.hash(key))));
@@ -86,7 +90,8 @@ impl KeyMap {
         }
     }
 
-    /// Where the key is, or would go. Some slot is always free.
+    /// The slot that holds the key, or the free slot for inserting it. At least one slot is always
+    /// free.
     fn slot_of(&self, key: Hashed) -> usize {
         let mut at = key.first_slot;
         while self.slots[at][4] != 0 && self.slots[at][..4] != key.words {

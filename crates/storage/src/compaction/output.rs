@@ -1,6 +1,8 @@
-//! A kept file on its way to the disk. No table names it, so a start deletes it; dropped unfinished, it leaves nothing.
+//! Writes a compacted segment. An unfinished segment is in no checkpoint table and is deleted on
+//! drop or during recovery.
 //!
-//! Header and footer are written when the frames are synced: a file that has both is whole, which counts where the tables are lost.
+//! The header and footer are written after the frames are synced. A segment that has both is
+//! therefore complete, which recovery relies on if the tables are lost.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,11 +26,12 @@ use crate::position::LogPosition;
 use crate::producers::Producers;
 use crate::segment::{PAGE, Segment, full_or};
 
-/// Free space that is left to producers, bytes; a segment's size where that is less.
+/// Bytes of free space reserved for producers, capped at the segment size.
 const LEFT_FREE: u64 = 32 << 20;
-/// Bytes that are written at a time and sent to the disk at once: the journal's syncs wait behind them.
+/// Bytes per write and write-back. Journal syncs queue after these writes.
 const WRITE_EVERY: u64 = 256 << 10;
-/// Bytes between two syncs, which bound what waits in the page cache. Each is a commit of the file system's journal, too.
+/// Bytes written between syncs. Limits dirty data in the page cache. Each sync also commits the
+/// file system's journal.
 const SYNC_EVERY: u64 = 16 << 20;
 
 pub(super) struct Output {
@@ -36,14 +39,14 @@ pub(super) struct Output {
     id: FileId,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    /// The log's place before the first file that it replaces, and behind the last one.
+    /// The log positions at the start of the first replaced segment and the end of the last.
     pub(super) first: LogPosition,
     last: LogPosition,
-    /// Bytes of those files.
+    /// Total size of the replaced segments.
     pub(super) replaced_bytes: u64,
-    /// As of the last entry that was read. Nothing rests on it unless both tables are lost.
+    /// State as of the last entry read. Used only if both checkpoint tables are lost.
     state: (Producers, Membership),
-    /// Number and chain of its own last frame.
+    /// The number and chain hash of the last frame written.
     frame: (u64, u64),
     index: SparseIndex,
     written: u64,
@@ -52,7 +55,7 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// A file that begins where this one does.
+    /// Creates a segment that starts at the same log position as `begins_as`.
     pub(super) fn create(log: &Arc<Log>, begins_as: &Segment) -> Result<Output> {
         let id = log.shared.allocate_file();
         let path = log.shared.segment_path(log.spec(), id);
@@ -81,12 +84,12 @@ impl Output {
         })
     }
 
-    /// Position behind its last frame.
+    /// The position after the last frame.
     pub(super) fn end(&self) -> u64 {
         self.written + self.buffer.len() as u64
     }
 
-    /// Appends what is left of the batch in the frame `was`; returns the bytes that it takes.
+    /// Appends the retained part of the batch from frame `original`. Returns the bytes added.
     pub(super) fn push(&mut self, was: &FrameHeader, batch: &[u8]) -> Result<u64> {
         let inner =
             BatchHeader::decode(batch).map_err(|error| Error::Refused(error.to_string()))?;
@@ -110,7 +113,7 @@ impl Output {
             let from = self.written;
             self.flush()?;
             if from / SYNC_EVERY == self.written / SYNC_EVERY {
-                // Whole pages: one that still fills would go twice.
+                // Write back only full pages; a partial page would be written twice.
                 self.file
                     .start_write_back(from / PAGE * PAGE, self.written / PAGE * PAGE);
             } else {
@@ -120,7 +123,7 @@ impl Output {
         Ok(header.frame_len())
     }
 
-    /// It has all that is left of this file.
+    /// Records that all retained batches of `file` have been written.
     pub(super) fn replaces(&mut self, file: &Stretch) {
         self.last = file.last;
         self.replaced_bytes += file.segment.end();
@@ -129,7 +132,8 @@ impl Output {
         }
     }
 
-    /// Follows an entry of a file that it replaces: one that was sealed after a restart tells neither producers nor members.
+    /// Tracks an input entry's effect on producers and membership. A footer written after a restart
+    /// contains neither.
     pub(super) fn note(&mut self, header: &FrameHeader, payload: &[u8]) {
         let effects = Effects::of(header, Payload::whole(payload));
         if let Some(write) = &effects.producer {
@@ -175,7 +179,7 @@ impl Output {
         self.log.shared.fatal(self.file.sync().map_err(io))
     }
 
-    /// Makes it durable, and puts it in the place of the files that it replaces.
+    /// Makes the segment durable and swaps it in for its inputs.
     pub(super) fn finish(mut self, claim: &Claim) -> Result<()> {
         self.flush()?;
         self.sync()?;
@@ -221,7 +225,7 @@ impl Drop for Output {
     }
 }
 
-/// Producers and members as of a file's end, if its footer tells them.
+/// Returns the producers and membership at the end of a segment, if its footer contains them.
 fn state_in(log: &Log, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
     let footer = Footer::read(&*file.handle(&log.shared).ok()?.file, &file.name()).ok()??;
     (footer.membership.index > 0).then_some((footer.producers, footer.membership))

@@ -1,6 +1,7 @@
-//! One pass over a log: the keys of what is dirty are noted, as many as fit; then all files up to there are rewritten, oldest first.
+//! A compaction pass collects as many dirty keys as fit in memory, then rewrites all segments up to
+//! that point, oldest first.
 //!
-//! Work is a value: a thread runs its steps in the product, a test between any other steps. A pass that breaks off loses only time.
+//! A pass runs in steps, so tests can interleave it with other operations. Aborting a pass is safe.
 
 use std::sync::Arc;
 
@@ -15,17 +16,18 @@ use crate::frame::{FrameHeader, chain_seed};
 use crate::log::Log;
 use crate::log::kept::{Claim, Stretch};
 
-/// One kept file replaces so many times `segment.bytes` at most: their space is free only when it is finished.
+/// Maximum input for one compacted segment, as a multiple of `segment.bytes`. The input's space is
+/// freed only when the output is complete.
 const MERGED_SEGMENTS_MAX: u64 = 8;
 
-/// A pass under way. A log has one pass or repair at a time.
+/// A compaction pass in progress. A log runs at most one pass or repair at a time.
 pub struct Pass {
     log: Arc<Log>,
     rule: Rule,
     /// The rule's goal, if all keys fit.
     decided: Goal,
     phase: Phase,
-    /// The files up to this entry are done in this phase.
+    /// The current phase has processed all segments up to this entry index.
     done_index: u64,
     input: Option<Input>,
     output: Option<Output>,
@@ -34,17 +36,19 @@ pub struct Pass {
 
 #[derive(Clone, Copy)]
 enum Phase {
-    /// Keys are noted from this offset on.
+    /// Collects keys, starting at this offset.
     Learn(i64),
-    /// A kept file is read to see whether it loses anything. The tally is the one before it.
+    /// Checks whether a compacted segment has records to remove. Holds the tally from before that
+    /// segment.
     Probe(Tally),
     Rewrite,
     Done,
 }
 
 impl Log {
-    /// A pass, if one is due and can be made now: none is made around damage, nor before its files are sealed, nor while a later
-    /// decision may follow: after a loss of the tables, files may have been made by that one.
+    /// Starts a pass if one is due. No pass starts while the log is damaged, the segments are
+    /// unsealed, or a later decision is uncommitted. After a loss of the checkpoint tables,
+    /// segments may already reflect that decision.
     pub fn begin_pass(self: &Arc<Self>) -> Option<Pass> {
         if !self.compaction().is_due()
             || !self.quarantined().is_empty()
@@ -74,16 +78,17 @@ impl Log {
 }
 
 impl Pass {
-    /// Works off about a MiB; returns the bytes that it read and wrote, or `None` when the pass is over. Blocking.
+    /// Processes about 1 MiB. Returns the bytes read and written, or `None` when the pass is
+    /// complete. Blocking.
     ///
     /// # Errors
-    /// [`Error::Damaged`], [`Error::StorageFull`], [`Error::Released`] when the log or a file of it went, I/O errors. The pass is
-    /// over then, and the log reads right.
+    /// [`Error::Damaged`], [`Error::StorageFull`], I/O errors, or [`Error::Released`] if the log or
+    /// a segment was removed. An error ends the pass and leaves the log consistent.
     pub fn step(&mut self) -> Result<Option<u64>> {
         self.step_with(&mut || ())
     }
 
-    /// [`Pass::step`], which calls `pause` every few records and holds no lock then.
+    /// Like [`Pass::step`], but calls `pause` every few records while holding no lock.
     pub(super) fn step_with(&mut self, pause: &mut dyn FnMut()) -> Result<Option<u64>> {
         let done = self
             .claim
@@ -99,7 +104,8 @@ impl Pass {
         done.inspect_err(|_| self.phase = Phase::Done)
     }
 
-    /// The file behind an entry, if it begins below the goal. Retention may take files meanwhile, so no list of them is held.
+    /// Returns the segment after `index` if it starts below the goal. No list is cached, because
+    /// retention may delete segments concurrently.
     fn file_behind(&self, index: u64) -> Option<Stretch> {
         let file = self.log.closed_file_behind(index);
         file.filter(|file| file.segment.first.next_offset < self.rule.goal.seen)
@@ -141,10 +147,11 @@ impl Pass {
         Ok(bytes)
     }
 
-    /// Whether a kept file of so many bytes, which begins at this time, takes what is left of the next file, too.
+    /// Whether to merge `next` into a compacted segment of size `bytes` that starts at `begins_ms`.
     fn merges(&self, bytes: u64, begins_ms: i64, next: &Stretch) -> bool {
         let config = self.log.config();
-        // Retention deletes whole files: old records must not move into ever newer ones.
+        // Retention deletes whole segments, so old records must not be merged into newer segments
+        // indefinitely.
         let span_ms = next.last.time_ms.abs_diff(begins_ms);
         let is_short = config.retention_ms.is_none_or(|ms| span_ms <= ms / 2);
         bytes < config.segment_bytes / 2 && is_short
@@ -232,7 +239,8 @@ impl Pass {
     fn finish(&mut self) -> Result<()> {
         self.phase = Phase::Done;
         let (goal, tally) = (self.rule.goal, self.rule.tally);
-        // Short of the decision, files may be further than the goal: repaired ones, and those found without tables.
+        // If the pass stopped short of the decision, segments that were repaired or recovered
+        // without tables may be compacted beyond the goal.
         let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
         self.claim.reach(Reached {
             goal,

@@ -1,4 +1,4 @@
-//! When a leader decides, and what. Only the leader runs this, so any release may change it.
+//! Plans compaction decisions. Only the leader runs this code, so it may change between releases.
 
 use std::sync::Arc;
 
@@ -7,14 +7,16 @@ use crate::Ages;
 use crate::bugs::Bug;
 use crate::log::Log;
 
-/// How long entries wait for a replica that lives and lacks them, ms. After that it gets a snapshot…
+/// How long compaction waits for a live, lagging replica, in ms. After that, the replica needs a
+/// snapshot.
 const LAGGING_MS_MAX: u64 = 600_000;
-/// …once so many times more is dirty than clean: the snapshot of a large log takes long, and must not be outdated when it has arrived.
+/// Compaction also waits for a lagging replica until dirty bytes reach this multiple of clean
+/// bytes. A large snapshot transfers slowly and must not be outdated on arrival.
 const LAGGING_DIRTY_TIMES: u64 = 3;
-/// A time that is further ahead than this was read off a wrong clock, ms.
+/// A timestamp more than this many ms in the future is treated as a clock error.
 const AHEAD_MS_MAX: i64 = 3_600_000;
 
-/// A topic's settings, with Kafka's meaning.
+/// A topic's compaction settings, with the same meaning as in Kafka.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CompactionPolicy {
     /// `min.cleanable.dirty.ratio`
@@ -27,21 +29,21 @@ pub struct CompactionPolicy {
     pub tombstone_ms: u64,
 }
 
-/// Another member of the partition's group, as its leader knows it.
+/// The leader's view of another replica of the partition.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OtherReplica {
-    /// It has the entries up to this one; `None` while it is away.
+    /// The replica's match index, or `None` while it is offline.
     pub matched: Option<u64>,
-    /// What it said just now.
+    /// The replica's current report.
     pub report: Option<CompactionReport>,
 }
 
 impl Log {
-    /// The decision that is due, if any. `others`: all other members. Blocking: for `max.compaction.lag.ms` it closes the active file, and looks a
-    /// record's age up.
+    /// Returns the decision that is due, if any. `others` lists all other members. Blocking:
+    /// enforcing `max.compaction.lag.ms` may roll the active segment and read a record's age.
     ///
-    /// Times in a decision are `now_ms`, the cluster's time. `ages` lags after an outage of this
-    /// broker, so the next leader would consider a time taken from it older than it is.
+    /// Decisions use `now_ms`, the cluster time. `ages` lags after an outage of this broker, so the
+    /// next leader would overestimate the age of a time taken from it.
     pub fn plan_compaction(
         self: &Arc<Self>,
         policy: &CompactionPolicy,
@@ -84,14 +86,15 @@ impl Log {
         if next.goal != last.goal {
             next.goal.start = own.log_start.max(last.goal.start);
         }
-        // Damage may have taken a decision from a replica that has its entry.
+        // A replica may have lost a committed decision to corruption.
         let mut reports = others.iter().filter_map(|one| one.report);
         let is_lost =
             reports.any(|one| one.commit_index >= state.index && one.state.index < state.index);
         (next != last || is_lost).then_some(next)
     }
 
-    /// Lets tombstones go that lie below what all replicas had cleaned `delete.retention.ms` ago.
+    /// Allows removal of tombstones below the offset that all replicas had compacted
+    /// `delete.retention.ms` ago.
     fn age_tombstones(
         &self,
         next: &mut Decision,
@@ -105,7 +108,7 @@ impl Log {
                 || self.shared.has_bug(Bug::ForgetEarly)
         };
         if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
-            // No pass is made for nothing.
+            // Avoid a pass that would remove no tombstones.
             if old.offset > state.reached.first_tombstone {
                 next.goal.forget = next.goal.forget.max(old.offset);
             }
@@ -113,7 +116,8 @@ impl Log {
         }
     }
 
-    /// The end of the last closed file that may be compacted, if enough is dirty up to there, or for long enough.
+    /// Returns the end of the last compactable segment, if the dirty ratio or the maximum lag is
+    /// exceeded.
     fn compactable_end(
         self: &Arc<Self>,
         seen: i64,

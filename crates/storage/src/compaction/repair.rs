@@ -1,7 +1,9 @@
-//! Kept files made of another replica's batches, for damage that no entry can mend: here or there it is compacted.
+//! Rebuilds damaged segments from another replica's batches, when either replica has compacted the
+//! original entries.
 //!
-//! Replicas end their files at different places, so batches are asked for by offset. The other replica must have compacted as far as
-//! this one, or deleted values would come back; and by no later decision, or values would lack their successors.
+//! Segment boundaries differ between replicas, so batches are requested by offset. The source must
+//! have compacted at least as far as this replica, or deleted values would reappear. It must not
+//! have applied a later decision, or values would be removed whose successors are missing here.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,19 +20,19 @@ use crate::frame::{FrameFault, FrameHeader};
 use crate::log::kept::{Claim, Stretch};
 use crate::log::{Log, check_whole};
 
-/// A repair under way. Each file counts as soon as it is complete.
+/// A repair in progress. Each segment takes effect as soon as it is complete.
 pub struct Repair {
     log: Arc<Log>,
     files: VecDeque<Stretch>,
-    /// The first of them has what lies below this offset.
+    /// The first segment in `files` is rebuilt up to this offset.
     next_offset: i64,
     output: Option<Output>,
     claim: Claim,
 }
 
 impl Log {
-    /// Begins to replace the damaged files that are kept, or that begin below an offset; none of a log that was never compacted. `None`: there
-    /// are none, or not now.
+    /// Starts replacing damaged segments that are compacted or start below `below`. Returns `None`
+    /// if there are none, the log was never compacted, or a repair cannot start now.
     pub fn begin_repair(self: &Arc<Self>, below: i64) -> Option<Repair> {
         let (claim, state) = self.claim()?;
         let is_damaged = |file: &Stretch| !file.segment.damage().is_empty();
@@ -39,7 +41,8 @@ impl Log {
             file.segment.kept.is_some() || state.index > 0 && file.segment.first.next_offset < below
         });
         files.truncate(files.iter().rposition(is_damaged)? + 1);
-        // No dense file lies before a kept one. And where tombstones may be gone there, the values before them go first.
+        // An uncompacted segment must not precede a compacted one. If the source may have removed
+        // tombstones, the earlier values must be removed first.
         files.retain(|file| {
             is_damaged(file) || file.segment.kept.is_none() || state.withheld_below() > 0
         });
@@ -52,7 +55,8 @@ impl Log {
         })
     }
 
-    /// Takes all kept files for damaged: most replicas have other records.
+    /// Marks all compacted segments as damaged, because a majority of replicas has different
+    /// records.
     pub fn distrust_kept(&self) {
         for file in self
             .closed_files()
@@ -65,8 +69,8 @@ impl Log {
         }
     }
 
-    /// For another replica's [`Repair`]: about a MiB of the first batches with these offsets, none if there is none; and where this
-    /// replica stood meanwhile. Blocking.
+    /// Serves another replica's [`Repair`]. Returns this replica's compaction report and up to
+    /// about 1 MiB of batches from the start of `offsets`. Blocking.
     ///
     /// # Errors
     /// [`Error::Damaged`], I/O errors.
@@ -100,17 +104,18 @@ impl Log {
                     }
                     Ok(())
                 });
-                // What lies before damage is of use: a third replica may have the rest.
+                // Return the batches before the damage; a third replica may have the rest.
                 if frames.is_empty() {
                     read?;
                 }
             }
         }
-        // It has no files then, which is not the same as no batches.
+        // A removed replica has no segments, which must not be reported as an empty range.
         if self.with_state(|state, _| state.removed) {
             return Err(Error::Refused("the replica was removed".into()));
         }
-        // The least that it had done, and the most that it may have dropped.
+        // Be conservative: report the progress from before the read, and the decision and log start
+        // from after it.
         let mut report = CompactionReport {
             log_start: self.log_start(),
             ..before
@@ -121,17 +126,17 @@ impl Log {
 }
 
 impl Repair {
-    /// The offsets to ask another replica for; `None` when the repair is over.
+    /// The offsets to request from another replica, or `None` when the repair is complete.
     pub fn wanted(&self) -> Option<Range<i64>> {
         let file = self.files.front()?;
         Some(self.next_offset.max(file.segment.first.next_offset)..file.last.next_offset)
     }
 
-    /// Takes an answer of [`Log::batches_for_repair`]. Blocking.
+    /// Applies a response from [`Log::batches_for_repair`]. Blocking.
     ///
     /// # Errors
-    /// [`Error::Refused`], [`Error::InvalidFrame`]: this replica is of no use now, another one may be. As [`super::Pass::step`]: the
-    /// file begins anew.
+    /// [`Error::Refused`] or [`Error::InvalidFrame`] if the source is currently unusable; try
+    /// another replica. After the errors of [`super::Pass::step`], the segment restarts.
     pub fn take(
         &mut self,
         source: &CompactionReport,
@@ -167,7 +172,7 @@ impl Repair {
 
     fn check_source(&self, source: &CompactionReport, file: &Stretch) -> Result<()> {
         let (own, theirs) = (self.log.compaction(), source.state);
-        // Where it has no tombstones it is as far as if it had dropped them.
+        // A range without tombstones is equivalent to one whose tombstones were removed.
         let done = Goal {
             forget: theirs
                 .reached
@@ -190,7 +195,7 @@ impl Repair {
     }
 }
 
-/// Whether these are whole batches within the offsets, in order; returns the offset behind them.
+/// Checks that the batches are intact, ordered and within the range. Returns the offset after them.
 fn check_frames(frames: &[(FrameHeader, Bytes)], mut left: Range<i64>) -> Result<i64> {
     for (header, batch) in frames {
         let invalid = |fault| Error::InvalidFrame {

@@ -1,8 +1,8 @@
-//! What stays of a batch. No I/O.
+//! Selects the records that compaction retains. Performs no I/O.
 //!
-//! Below [`Goal::seen`] go: records of aborted transactions, and records whose key comes again. Below [`Goal::forget`] go, too:
-//! records with a key and no value, and markers. Records without a key stay. A batch without records goes, but for the one that
-//! reaches `seen`: it takes readers there.
+//! Aborted and superseded records are removed below [`Goal::seen`]. Tombstones and markers are
+//! removed below [`Goal::forget`]. Records without a key are retained. Empty batches are removed,
+//! except the last one, which advances readers to the end of the compacted range.
 
 use std::collections::BTreeMap;
 
@@ -41,22 +41,22 @@ impl AbortedRanges {
     }
 }
 
-/// What is known of the records that stay.
+/// A summary of the retained records.
 #[derive(Clone, Copy)]
 pub(super) struct Tally {
-    /// A sum of hashes, so that it does not depend on where files end.
+    /// A sum of hashes, which makes the digest independent of segment boundaries.
     pub(super) digest: u128,
     pub(super) first_tombstone: i64,
 }
 
-/// One pass's rule.
+/// Decides which records a compaction pass retains.
 pub(super) struct Rule {
-    /// The decision's; it ends earlier once the keys do not fit.
+    /// The decision's goal, reduced if the keys do not fit in memory.
     pub(super) goal: Goal,
-    /// Of the file that is being read.
+    /// The aborted transactions of the current segment.
     pub(super) aborted: AbortedRanges,
     pub(super) tally: Tally,
-    /// Keys below this offset have had their effect.
+    /// Earlier passes have processed the keys below this offset.
     from: i64,
     keys: KeyMap,
 }
@@ -75,7 +75,7 @@ impl Rule {
         }
     }
 
-    /// Notes the keys of a batch. It calls `pause` every few records.
+    /// Adds a batch's keys to the map. Calls `pause` every few records.
     pub(super) fn learn(
         &mut self,
         batch: &[u8],
@@ -106,7 +106,7 @@ impl Rule {
         })
     }
 
-    /// What is left of a batch, once all keys are noted. It calls `pause` every few records.
+    /// Filters a batch after all keys are collected. Calls `pause` every few records.
     pub(super) fn apply(
         &mut self,
         batch: &[u8],

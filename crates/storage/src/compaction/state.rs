@@ -1,25 +1,26 @@
-//! What a leader decides, how far a replica is with it, and the bytes of both.
+//! Compaction decisions, replica progress, and their encodings.
 
 use bytes::Bytes;
 
 use crate::codec::{Malformed, Put, Reader};
 
-/// Of the rule by which records go. A rule never changes: another one gets another number, and a feature level.
+/// The version of the compaction rule. Changing the rule requires a new version and a feature
+/// level.
 const RULE: u32 = 1;
 
-/// Which records go. All three are offsets, and never fall.
+/// Defines which records compaction removes. All fields are offsets and never decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Goal {
-    /// Digests cover the records from here on: the leader's log start.
+    /// The leader's log start offset. Digests cover the records from this offset.
     pub start: i64,
-    /// A record goes if its key comes again below this. Aborted records below it go, too.
+    /// Records that are superseded or aborted below this offset are removed.
     pub seen: i64,
-    /// Tombstones and markers below this go.
+    /// Tombstones and markers below this offset are removed.
     pub forget: i64,
 }
 
 impl Goal {
-    /// Whether all goes that goes by `other`.
+    /// Whether this goal removes everything that `other` removes.
     pub fn covers(&self, other: &Goal) -> bool {
         self.seen >= other.seen && self.forget >= other.forget
     }
@@ -28,20 +29,21 @@ impl Goal {
 /// An offset up to which all replicas have compacted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cleaned {
-    /// The lowest [`Goal::seen`] that they reported.
+    /// The lowest [`Goal::seen`] that the replicas reported.
     pub offset: i64,
-    /// When the leader knew it, ms since the epoch.
+    /// When the leader learned the offset, in Unix milliseconds.
     pub since_ms: i64,
 }
 
-/// A leader's decision. It includes all earlier ones.
+/// A leader's compaction decision. Each decision includes all earlier decisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// What each replica is to reach.
+    /// The goal for every replica.
     pub goal: Goal,
-    /// The newest that all have reached.
+    /// The latest offset that all replicas have reached.
     pub cleaned: Cleaned,
-    /// An earlier `cleaned`, held until it is `delete.retention.ms` old: the newest one may never become so old.
+    /// An earlier `cleaned`, held until it is `delete.retention.ms` old. The latest value may
+    /// change too often to reach that age.
     pub aging: Cleaned,
 }
 
@@ -49,7 +51,7 @@ impl Decision {
     /// Bytes of an entry's payload.
     pub const LEN: usize = 60;
 
-    /// The payload of its entry.
+    /// Encodes the decision as a log entry payload.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(Decision::LEN);
         out.u32(RULE);
@@ -91,38 +93,39 @@ impl Decision {
     }
 }
 
-/// What a replica's last pass has reached.
+/// The result of a replica's last pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reached {
-    /// The decision's, or less where the keys did not fit into memory.
+    /// The decision's goal, or less if the keys did not fit in memory.
     pub goal: Goal,
-    /// Of the records from `goal.start` to `goal.seen`, before compression. `None`: some were trimmed or repaired meanwhile, or
-    /// the pass fell short of its decision.
+    /// A digest of the uncompressed records from `goal.start` to `goal.compact_below`. `None` if
+    /// records were trimmed or repaired, or the pass stopped short of the decision.
     pub digest: Option<u128>,
     /// No tombstone or marker is left below this offset.
     pub first_tombstone: i64,
 }
 
-/// Compaction in one replica. Checkpoints and snapshots carry it.
+/// The compaction state of one replica, stored in checkpoints and snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionState {
     /// Index of the last committed decision; 0 before any.
     pub index: u64,
-    /// That decision.
+    /// The last committed decision.
     pub decision: Decision,
-    /// How far the files are.
+    /// How far the segments are compacted.
     pub reached: Reached,
-    /// By how much all passes have made the log smaller.
+    /// Total bytes removed by all passes.
     pub saved_bytes: u64,
 }
 
 impl CompactionState {
-    /// Whether a pass is to be made.
+    /// Whether a compaction pass is due.
     pub fn is_due(&self) -> bool {
         !self.reached.goal.covers(&self.decision.goal)
     }
 
-    /// Readers get nothing below this offset: it may hold values whose tombstones other replicas have dropped (INV-13).
+    /// Records below this offset are withheld from readers, because they may include values whose
+    /// tombstones other replicas have dropped (INV-13).
     pub(crate) fn withheld_below(&self) -> i64 {
         let cleaned = self.decision.cleaned.offset;
         if self.reached.goal.seen < cleaned {
@@ -132,7 +135,8 @@ impl CompactionState {
         }
     }
 
-    /// A decision is committed. One of a leader that has lost its tables takes nothing back.
+    /// Applies a committed decision. Offsets never regress, even if the leader has lost its
+    /// checkpoint tables.
     pub(crate) fn commit(&mut self, index: u64, new: &Decision) {
         let old = self.decision;
         self.index = index;
@@ -151,7 +155,7 @@ impl CompactionState {
         };
     }
 
-    /// Its bytes; none for a log that was never compacted.
+    /// Encodes the state. The result is empty for a log that was never compacted.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         if *self != CompactionState::default() {
@@ -167,7 +171,7 @@ impl CompactionState {
         out.into()
     }
 
-    /// Reads what [`CompactionState::encode`] made.
+    /// Decodes the output of [`CompactionState::encode`].
     pub fn decode(bytes: &[u8]) -> Option<CompactionState> {
         if bytes.is_empty() {
             return Some(CompactionState::default());
@@ -192,21 +196,21 @@ impl CompactionState {
     }
 }
 
-/// What a replica tells the others.
+/// The compaction status that a replica reports to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionReport {
-    /// Where it stands.
+    /// The replica's compaction state.
     pub state: CompactionState,
-    /// It has compacted up to this offset, and a crash does not undo that.
+    /// The offset up to which compaction is durable.
     pub cleaned: i64,
-    /// Its commit index.
+    /// The replica's commit index.
     pub commit_index: u64,
-    /// Its log start.
+    /// The replica's log start offset.
     pub log_start: i64,
 }
 
 impl CompactionReport {
-    /// Whether both have the same records; `None` where their digests are not of the same goal.
+    /// Whether both replicas have the same records, or `None` if their digests are not comparable.
     pub fn agrees_with(&self, other: &CompactionReport) -> Option<bool> {
         let (mine, theirs) = (self.state.reached, other.state.reached);
         (mine.goal == theirs.goal).then_some(mine.digest? == theirs.digest?)

@@ -1,7 +1,9 @@
-//! The threads that make passes: a pass for each log in turn, no faster than the rate. They sleep while none is due.
+//! Rate-limited compaction threads. They run one pass per log in rotation and sleep while none is
+//! due.
 //!
-//! The time that the rate leaves is spent in short rests within the next step. A step takes milliseconds of a core, and a producer's
-//! request that meets one would wait for the rest of it. A pass that nothing waits for takes half the rate ([`Backlog`]).
+//! Throttling is spread over short pauses within the next step, because a step uses milliseconds of
+//! CPU time and would delay produce requests. A pass without a backlog runs at half the rate
+//! ([`Backlog`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,25 +18,28 @@ use crate::ids::ReplicaId;
 use crate::log::Log;
 use crate::store::Store;
 
-/// Between two looks at logs whose pass is due and can't begin.
+/// Poll interval for logs whose pass is due but cannot start.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The pause of a log whose pass has failed.
+/// Backoff after a failed pass.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// Work between two rests, at least. Much shorter slices raised the latency of other threads in a virtual machine.
+/// Minimum work between pauses. Much shorter slices increased the latency of other threads in a
+/// virtual machine.
 const SLICE: Duration = Duration::from_micros(500);
-/// A rest is as long as the work before it, up to this: longer work was mostly a wait for the disk.
+/// A pause lasts as long as the preceding work, up to this limit. Longer work is mostly disk wait.
 const REST_MAX: Duration = Duration::from_millis(1);
-/// A pass takes all of the rate when its log grows by more than this part of what it has read and written: a produced byte costs about four.
+/// A pass uses the full rate when log growth exceeds its I/O divided by this value. Each produced
+/// byte costs about four bytes of I/O.
 const GROWTH_PART_MAX: u64 = 8;
-/// And after so many seconds at half the rate: a long pass holds disk space, and sets off the alert `CompactionStuck`.
+/// A pass uses the full rate after this many seconds, because a long pass holds disk space and
+/// triggers the `CompactionStuck` alert.
 const HALF_RATE_SECONDS_MAX: u64 = 300;
 
-/// What the threads share.
+/// State shared by the compaction threads.
 #[derive(Debug, Default)]
 pub(crate) struct Compactors {
     schedule: Mutex<Schedule>,
     wake: Condvar,
-    /// Read and written since the start.
+    /// Bytes read and written since startup.
     pub(crate) bytes: AtomicU64,
     pub(crate) passes: AtomicU64,
     pub(crate) failures: AtomicU64,
@@ -42,17 +47,17 @@ pub(crate) struct Compactors {
 
 #[derive(Debug, Default)]
 struct Schedule {
-    /// Counts the reasons to look at the logs again.
+    /// Incremented whenever the logs need to be checked again.
     news: u64,
     stop: bool,
-    /// When the bytes of all finished steps are within the rate.
+    /// The time at which the I/O of all completed steps no longer exceeds the rate limit.
     within_rate_at: Option<Instant>,
     failed: BTreeMap<ReplicaId, Instant>,
 }
 
 impl Schedule {
-    /// Counts a finished step that takes so long at the rate. Returns when the next one may begin: when all before this one are within
-    /// the rate.
+    /// Accounts for a step that costs `takes` at the rate limit. Returns when the next step may
+    /// start, which is once all steps before this one are within the limit.
     fn count(&mut self, began: Instant, takes: Duration) -> Instant {
         let next = self.within_rate_at.map_or(began, |at| at.max(began));
         self.within_rate_at = Some(next + takes);
@@ -60,18 +65,20 @@ impl Schedule {
     }
 }
 
-/// What waits for a pass to end.
+/// Work that is waiting for a pass to finish.
 #[derive(Clone, Copy, Debug, Default)]
 struct Backlog {
-    /// Another log is due, or readers are kept from records of this one.
+    /// Whether another log is due, or this log is withholding records from readers.
     others_wait: bool,
-    /// Bytes that were appended to the log since the pass began, and bytes that the pass has read and written.
+    /// Bytes that were appended to the log since the pass began, and bytes that the pass has read
+    /// and written.
     appended: u64,
     done: u64,
 }
 
 impl Backlog {
-    /// All of the rate where compaction would fall behind otherwise; else half, which leaves more time to producers.
+    /// Returns the full rate if compaction would otherwise lag. Otherwise returns half the rate,
+    /// which leaves more time for producers.
     fn rate(&self, bytes_per_second_max: u64) -> u64 {
         let half = bytes_per_second_max / 2;
         let is_long = self.done / HALF_RATE_SECONDS_MAX >= half;
@@ -82,7 +89,8 @@ impl Backlog {
     }
 }
 
-/// How long to rest after work since `rested_at`. Nobody rests who is behind the rate.
+/// Returns how long to pause after working since `rested_at`. A thread that is slower than the rate
+/// limit does not pause.
 fn rest(now: Instant, rested_at: Instant, within_rate_at: Option<Instant>) -> Option<Duration> {
     let (worked, spare) = (
         now - rested_at,
@@ -92,7 +100,7 @@ fn rest(now: Instant, rested_at: Instant, within_rate_at: Option<Instant>) -> Op
 }
 
 impl Compactors {
-    /// A pass may have become due.
+    /// Signals that a compaction pass may be due.
     pub(crate) fn notify(&self) {
         self.schedule.lock().news += 1;
         self.wake.notify_all();
@@ -103,7 +111,8 @@ impl Compactors {
         self.wake.notify_all();
     }
 
-    /// Runs a pass of `log` to its end. `alone_at`: the news as of which no other log was due. False: the threads are to end.
+    /// Runs a pass to completion. `alone_at` is the notification count at which no other log was
+    /// due. Returns false on shutdown.
     fn finish(&self, log: &Log, mut pass: Pass, alone_at: Option<u64>) -> Result<bool> {
         let (began_at, withholds) = (log.last_index(), log.compaction().withheld_below() > 0);
         let mut backlog = Backlog::default();
@@ -138,7 +147,7 @@ impl Compactors {
     }
 }
 
-/// One thread's life.
+/// The main loop of a compaction thread.
 pub(crate) fn run(store: &Store) {
     let shared = store.shared();
     let all = &shared.compactors;
@@ -190,7 +199,8 @@ mod tests {
     const STEP_AT_THE_RATE: Duration = Duration::from_millis(16);
     const CHUNK: Duration = Duration::from_micros(50);
 
-    /// Of 100 steps with so many chunks each, on a clock of its own: the time of one, and the longest work without a rest in the last one.
+    /// Simulates 100 steps of `chunks` chunks. Returns the time per step and the longest
+    /// uninterrupted work in the last step.
     fn paced(chunks: u32) -> (Duration, Duration) {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         let (mut now, mut longest) = (start, Duration::ZERO);

@@ -1,13 +1,16 @@
-//! An in-memory disk that crashes, loses power, runs full, rots and fails to sync, always the same for a seed.
+//! A deterministic in-memory disk that simulates crashes, power loss, a full disk, corruption and
+//! failed syncs.
 //!
-//! The model: 512-byte sectors and directory entries have a cache and a
-//! device state; a sync brings what is dirty to the device; a power loss leaves each unsynced sector and entry old
-//! or new. *Kill* and *power loss* differ: after the first the cache survives, after the second it does not.
+//! Each 512-byte sector and directory entry has a cached state and a device state. A sync copies
+//! dirty state to the device. A *power loss* discards the cache and leaves each unsynced sector and
+//! entry old or new, whereas a *kill* preserves the cache.
 //!
-//! Every call takes one lock and nothing looks at a clock, so one thread and one seed give one history; several
-//! threads give a history each run. Simplifications: a reservation is as durable as the length; a call that the
-//! crash stops has no effect, except a write (a prefix of its sectors) and a sync (a random subset); data of a
-//! removed file is on the device until the removal is.
+//! Calls share one lock and use no clock, so a single-threaded run is determined by its seed. The
+//! model has these simplifications:
+//! - A reservation is as durable as the file length.
+//! - An interrupted write applies a prefix of its sectors, and an interrupted sync a random subset.
+//!   Other interrupted calls have no effect.
+//! - A removed file's data stays on the device until the removal is durable.
 
 mod content;
 mod ranges;
@@ -31,14 +34,14 @@ use super::{
 
 pub use self::world::{DiskStats, Fault, is_crashed};
 
-/// Sectors fit any 64-bit byte position up to this; a write or length behind it is refused as the kernel does.
+/// The maximum file length. Larger writes and lengths are rejected, as in the kernel.
 const MAX_FILE_LEN: u64 = i64::MAX as u64;
 
 /// The disk and its controls; clones are handles to the same disk.
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
     world: Arc<Mutex<World>>,
-    /// While [`FaultDisk::hold_slices`] runs.
+    /// Set while [`FaultDisk::hold_slices`] runs.
     holding: Arc<Mutex<Option<HeldSlices>>>,
 }
 
@@ -47,7 +50,8 @@ pub struct FaultDisk {
 pub struct HeldSlices(Vec<(Arc<FaultMap>, u64, Bytes)>);
 
 impl HeldSlices {
-    /// Whether the files still have these bytes; true also once the process has died. A real slice shows what is written to its file.
+    /// Whether the files still contain these bytes, or the process has died. On a real disk, a
+    /// write to the file would change the slice.
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
         self.0.iter().all(|(map, from, was)| {
@@ -71,8 +75,8 @@ impl FaultDisk {
         }
     }
 
-    /// A copy of the disk in its present state, cache included, without handles and locks, that goes its own way
-    /// with its own seed: to try many ends of one history, or to bring back an old state of the directory.
+    /// Returns an independent copy of the disk and its cache, with a new seed and no handles or
+    /// locks. Used to explore alternative outcomes or restore an earlier state.
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
         Self {
@@ -81,7 +85,8 @@ impl FaultDisk {
         }
     }
 
-    /// Holds the slices that are taken from maps during `read`. Other slices are copies that hold nothing.
+    /// Holds the slices that are taken from maps during `read`. Other slices are copies that hold
+    /// nothing.
     #[must_use]
     pub fn hold_slices(&self, read: impl FnOnce()) -> HeldSlices {
         *self.holding.lock() = Some(HeldSlices::default());
@@ -89,25 +94,29 @@ impl FaultDisk {
         self.holding.lock().take().unwrap_or_default()
     }
 
-    /// Lets `ops` more operations pass (a sector written, begin, middle and end of a sync, a change of a directory,
-    /// a length or a reservation); the next one and every call after it fail, see [`is_crashed`], until
-    /// [`FaultDisk::kill`] or [`FaultDisk::power_loss`].
+    /// Crashes the disk after `ops` more operations. All later calls fail (see [`is_crashed`])
+    /// until [`FaultDisk::kill`] or [`FaultDisk::power_loss`].
+    ///
+    /// An operation is a sector write, the start, middle or end of a sync, or a change to a
+    /// directory, length or reservation.
     pub fn crash_after(&self, ops: u64) {
         self.world.lock().fuse = Some(ops);
     }
 
-    /// Whether the fuse of [`FaultDisk::crash_after`] has burned down.
+    /// Whether the crash scheduled by [`FaultDisk::crash_after`] has occurred.
     #[must_use]
     pub fn crashed(&self) -> bool {
         self.world.lock().crashed
     }
 
-    /// The process dies and may start again: handles and maps are dead, locks free, the cache survives.
+    /// Simulates killing the process: invalidates handles and maps and releases locks. The page
+    /// cache survives.
     pub fn kill(&self) {
         self.world.lock().kill();
     }
 
-    /// Power fails and comes back: as [`FaultDisk::kill`], and each unsynced sector, length and entry is old or new.
+    /// Simulates a power loss. Like [`FaultDisk::kill`], but each unsynced sector, length and
+    /// directory entry may also revert.
     pub fn power_loss(&self) {
         self.world.lock().power_loss();
     }
@@ -123,8 +132,8 @@ impl FaultDisk {
         world.tree.files_mut().for_each(|file| file.evict_clean());
     }
 
-    /// Plans a fault for a call on a path that contains `path_part`, after `skip` such calls have passed unharmed.
-    /// Happens once, and survives kill and power loss.
+    /// Plans a fault for a call on a path that contains `path_part`, after `skip` such calls have
+    /// passed unharmed. Happens once, and survives kill and power loss.
     ///
     /// # Panics
     /// If 4,096 faults are planned and have not happened.
@@ -132,18 +141,19 @@ impl FaultDisk {
         self.world.lock().plan(fault, path_part, skip);
     }
 
-    /// Takes back what was planned and has not happened.
+    /// Cancels all pending injected faults.
     pub fn forget_planned(&self) {
         self.world.lock().forget_planned();
     }
 
-    /// The next sync of such a path fails with EIO and marks its sectors clean: some are on the device, at least
-    /// one is not, the cache shows all.
+    /// Makes the next sync of a matching path fail with EIO and mark its sectors clean. At least
+    /// one sector does not reach the device, but all remain in the cache.
     pub fn fail_next_sync(&self, path_part: &str) {
         self.inject(Fault::SyncError, path_part, 0);
     }
 
-    /// The next sync of such a path reports success and loses at least one sector, if any was dirty.
+    /// The next sync of such a path reports success and loses at least one sector, if any was
+    /// dirty.
     pub fn lose_next_sync(&self, path_part: &str) {
         self.inject(Fault::SyncLies, path_part, 0);
     }
@@ -158,25 +168,26 @@ impl FaultDisk {
         self.change(path, |file| file.bad.clear())
     }
 
-    /// Flips one to eight bytes of a sector, chosen by `seed`, on the device and in the cache; nothing behind the
-    /// file's length.
+    /// Corrupts one to eight bytes of a sector, chosen by `seed`, on the device and in the cache.
+    /// Bytes past the end of the file are unaffected.
     pub fn rot(&self, path: &Path, sector: u64, seed: u64) -> io::Result<()> {
         self.change(path, |file| file.rot(sector, seed))?;
         self.world.lock().stats.rotten += 1;
         Ok(())
     }
 
-    /// Every new map fails with this error; `None`: none does.
+    /// Makes every new mapping fail with this error. `None` disables the fault.
     pub fn fail_maps(&self, kind: Option<io::ErrorKind>) {
         self.world.lock().map_error = kind;
     }
 
-    /// Limits the disk's size; `None` takes the limit away. What is allocated beyond stays.
+    /// Limits the disk's size, or removes the limit with `None`. Existing allocations are
+    /// unaffected.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.world.lock().capacity = bytes;
     }
 
-    /// Another process cuts or extends the file, durably.
+    /// Simulates another process durably truncating or extending the file.
     pub fn truncate_outside(&self, path: &Path, len: u64) -> io::Result<()> {
         self.change(path, |file| file.set_len_durably(len))
     }
@@ -222,7 +233,7 @@ impl FaultDisk {
         self.raw_view(path, View::Direct)
     }
 
-    /// What the disk has met so far.
+    /// Returns counters of the operations and faults so far.
     #[must_use]
     pub fn stats(&self) -> DiskStats {
         self.world.lock().stats.clone()
@@ -234,7 +245,7 @@ impl FaultDisk {
         self.world.lock().hash()
     }
 
-    /// Runs a control on a file; controls work on a crashed disk too.
+    /// Applies a test-controlled change to a file, even if the disk has crashed.
     fn change<T>(
         &self,
         path: &Path,
@@ -319,7 +330,7 @@ impl Disk for FaultDisk {
     }
 }
 
-/// A lock that frees itself.
+/// A lock that is released on drop.
 #[derive(Debug)]
 struct HeldLock {
     disk: FaultDisk,
@@ -365,7 +376,7 @@ impl Drop for Handle {
 #[derive(Debug)]
 struct FaultFile {
     handle: Handle,
-    /// Where it was opened: what planned faults are matched with.
+    /// The path at open time, used to match injected faults.
     path: PathBuf,
     writable: bool,
 }
@@ -405,7 +416,7 @@ impl DiskFile for FaultFile {
             .with(|world, ino| world.sync_file(ino, &self.path))
     }
 
-    /// Some sectors are written back, or none; which, nobody may build on.
+    /// Writes back an arbitrary, possibly empty, set of sectors.
     fn start_write_back(&self, _from: u64, _to: u64) {
         let _ = self.handle.with(|world, ino| world.hint_write_back(ino));
     }
@@ -453,7 +464,8 @@ struct FaultMap {
 
 impl MappedFile for FaultMap {
     /// # Panics
-    /// As every map does, and where the real one would end in SIGBUS: in a page wholly behind the end of the file.
+    /// If the range exceeds the map, or touches a page entirely past the end of the file, where a
+    /// real map raises SIGBUS.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes {
         let range = map_range(self.len, from, len);
         let mut bytes = vec![0; range.len()];
@@ -468,7 +480,7 @@ impl MappedFile for FaultMap {
                 len == 0 || from + len as u64 <= file_len.next_multiple_of(PAGE),
                 "slice of {len} bytes at {from} of a file of {file_len} bytes: SIGBUS"
             ),
-            // The process is dead and cannot look; what still runs of it gets zeros.
+            // The simulated process has crashed. Threads that are still running read zeros.
             Err(_) => bytes.fill(0),
         }
         let bytes = Bytes::from(bytes);
@@ -485,5 +497,5 @@ impl MappedFile for FaultMap {
     fn advise(&self, _from: u64, _len: usize, _advice: MapAdvice) {}
 }
 
-/// The page that a map can be touched in when the file ends within it.
+/// The page size. A mapping is accessible up to the end of the page in which the file ends.
 const PAGE: u64 = 8 * SECTOR as u64;

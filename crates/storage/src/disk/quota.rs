@@ -1,19 +1,20 @@
-//! Quotas. The free space that a file system reports need not show them, so one is known only by the calls that it refuses.
+//! Detects file system quotas from failed calls, because the reported free space may not reflect
+//! them.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// For so long after a refusal the disk counts as full. Producers try again more often.
+/// How long the disk counts as full after a quota error. Producers retry more often than this.
 const FULL_FOR: Duration = Duration::from_secs(15);
 
-/// When a quota refused a call last.
+/// The time of the last quota error.
 #[derive(Debug, Default)]
 pub(super) struct Quota(Mutex<Option<Instant>>);
 
 impl Quota {
-    /// Notes a refusal by a quota and makes it that of a full disk. Other errors stay as they are.
+    /// Records a quota error and converts it to `StorageFull`. Other errors are returned unchanged.
     pub(super) fn as_full(&self, error: io::Error) -> io::Error {
         if error.kind() != ErrorKind::QuotaExceeded {
             return error;

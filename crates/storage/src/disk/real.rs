@@ -1,7 +1,8 @@
-//! The operating system's file system (Linux): `pwritev`, `fdatasync`, `fallocate`, `O_DIRECT`, `flock`, `mmap`.
+//! The operating system's file system (Linux): `pwritev`, `fdatasync`, `fallocate`, `O_DIRECT`,
+//! `flock`, `mmap`.
 //!
-//! Errors are the system's own, so `raw_os_error` is there; paths are the caller's to add. Interrupted calls are
-//! repeated, a failed sync never is.
+//! System errors are returned unchanged, so `raw_os_error` is available, and the caller must add
+//! the path. Interrupted calls are retried. A failed sync is never retried.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, IoSlice};
@@ -26,12 +27,12 @@ const MAX_IOV: usize = 1024;
 const DIRECT_ALIGN: usize = 4096;
 /// Largest direct read at once, and so the bounce buffer's bound.
 const DIRECT_CHUNK: usize = 1 << 20;
-/// Files hold users' data: nothing for others.
+/// Files contain user data, so they are not world-accessible.
 const FILE_MODE: u32 = 0o640;
 /// As [`FILE_MODE`], for directories.
 const DIR_MODE: u32 = 0o750;
 
-/// The operating system's disk. Clones share the notes that direct reads were refused, and that a quota was met.
+/// The operating system's disk. Clones share the direct I/O and quota status.
 #[derive(Clone, Debug, Default)]
 pub struct RealDisk {
     direct_refused: Arc<AtomicBool>,
@@ -39,14 +40,14 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// A disk that reaches whatever paths the process can.
+    /// Creates a disk with access to all paths that the process can access.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether a file system refused direct reads so far: then [`DiskFile::read_device_at`] cannot see behind the
-    /// page cache.
+    /// Whether a file system has rejected direct reads. If so, [`DiskFile::read_device_at`] cannot
+    /// bypass the page cache.
     #[must_use]
     pub fn direct_reads_refused(&self) -> bool {
         self.direct_refused.load(Ordering::Relaxed)
@@ -103,7 +104,7 @@ impl Disk for RealDisk {
             let entry = entry?;
             let meta = match fs::metadata(entry.path()) {
                 Ok(meta) => meta,
-                // Removed since the directory was read, or a link to nowhere.
+                // The entry was removed after the directory was read, or is a dangling link.
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 Err(e) => return Err(e),
             };
@@ -137,13 +138,14 @@ impl Disk for RealDisk {
             Err(e) if e.kind() == ErrorKind::IsADirectory => File::open(path)?,
             other => other?,
         };
-        // flock belongs to the open file, not to the process: a second lock in this process conflicts too.
+        // flock belongs to the open file, not to the process: a second lock in this process
+        // conflicts too.
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         let locked = file.metadata()?;
         let path = path.to_owned();
         let is_there = move || match std::fs::metadata(&path) {
             Ok(found) => (found.dev(), found.ino()) == (locked.dev(), locked.ino()),
-            // Whatever else keeps it from being seen, it is not gone.
+            // Other errors do not imply that the path was removed.
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
         Ok(DirLock::watched(file, is_there))
@@ -151,7 +153,7 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
-        // No segment can be made without an inode. File systems that have no number of them say 0 of 0.
+        // A new segment needs an inode. File systems without an inode limit report 0 of 0.
         match stat.f_files > 0 && stat.f_favail == 0 || self.quota.was_met_lately() {
             true => Ok(0),
             false => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
@@ -172,8 +174,8 @@ pub fn is_in_memory(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| matches!(stat.f_type as u32, TMPFS | RAMFS))
 }
 
-/// An open file. The descriptor of direct reads is opened per call: only recovery and scrubbing use it, and a
-/// second descriptor per segment would halve the number of files the process can hold.
+/// An open file. The descriptor of direct reads is opened per call: only recovery and scrubbing use
+/// it, and a second descriptor per segment would halve the number of files the process can hold.
 #[derive(Debug)]
 struct RealFile {
     file: File,
@@ -182,7 +184,7 @@ struct RealFile {
 }
 
 impl RealFile {
-    /// The same file (not the same path, which may have been renamed) opened past the page cache.
+    /// Reopens the file with `O_DIRECT` through its descriptor, because it may have been renamed.
     fn open_direct(&self) -> io::Result<File> {
         if !self.has_direct_reads() {
             return Err(Errno::INVAL.into());
@@ -193,8 +195,9 @@ impl RealFile {
             .open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
     }
 
-    /// False where the file system takes `O_DIRECT` and reads through the page cache all the same, as ext4 does with
-    /// `data=journal`. It says so since Linux 6.1; one that says nothing is believed.
+    /// Returns false if the file system accepts `O_DIRECT` but still uses the page cache, as ext4
+    /// does with `data=journal`. Linux reports this since 6.1; without a report, support is
+    /// assumed.
     fn has_direct_reads(&self) -> bool {
         let wanted = StatxFlags::DIOALIGN;
         let said = rustix::fs::statx(&self.file, c"", AtFlags::EMPTY_PATH, wanted);
@@ -218,7 +221,7 @@ impl RealFile {
             let want = (skip + buf.len() - done).next_multiple_of(DIRECT_ALIGN);
             let bytes = bounce.first(want);
             let read = retry(|| direct.read_at(bytes, start))?;
-            // At the end of the file the last block is short and is met a second time: then nothing is new.
+            // At the end of the file, the short last block is read again and yields no new bytes.
             if read <= skip {
                 break;
             }
@@ -229,7 +232,7 @@ impl RealFile {
         Ok(done)
     }
 
-    /// The second best where direct reads are refused: drop the clean pages, then read through the cache.
+    /// Fallback without direct I/O: drops the clean pages, then reads through the cache.
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         if !self.direct_refused.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -286,7 +289,7 @@ impl DiskFile for RealFile {
 
     fn read_device_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         match self.read_direct(pos, buf) {
-            // Not found: `/proc`, as in a chroot.
+            // `NotFound` means that `/proc` is missing, for example in a chroot.
             Err(e) if refuses_direct(&e) || e.kind() == ErrorKind::NotFound => {
                 self.read_dropping_cache(pos, buf)
             }
@@ -322,9 +325,9 @@ impl DiskFile for RealFile {
         }
         let meta = self.file.metadata()?;
         let before = meta.len();
-        // Asked first, because a reservation that fails half-way has meanwhile taken the room of everybody else, and
-        // keeps it where it filled holes. This is the least that is needed: all behind the end, or what the blocks
-        // of the whole file do not cover.
+        // Check free space first: a failing reservation temporarily consumes all of it, and keeps
+        // any holes that it filled. The minimum needed is the part past the end of the file, or the
+        // part that the file's blocks cannot cover.
         let holes = (to - from).saturating_sub(meta.blocks().saturating_mul(512));
         let needed = to.saturating_sub(from.max(before)).max(holes);
         let stat = rustix::fs::fstatvfs(&self.file)?;
@@ -336,7 +339,7 @@ impl DiskFile for RealFile {
             Ok(rustix::fs::fallocate(&self.file, flags, from, to - from)?)
         });
         if let Err(error) = reserved.map_err(|error| self.quota.as_full(error)) {
-            // ext4 keeps, and shows as length, what it found before space ran out: give it back.
+            // On ext4, a partial allocation persists and extends the file. Release it.
             if error.kind() == ErrorKind::StorageFull && self.len()? > before {
                 self.set_len(before)?;
             }
@@ -350,13 +353,13 @@ impl DiskFile for RealFile {
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>> {
-        // Maps are as long as segments may become, and would leave nothing to the heap and to threads.
+        // Maps span the maximum segment size and would exhaust a limited address space.
         if getrlimit(Resource::As).current.is_some() {
             return Err(ErrorKind::OutOfMemory.into());
         }
         match Mapping::new(&self.file, len) {
             Ok(mapping) => Ok(Arc::new(mapping)),
-            // As FUSE answers without its page cache.
+            // FUSE returns this error when its page cache is disabled.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {
                 Err(ErrorKind::Unsupported.into())
             }

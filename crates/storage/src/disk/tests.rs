@@ -1,4 +1,4 @@
-//! One suite that both disks pass, and what only one of them can be asked.
+//! A conformance suite for both disks, and tests specific to each.
 
 mod conformance;
 mod faults;

@@ -1,36 +1,36 @@
-//! A cycle: what one sync of the journal makes durable, as bytes.
+//! The encoding of a group commit, the unit that one journal sync makes durable.
 //!
-//! A header of [`CYCLE_HEADER_LEN`] bytes, records, and zeros up to a multiple of [`BLOCK`]. The checksum covers all
-//! but the zeros, so a cycle is whole or not there.
+//! It consists of a header of [`CYCLE_HEADER_LEN`] bytes, records, and zero padding to a multiple
+//! of [`BLOCK`]. One checksum covers the header and records, so a group commit is atomic.
 
 use crate::codec::{Malformed, Put, Reader};
 use crate::file_header::{self, FileHeader};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::options::HardState;
 
-/// Cycles begin at multiples of this, bytes, so that none shares a page with another.
+/// The alignment of group commits in bytes, so that no two share a page.
 pub(crate) const BLOCK: u64 = 4096;
-/// Bytes of a cycle's header.
+/// The size of a group commit header in bytes.
 pub(crate) const CYCLE_HEADER_LEN: usize = 64;
 const MAGIC: &[u8; 8] = b"TBLCYCLE";
 const CLOSING: u32 = 1;
 
-/// A cycle's header.
+/// The header of a group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CycleHeader {
-    /// It says only that the cycle before it is synced.
+    /// Whether this is a closing mark, which only proves that its predecessor was synced.
     pub(crate) closing: bool,
-    /// Start of the process that wrote it, counted.
+    /// The boot number of the writing process.
     pub(crate) boot: u64,
-    /// Position in the sequence of all cycles, from 1.
+    /// The sequence number, starting at 1.
     pub(crate) seq: u64,
-    /// Cycles up to this one were synced when it was written.
+    /// The last sequence number that was synced when this group commit was written.
     pub(crate) synced_through: u64,
     /// Bytes without the padding.
     pub(crate) len: u64,
 }
 
-/// One record of a cycle.
+/// A record in a group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
     /// Bytes of a file: one frame.
@@ -46,19 +46,20 @@ pub(crate) enum Record<'a> {
     },
     /// A finished direct sync: the file is durable up to `upto`.
     Named { file: FileId, upto: u64 },
-    /// A file came into being.
+    /// A segment was created.
     NewFile { header: FileHeader },
-    /// A replica came into being.
+    /// A replica was created.
     Create { spec: ReplicaSpec },
-    /// A staged snapshot is the replica's log from here on: `file` holds its row, `last_file` is its last segment.
+    /// A staged snapshot replaces the replica's log. `file` holds its checkpoint row, and
+    /// `last_file` is its last segment.
     Install {
         replica: ReplicaId,
         file: FileId,
         last_file: FileId,
     },
-    /// A replica is gone.
+    /// A replica was removed.
     Remove { replica: ReplicaId },
-    /// The log of a replica is another one's of the same partition from here on.
+    /// A log was reassigned to a new replica ID of the same partition.
     Rename { old: ReplicaId, new: ReplicaId },
 }
 
@@ -75,11 +76,11 @@ const RENAME: u8 = 8;
 pub(crate) const FRAME_OVERHEAD: u64 = 21;
 /// Bytes of the record of a removal.
 pub(crate) const REMOVE_RECORD: u64 = 9;
-/// Most bytes that a replica's records other than frames take in one cycle, for one file.
+/// Maximum size of a replica's non-frame records in one group commit, for one segment.
 pub(crate) const SMALL_RECORDS: u64 =
     (1 + file_header::ENCODED_LEN as u64) + 33 + 29 + 17 + 25 + 17;
 
-/// Collects the records of a cycle.
+/// Collects the records of a group commit.
 #[derive(Debug)]
 pub(crate) struct CycleBuilder {
     bytes: Vec<u8>,
@@ -163,7 +164,7 @@ impl CycleBuilder {
         self.bytes
     }
 
-    /// The cycle's bytes, padded.
+    /// Returns the encoded and padded group commit.
     pub(crate) fn finish(
         mut self,
         boot: u64,
@@ -188,7 +189,7 @@ impl CycleBuilder {
     }
 }
 
-/// Looks at a header without its records: `None` where no cycle begins. The checksum is not checked.
+/// Parses a header without verifying the checksum. Returns `None` if no group commit starts here.
 pub(crate) fn peek(bytes: &[u8]) -> Option<CycleHeader> {
     let mut reader = Reader::new(bytes.get(..CYCLE_HEADER_LEN)?);
     let header = (|| {
@@ -207,15 +208,15 @@ pub(crate) fn peek(bytes: &[u8]) -> Option<CycleHeader> {
     header.ok().filter(|h| h.len >= CYCLE_HEADER_LEN as u64)
 }
 
-/// Whether bytes of exactly the length that their header gives are a whole cycle.
+/// Verifies a group commit's checksum. `bytes` must have exactly the length given in the header.
 pub(crate) fn is_whole(bytes: &[u8]) -> bool {
     bytes.len() >= CYCLE_HEADER_LEN && bytes[8..12] == crc32fast::hash(&bytes[12..]).to_le_bytes()
 }
 
-/// Calls `each` with every record of a whole cycle.
+/// Calls `each` with every record of an intact group commit.
 ///
 /// # Errors
-/// [`Malformed`]: an unknown record, written by a newer version or by a defect; never skipped.
+/// [`Malformed`] for an unknown record, which is never skipped.
 pub(crate) fn for_each_record<'a>(
     bytes: &'a [u8],
     mut each: impl FnMut(Record<'a>),

@@ -1,9 +1,8 @@
-//! The ring file that holds the journal's cycles: positions, wrapping, writing ahead of itself, scanning.
+//! The journal's ring file: positioning, wraparound, prewriting and scanning.
 //!
-//! Positions are absolute and only grow; the place in the file is the position modulo the ring's length. The first
-//! lap is reserved but not yet written; zeros are written a little ahead of its head, so that a cycle's sync finds
-//! blocks that are there already. That is for speed alone: a cycle that overtakes the zeros is as good, and nobody
-//! reads them.
+//! Positions are absolute and only increase; the file offset is the position modulo the ring
+//! length. During the first lap, zeros are written ahead of the head so that syncs hit initialized
+//! blocks. This is only an optimization, and a group commit may safely overtake the zeros.
 
 use std::sync::Arc;
 
@@ -11,15 +10,16 @@ use crate::disk::DiskFile;
 use crate::error::{Error, Result};
 use crate::journal::cycle::{self, BLOCK, CycleHeader};
 
-/// Zeros are written this far ahead of the head in the first lap, bytes.
+/// The number of bytes zero-filled ahead of the head before the ring first wraps around.
 const AHEAD: u64 = 4 << 20;
-/// They are due when this much of it is missing, bytes.
+/// Prewriting resumes when this many of the prewritten bytes are consumed.
 const AHEAD_DUE: u64 = 256 << 10;
-/// And written in pieces of this size, bytes: a cycle waits for one at most.
+/// One prewrite chunk. A group commit waits for at most one chunk.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-/// Longest cycle, bytes.
+/// Maximum size of a group commit in bytes.
 pub(crate) const CYCLE_BYTES_MAX: u64 = 8 << 20;
-/// What recovery reads at once, unless a cycle is longer: most have one block, and the device would be asked thousands of times.
+/// Minimum read size during recovery. Most group commits are one block long and would otherwise
+/// need one read each.
 const READ_BYTES: u64 = 1 << 20;
 
 /// The ring.
@@ -54,7 +54,7 @@ impl Window<'_> {
         Ok(&self.bytes[from..from + len as usize])
     }
 
-    /// The whole cycle that begins there, if there is one.
+    /// Returns the intact group commit that starts at `at`, if any.
     fn cycle(&mut self, at: u64) -> Result<Option<(CycleHeader, &[u8])>> {
         let Some(header) = cycle::peek(self.get(at, BLOCK)?) else {
             return Ok(None);
@@ -67,19 +67,19 @@ impl Window<'_> {
     }
 }
 
-/// What a scan of the journal found.
+/// The result of a journal scan.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
-    /// Whole cycles in order, each with its bytes.
+    /// The intact group commits and their bytes, in order.
     pub(crate) cycles: Vec<(CycleHeader, Vec<u8>)>,
-    /// Absolute position behind the last.
+    /// The absolute position after the last group commit.
     pub(crate) head: u64,
-    /// Sequence of the last, or the one the scan began after.
+    /// The last sequence number, or the initial value if nothing was found.
     pub(crate) seq: u64,
-    /// Boot number of the last, or the one the scan began with.
+    /// The last boot number, or the initial value if nothing was found.
     pub(crate) boot: u64,
-    /// Cycles are missing although a later one proves that they were synced: what, and the absolute position of the first. What
-    /// lies behind them is in `cycles`.
+    /// The position and description of the first group commit that is missing although a later one
+    /// proves it was synced. Later ones are still in `commits`.
     pub(crate) damaged: Option<(u64, String)>,
 }
 
@@ -107,12 +107,12 @@ impl Ring {
         &self.file
     }
 
-    /// Longest cycle that this ring takes, bytes.
+    /// Maximum size of a group commit in this ring, in bytes.
     pub(crate) fn cycle_bytes_max(&self) -> u64 {
         CYCLE_BYTES_MAX.min(self.len / 8)
     }
 
-    /// Writes a padded cycle at an absolute position. Not synced.
+    /// Writes a padded group commit at an absolute position, without syncing.
     pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> Result<()> {
         let end = at + bytes.len() as u64;
         self.prewritten = self.prewritten.max(end.min(self.len));
@@ -130,8 +130,8 @@ impl Ring {
         self.prewritten < self.len.min(head + AHEAD - AHEAD_DUE)
     }
 
-    /// Writes one piece of zeros ahead of `head`, behind which no cycle was begun. Not synced. False when there is
-    /// nothing left to do.
+    /// Writes one chunk of zeros after `head`, without syncing. No group commit may have begun past
+    /// `head`. Returns false if no more zeros are needed.
     pub(crate) fn prewrite(&mut self, head: u64) -> Result<bool> {
         let from = self.prewritten.max(head);
         let end = self.len.min(head + AHEAD);
@@ -164,7 +164,8 @@ impl Ring {
         Ok(())
     }
 
-    /// Reads within the file; what the device can't read is zeros, block by block, so that one sector hides no other.
+    /// Reads a range, substituting zeros for each unreadable block so that the other blocks remain
+    /// usable.
     fn read_part(&self, at: u64, part: &mut [u8], from_cache: bool) -> Result<usize> {
         let read = |at, part: &mut [u8]| {
             if from_cache {
@@ -188,8 +189,8 @@ impl Ring {
         Ok(part.len())
     }
 
-    /// Reads cycles from `from` on: each must follow the one before by sequence, and come from the same boot or a
-    /// later one.
+    /// Reads group commits starting at `from`. Sequence numbers must be consecutive, and boot
+    /// numbers must not decrease.
     pub(crate) fn scan(&self, from: u64, seq: u64, boot: u64, rules: ScanRules) -> Result<Scan> {
         let mut scan = Scan {
             head: from,
@@ -242,8 +243,8 @@ impl Ring {
         Ok(())
     }
 
-    /// A cycle is written only after the one before it is synced. So a whole later cycle that says so proves that
-    /// the missing one was there. It begins within the longest cycle's length. Gives its absolute position.
+    /// Searches for a later intact group commit that proves the missing one was synced. It must
+    /// start within the maximum commit size. Returns its absolute position.
     fn look_behind(&self, scan: &Scan, rules: ScanRules) -> Result<Option<(u64, CycleHeader)>> {
         let len = (self.cycle_bytes_max() + 2 * BLOCK).min(self.len);
         let mut window = self.window(rules);
@@ -262,8 +263,9 @@ impl Ring {
         Ok(None)
     }
 
-    /// Where the oldest cycle lies from which all later ones follow, with the sequence before it and its boot: for a journal
-    /// without a table. None in an empty one.
+    /// Finds the start of the newest unbroken run of group commits, for recovery without a
+    /// checkpoint table. Returns its position, the preceding sequence number and its boot number,
+    /// or `None` for an empty journal.
     pub(crate) fn oldest(&self) -> Result<Option<(u64, u64, u64)>> {
         let mut window = self.window(ScanRules::default());
         let mut cycles = std::collections::BTreeMap::new();
@@ -292,7 +294,7 @@ impl Ring {
     }
 }
 
-/// How a scan reads; anything but the default is a planted mistake.
+/// Scan options. Non-default values are injected bugs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ScanRules {
     pub(crate) any_boot: bool,
@@ -343,7 +345,7 @@ mod tests {
         while head < 2 * ring.len() {
             let at = head;
             head += cycle.len() as u64;
-            // Begun and not yet written: the place is taken.
+            // The group commit is not written yet, but its range is reserved.
             if ring.is_prewrite_due(head) {
                 while ring.prewrite(head).unwrap() {
                     pieces += 1;
@@ -354,7 +356,7 @@ mod tests {
             assert_eq!(byte(&ring, at % ring.len()), 7);
             assert!(head >= ring.len() || ring.prewritten >= head);
         }
-        // Each place once, and none in the second lap.
+        // Each range is zeroed once, and only in the first lap.
         assert!(pieces <= (ring.len() / ZEROS.len() as u64) + 64);
         assert!(
             (0..ring.len())

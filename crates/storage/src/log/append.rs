@@ -1,4 +1,4 @@
-//! Appending: stamp, frame, write once, remember for the next cycle.
+//! Appends entries: assigns offsets, writes the frame and queues it for the next group commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,15 +20,15 @@ use crate::position::LogPosition;
 use crate::segment::Segment;
 use crate::spare::Need;
 
-/// Space kept behind the frames of a file for its footer and for one change of the log start, bytes.
+/// Bytes reserved after a segment's frames for the footer and one log start change.
 const SPARE: u64 = 8 << 10;
 /// Footer bytes that 64 KiB of frames may need.
 const FOOTER_PER_INDEXED: u64 = 48;
 
-/// Where an entry went.
+/// The location of an appended entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// Its position in the sequence of entries.
+    /// The entry's log index.
     pub index: u64,
     /// Offset of its first record, or of the next one when it has none.
     pub base_offset: i64,
@@ -36,7 +36,7 @@ pub struct Appended {
     pub bytes: u64,
 }
 
-/// An entry on its way in.
+/// An entry that has no index or offset yet.
 pub(super) struct Draft<'a> {
     kind: EntryKind,
     term: u64,
@@ -65,7 +65,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// A frame as it is written: what stands before the body, and the body.
+/// An encoded frame, split into headers and body.
 pub(super) struct Parts {
     pub(super) head: [u8; HEAD_MAX],
     pub(super) head_len: usize,
@@ -73,8 +73,8 @@ pub(super) struct Parts {
 }
 
 impl Log {
-    /// Makes sure that this many more bytes can be written. Call it before an entry is proposed: an entry can't be
-    /// given back.
+    /// Reserves space for `bytes` more bytes. Call this before proposing an entry, because a
+    /// proposal cannot be withdrawn.
     ///
     /// # Errors
     /// [`Error::StorageFull`], which may be retried; [`Error::Poisoned`].
@@ -89,8 +89,8 @@ impl Log {
         .map(|_| ())
     }
 
-    /// Appends a record batch: stamps base offset and leader epoch, keeps the body by reference. The producer's
-    /// sequence is not checked here, see [`Log::check_producer`].
+    /// Appends a record batch: stamps base offset and leader epoch, keeps the body by reference.
+    /// The producer's sequence is not checked here, see [`Log::check_producer`].
     ///
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::TooLarge`] leave the log unchanged; [`Error::Poisoned`].
@@ -126,8 +126,8 @@ impl Log {
         self.append_plain(term, kind, payload, now_ms)
     }
 
-    /// Appends a change of the log start, from retention or a trim. It counts once it is committed. It has space of
-    /// its own, so that a full disk can be emptied.
+    /// Appends a log start change from retention or a trim, which takes effect on commit. It uses
+    /// reserved space, so that a full disk can be freed.
     ///
     /// # Errors
     /// As [`Log::append_batch`].
@@ -141,10 +141,12 @@ impl Log {
         self.append_plain(term, EntryKind::LogStart, payload, now_ms)
     }
 
-    /// Appends what [`Log::plan_compaction`] has decided. Each replica acts on it once it is committed.
+    /// Appends what [`Log::plan_compaction`] has decided. Each replica acts on it once it is
+    /// committed.
     ///
     /// # Errors
-    /// As [`Log::append_batch`]; [`Error::Refused`] for a decision on records that are not committed.
+    /// As [`Log::append_batch`]; [`Error::Refused`] for a decision on records that are not
+    /// committed.
     pub fn append_decision(
         self: &Arc<Self>,
         term: u64,
@@ -236,7 +238,8 @@ impl Log {
         Ok(())
     }
 
-    /// Writes a frame behind the last entry, in the file that has the space, and remembers it.
+    /// Writes a frame after the last entry and updates the log state. `segment` must have enough
+    /// space.
     pub(super) fn write(
         self: &Arc<Self>,
         state: &mut LogState,
@@ -249,12 +252,13 @@ impl Log {
         let padding = [0u8; 8];
         let pad = len as usize - head.len() - parts.body.len();
         let bufs: [&[u8]; 3] = [head, &parts.body, &padding[..pad]];
-        // Nothing is written yet: a file that can't be opened now is no failed write.
+        // Nothing has been written yet, so failing to open the segment does not poison the
+        // directory.
         let handle = segment.handle(&self.shared)?;
-        // Half a frame can't be taken back, and its position can't be used again.
+        // A partial write is fatal: it cannot be undone, and its position cannot be reused.
         self.shared
             .fatal(segment.append(&self.shared, handle, bufs, len))?;
-        // Either the batch's header is all of it that stands in front, or the whole payload is the body.
+        // `head` contains either the batch header or none of the payload.
         let payload = match &head[FRAME_HEADER_LEN..] {
             [] => Payload::whole(&parts.body),
             stamped => Payload {
@@ -270,7 +274,7 @@ impl Log {
             Noted::of(header, pos, payload),
         );
         let mut effects = Effects::of(header, payload);
-        // A frame as another replica wrote it.
+        // Whether the frame was replicated from another replica.
         let is_copy = parts.head_len == FRAME_HEADER_LEN;
         if header.kind == EntryKind::Data {
             segment.set_follows(is_copy);
@@ -313,7 +317,7 @@ impl Log {
         let forgotten = effects.producer.as_ref();
         let silent_ms = forgotten.and_then(|write| state.producers.apply(write));
         let known_ms = self.config().producer_expiry_ms;
-        // All replicas forget the same ones. It is told once, by whoever leads.
+        // All replicas evict the same producers, so only the leader counts the eviction.
         if silent_ms.is_some_and(|silent| silent.unsigned_abs() <= known_ms) && !is_copy {
             let shared = &self.shared;
             shared.producers_dropped.fetch_add(1, Ordering::Relaxed);
@@ -337,7 +341,7 @@ impl Log {
         self.end_offset.store(place.next_offset, Ordering::Release);
     }
 
-    /// The file that the next `len` bytes go to, with space for them.
+    /// Returns the segment for the next `len` bytes, with the space reserved.
     pub(super) fn writable_file(
         self: &Arc<Self>,
         state: &mut LogState,
@@ -346,7 +350,7 @@ impl Log {
     ) -> Result<Arc<Segment>> {
         let need = match kind {
             _ if self.config().makes_space => Need::All,
-            // A replica that leaves a full disk goes by changes of members.
+            // Moving a replica off a full disk requires membership changes.
             EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Need::Some,
             _ => Need::None,
         };
@@ -370,7 +374,8 @@ impl Log {
         self.reopen_tail(state);
         let active = self.files.read().last().cloned();
         if let Some(active) = active.filter(|_| !state.tail_closed) {
-            // A change of the log start goes into the active file's spare space, however full it is.
+            // A change of the log start goes into the active file's spare space, however full it
+            // is.
             if active.end() + len <= limit || small {
                 let spare = if small {
                     0
@@ -380,14 +385,15 @@ impl Log {
                 active.reserve(&self.shared, active.end() + len, spare, limit)?;
                 return Ok(active);
             }
-            // Who has filled one file will fill the next one. For others a whole segment of space would be wasted.
+            // Reuse a pooled file only if the log filled its previous segment. Otherwise the space
+            // would be wasted.
             let may_reuse = config.reuses_files && active.end() > limit / 2;
             return self.start_file_from(state, len, limit, may_reuse);
         }
         self.start_file(state, len, limit)
     }
 
-    /// Closes the active file by starting the next, so that it can be sealed and, later, go.
+    /// Rolls the active segment, so that it can be sealed and later deleted.
     pub(super) fn start_next_file(self: &Arc<Self>, state: &mut LogState) -> Result<()> {
         let limit = self.config().segment_bytes;
         self.start_file(state, 0, limit)?;
@@ -423,7 +429,7 @@ impl Log {
         }
         {
             let mut files = self.files.write();
-            // A file that was started and got no entry would never be complete.
+            // Discard an empty segment, which would never become complete.
             let is_empty = |f: &Arc<Segment>| f.id != state.tail.file && f.end() == FIRST_FRAME;
             if files.last().is_some_and(is_empty)
                 && let Some(empty) = files.pop()
@@ -439,7 +445,7 @@ impl Log {
         state.tail_closed = false;
         state.active_since_ms = None;
         self.size_bytes.fetch_add(FIRST_FRAME, Ordering::Relaxed);
-        // The file before may have been closed with its last entry committed already.
+        // The previous segment may have been closed after its last entry was committed.
         self.seal_due(state);
         Ok(segment)
     }

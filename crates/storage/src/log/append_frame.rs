@@ -1,4 +1,4 @@
-//! Appending a frame as another replica wrote it: checked, then stored byte for byte.
+//! Validates replicated frames and appends them unchanged.
 
 use std::sync::Arc;
 
@@ -13,19 +13,19 @@ use crate::error::{Error, Result};
 use crate::frame::{EntryKind, FRAME_HEADER_LEN, FrameFault, FrameHeader};
 
 impl Log {
-    /// Appends exactly this frame: header and payload are stored as the leader stored them. It must be the next entry
-    /// and continue the chain. Producer state, log start and membership follow as with a local append.
+    /// Appends a frame exactly as the leader stored it. It must be the next entry and continue the
+    /// hash chain. Producer state, log start and membership are updated as for a local append.
     ///
     /// # Errors
-    /// [`Error::Refused`] for an index that is not the next or a term that is behind, [`Error::Diverged`] for a frame
-    /// of another history (INV-4), [`Error::InvalidFrame`] for one that is not whole (INV-11), [`Error::TooLarge`] and
-    /// [`Error::StorageFull`]: the log is unchanged. [`Error::Poisoned`].
+    /// These leave the log unchanged: [`Error::Refused`] for an unexpected index or a stale term,
+    /// [`Error::Diverged`] (INV-4), [`Error::InvalidFrame`] (INV-11), [`Error::TooLarge`] and
+    /// [`Error::StorageFull`]. Also [`Error::Poisoned`].
     pub fn append_frame(
         self: &Arc<Self>,
         header: &FrameHeader,
         payload: Bytes,
     ) -> Result<Appended> {
-        // It needs nothing of the log: other threads may go on meanwhile.
+        // Validate before taking the lock.
         check_whole(header, &payload).map_err(|fault| Error::InvalidFrame {
             index: header.index,
             fault,
@@ -46,7 +46,7 @@ impl Log {
     }
 }
 
-/// Whether a leader could have written this frame, and the payload is its own.
+/// Checks that the frame is well formed and that the payload matches the header.
 pub(crate) fn check_whole(header: &FrameHeader, payload: &[u8]) -> Result<(), FrameFault> {
     header.check_shape()?;
     header.check_payload(payload)?;
@@ -74,7 +74,7 @@ fn check_next(state: &LogState, header: &FrameHeader) -> Result<()> {
             header.index, tail.index
         )));
     }
-    // Offset and time are part of the chain: with the same history they can't differ.
+    // The hash chain covers offset and time, so a mismatch implies a divergent history.
     let follows = header
         .check_follows(tail.index, tail.next_offset, tail.chain)
         .is_ok();

@@ -8,18 +8,18 @@ use crate::bugs::Bug;
 use crate::segment::Segment;
 use crate::table::{TableFile, TableReplica};
 
-/// What a checkpoint takes from a log.
+/// A log's contribution to a checkpoint.
 #[derive(Debug)]
 pub(crate) struct Capture {
     pub(crate) row: TableReplica,
-    /// Segments to be synced before the table is written, up to where.
+    /// Segments to sync before the table is written, with their end positions.
     pub(crate) unsynced: Vec<(Arc<Segment>, u64)>,
-    /// Files that the row does without: deleted once the table is durable.
+    /// Segments that the row no longer lists, to be deleted after the table is durable.
     pub(crate) deletable: Vec<Arc<Segment>>,
 }
 
 impl Log {
-    /// Captures the log. What is deletable is fixed here, together with the row that does without it.
+    /// Captures the log's row and its deletable segments atomically.
     pub(crate) fn capture(&self) -> Capture {
         let mut state = self.state.lock();
         let deletable = self.drop_below_log_start(&mut state);
@@ -41,7 +41,7 @@ impl Log {
         }
     }
 
-    /// The log as a table tells it.
+    /// Builds the log's checkpoint table row.
     pub(super) fn row(&self, state: &mut LogState, files: &[Arc<Segment>]) -> TableReplica {
         let listed = files.iter().map(|f| TableFile {
             id: f.id,
@@ -59,7 +59,8 @@ impl Log {
             spec: self.spec,
             hard: state.hard,
             log_start: self.log_start(),
-            // Otherwise the journal's frames behind the end would not count.
+            // A tail that may be reopened is recorded as open, or recovery would ignore journaled
+            // frames after its end.
             tail_closed: state.tail_closed && !state.closed_at_start,
             broken: state.broken.is_some(),
             unproven: state.unproven.is_some(),
@@ -73,10 +74,11 @@ impl Log {
         }
     }
 
-    /// Takes files that hold nothing readable any more out of the log. The file of the committed place stays.
+    /// Removes segments that contain no readable data. The segment of the last committed entry is
+    /// retained.
     fn drop_below_log_start(&self, state: &mut LogState) -> Vec<Arc<Segment>> {
         if state.removed {
-            // What it had may be another log's now.
+            // The segments may now belong to another log.
             return Vec::new();
         }
         let log_start = self.log_start();
@@ -87,12 +89,14 @@ impl Log {
             .partition(is_held);
         state.dead = replaced;
         let mut files = self.files.write();
-        // The record of an install finds at least one of its files in a table that comes before it.
+        // A table written before a pending install record must list at least one of the installed
+        // segments.
         let may_go = match state.install {
             None => files.len(),
             Some(_) => 1,
         };
-        // Where nothing was trimmed nothing goes: entries without records lie at offset 0, too.
+        // Keep all segments of an untrimmed log, because entries without records also have
+        // offset 0.
         let any = log_start > 0 || self.shared.has_bug(Bug::DropUntrimmed);
         let below = files[..may_go.min(files.len())]
             .windows(2)

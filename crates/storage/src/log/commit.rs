@@ -1,4 +1,4 @@
-//! Commitment: what readers may see, what may be sealed, where the log starts.
+//! Commits entries, which advances the high watermark and log start and allows sealing.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use super::{Log, LogState};
 use crate::producers::SequenceCheck;
 
 impl Log {
-    /// Raises the commit index; it never goes back, and never behind the last entry.
+    /// Advances the commit index. It never decreases and never exceeds the last index.
     pub fn commit_to(self: &Arc<Self>, index: u64) {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -18,7 +18,7 @@ impl Log {
         let mut members_change = false;
         while let Some(entry) = state.entries.front().filter(|e| e.place.index <= index) {
             if entry.place.file != state.committed.file {
-                // The file before is complete with what is committed so far.
+                // All entries of the previous segment are now committed.
                 self.seal_due(state);
             }
             let Some(entry) = state.entries.pop_front() else {
@@ -39,11 +39,12 @@ impl Log {
         }
         release(&mut state.entries);
         if state.committed.index > state.hard.commit {
-            // Not worth a cycle of its own: it rides with the next one.
+            // The commit index is persisted with the next group commit and does not trigger one.
             state.hard.commit = state.committed.index;
         }
         if members_change {
-            // This one is: those who are members no more wait for it with what they have.
+            // Persist a committed membership change immediately. Removed members keep their data
+            // until it is durable.
             state.hard_version += 1;
             self.enqueue(state);
         }
@@ -62,7 +63,7 @@ impl Log {
         self.state.lock().producers.check(batch)
     }
 
-    /// The entry with the last batch that the producer wrote under this epoch, as far as it is remembered.
+    /// Returns the entry index of the producer's last batch in this epoch, if it is still tracked.
     pub fn last_of_producer(&self, id: i64, epoch: i16) -> Option<u64> {
         self.state.lock().producers.last_entry(id, epoch)
     }

@@ -1,8 +1,9 @@
-//! The log's share of a cycle: which frames are copied into the journal, which files are synced directly, and what
-//! is durable when either is done.
+//! A log's share of a group commit: chooses between journaling frames and syncing their segment
+//! directly, and tracks durability.
 //!
-//! A file with much dirty is synced directly; the cycle after its sync names it, and that cycle's sync acknowledges
-//! its entries. While a direct sync of a file is under way its new frames wait, so that the next one covers more.
+//! A segment with many dirty bytes is synced directly. The next group commit records that sync, and
+//! the entries are acknowledged once that commit is durable. New frames wait while a direct sync of
+//! their segment runs, so the next sync covers more.
 
 use std::sync::Arc;
 
@@ -14,50 +15,52 @@ use crate::ids::FileId;
 use crate::journal::cycle::{CycleBuilder, FRAME_OVERHEAD, SMALL_RECORDS};
 use crate::segment::Segment;
 
-/// What a log put into a cycle.
+/// A log's contribution to a group commit.
 #[derive(Debug)]
 pub(crate) struct CycleShare {
     pub(crate) log: Arc<Log>,
-    /// Version of the hard state that the cycle holds.
+    /// The version of the included hard state.
     pub(crate) hard: Option<u64>,
-    /// The commit index that the cycle tells of.
+    /// The commit index that the group commit records.
     pub(crate) commit: u64,
-    /// Files whose headers the cycle holds.
+    /// The segments whose headers are included.
     pub(crate) new_files: Vec<Arc<Segment>>,
-    /// Frames of the log, and installs, that are in the cycle.
+    /// The number of included frames and snapshot installations.
     pub(crate) entries: usize,
     /// Records in these frames.
     pub(crate) records: usize,
     /// Direct syncs to start.
     pub(crate) direct: Vec<(Arc<Segment>, u64)>,
-    /// Bytes to write back ahead of the checkpoint, so that it finds little to do.
+    /// Ranges to write back early, which reduces the work of the next checkpoint.
     pub(crate) write_back: Vec<WriteBack>,
-    /// Something stayed behind for a later cycle.
+    /// Whether work remains for a later group commit.
     pub(crate) more: bool,
 }
 
-/// How much a cycle may still take.
+/// The size budget of a group commit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
-    /// Bytes for frames.
+    /// The size limit when adding frames, in bytes.
     pub(crate) frames: u64,
-    /// Bytes for everything.
+    /// The overall size limit, in bytes.
     pub(crate) total: u64,
     /// A file with this many new bytes is synced directly.
     pub(crate) direct_from: u64,
-    /// The ring is short of space: sync directly what does not fit, rather than wait.
+    /// Whether the journal is low on space. Frames that do not fit are then synced directly instead
+    /// of waiting.
     pub(crate) short: bool,
 }
 
 impl Log {
-    /// Moves what is pending into the cycle. `None` when not even the small records fit.
+    /// Adds the log's pending writes to the group commit. Returns `None` if not even the metadata
+    /// records fit.
     pub(crate) fn share_of_cycle(
         self: &Arc<Self>,
         cycle: &mut CycleBuilder,
         room: Room,
     ) -> Option<CycleShare> {
         let mut state = self.state.lock();
-        // As many new files as fit: what one follower catches up with may begin more than a cycle holds.
+        // A follower that is catching up may create more segments than fit in one group commit.
         let records = room.total.saturating_sub(cycle.len()) / SMALL_RECORDS;
         let files = records.saturating_sub(1).min(state.new_files.len() as u64) as usize;
         if records == 0 || files == 0 && !state.new_files.is_empty() {
@@ -82,11 +85,11 @@ impl Log {
             cycle.create(&self.spec);
         }
         if let Some(old) = state.renamed_from.take() {
-            // Before anything that is told under the new id.
+            // The rename must precede all records that use the new ID.
             cycle.rename(old, self.spec.replica);
         }
         if let Some(install) = state.install.take() {
-            // What was appended behind it waits behind it.
+            // Entries appended after the snapshot become durable only after it.
             cycle.install(self.spec.replica, install.file, install.last_file);
             state.marks.push_front(Mark {
                 _held: Held::new(&self.shared.held_bytes, 0),
@@ -117,7 +120,7 @@ impl Log {
         }
         state.unborn = false;
         self.share_frames(&mut state, cycle, room, &mut share);
-        // What stays behind keeps its place in the queue.
+        // A log with remaining work keeps its position in the queue.
         state.queued = share.more;
         Some(share)
     }
@@ -131,7 +134,7 @@ impl Log {
     ) {
         while let Some(first) = state.pending.front() {
             let segment = first.segment.clone();
-            // Its header comes with a later cycle, and so do its frames.
+            // Frames must not be journaled before their segment's header.
             if state.new_files.iter().any(|file| file.id == segment.id) {
                 return;
             }
@@ -151,7 +154,7 @@ impl Log {
                 .iter()
                 .any(|m| matches!(m.kind, MarkKind::Direct { file, synced: false, .. } if file == segment.id));
             if syncing {
-                // Its end puts the log into the queue again.
+                // The log is queued again when the sync completes.
                 return;
             }
             let fits = cycle.len() + bytes <= room.frames;
@@ -200,7 +203,8 @@ impl Log {
         }
     }
 
-    /// The cycle is synced. Returns the durable index if it moved, or if a hard state became durable.
+    /// Handles a synced group commit. Returns the durable index if it advanced or a hard state
+    /// became durable.
     pub(crate) fn cycle_synced(self: &Arc<Self>, share: &CycleShare) -> Option<u64> {
         let mut state = self.state.lock();
         let voted = share.hard.filter(|&version| version > state.hard_durable);
@@ -223,7 +227,8 @@ impl Log {
         moved.or(voted.map(|_| state.durable))
     }
 
-    /// A direct sync is done: the next may start, in the cycle that names this one.
+    /// Handles a completed direct sync. The next one may start with the group commit that records
+    /// this one.
     pub(crate) fn direct_synced(self: &Arc<Self>, synced_file: FileId, synced_to: u64) {
         let mut state = self.state.lock();
         for mark in state.marks.iter_mut() {
@@ -239,7 +244,8 @@ impl Log {
         }
     }
 
-    /// A synced cycle names a direct sync. Returns the durable index if it moved.
+    /// Handles the durable journal record of a direct sync. Returns the durable index if it
+    /// advanced.
     pub(crate) fn direct_named(self: &Arc<Self>, synced: FileId, synced_to: u64) -> Option<u64> {
         let mut state = self.state.lock();
         for mark in state.marks.iter_mut() {

@@ -1,4 +1,4 @@
-//! What an entry does besides being there: the one reading of it for appends, replicated frames and recovery.
+//! Derives an entry's effects on the log state. Shared by appends, replication and recovery.
 
 use bytes::Bytes;
 use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
@@ -12,9 +12,9 @@ use crate::producers::ProducerWrite;
 /// A payload, whose batch may lie in two pieces.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Payload<'a> {
-    /// All of it, or of a batch its header.
+    /// The whole payload, or only the batch header.
     pub(crate) front: &'a [u8],
-    /// What lies behind a batch's header.
+    /// The bytes after the batch header.
     pub(crate) records: &'a [u8],
 }
 
@@ -27,16 +27,17 @@ impl<'a> Payload<'a> {
     }
 }
 
-/// What an entry changes when it is appended, and when it is committed.
+/// The state changes caused by appending and committing an entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Effects {
-    /// What it does to the producer state.
+    /// The update to the producer state.
     pub(crate) producer: Option<ProducerWrite>,
-    /// The log start it sets.
+    /// The log start offset that the entry sets.
     pub(crate) log_start: Option<i64>,
-    /// The compaction it decides on.
+    /// The entry's compaction decision.
     pub(crate) decision: Option<Box<Decision>>,
-    /// The membership it sets. A copy: it outlives the entry, whose bytes may be a slice of something large.
+    /// The new membership. Copied, because it outlives the entry, which may be a slice of a large
+    /// buffer.
     pub(crate) config: Option<Bytes>,
 }
 
@@ -64,7 +65,7 @@ impl Effects {
 }
 
 impl Noted {
-    /// What an index notes of a checked frame at `pos`.
+    /// Summarizes a validated frame at `pos` for the index.
     pub(crate) fn of(header: &FrameHeader, pos: u64, payload: Payload<'_>) -> Noted {
         let batch = match header.kind {
             EntryKind::Data | EntryKind::Kept => BatchHeader::decode(payload.front).ok(),
@@ -84,7 +85,7 @@ impl Noted {
             })
         });
         Noted {
-            // Nobody looks for a marker by its time.
+            // Markers are excluded from timestamp lookups.
             max_timestamp: match batch.is_control() || batch.record_count == 0 {
                 true => i64::MIN,
                 false => batch.max_timestamp,

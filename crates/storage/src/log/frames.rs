@@ -1,10 +1,10 @@
-//! Frames by index as they are stored, committed or not: what a leader sends, and what Raft reads back.
+//! Reads stored frames by index, committed or not, for Raft and replication.
 //!
-//! Slices of the map, never copies. A slice of an entry that is not committed may outlive the entry: a truncation
-//! notes who still holds a map, and the cut file is not sealed before that (see [`crate::segment`]).
+//! Payloads are zero-copy slices of the memory map. A slice may outlive a truncated entry, so a
+//! truncated segment is not sealed until such maps are released (see [`crate::segment`]).
 //!
-//! Where a call begins is known in memory for what is not committed, and for what the last calls ended at; otherwise
-//! the sparse index and a walk over at most [`crate::index::INDEX_EVERY`] bytes tell.
+//! Start positions are cached for uncommitted entries and for the ends of recent reads. Other reads
+//! use the sparse index and scan at most [`crate::index::INDEX_EVERY`] bytes.
 
 use std::sync::Arc;
 
@@ -19,30 +19,30 @@ use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::ids::FileId;
 use crate::segment::Segment;
 
-/// Most frames returned by one call.
+/// Maximum number of frames returned by one call.
 const FRAMES_MAX: usize = 4096;
-/// Calls whose ends are remembered: about one for each follower, and one for applying.
+/// The number of cached read positions: about one per follower, plus one for applying entries.
 const HINTS_MAX: usize = 8;
-/// Bytes looked at beyond what was asked for: headers, and a frame that does not fit.
+/// Extra bytes read beyond the request, to cover headers and a frame that does not fit.
 const WINDOW_SPARE: u64 = 64 << 10;
 
-/// The answer to [`Log::frames`].
+/// The result of [`Log::frames`].
 #[derive(Debug)]
 pub enum FramesOutcome {
     /// Headers and payloads in order, without gaps, without copying.
     Frames(Vec<(FrameHeader, Bytes)>),
-    /// The range must be verified first: run it where blocking is allowed, then ask again.
+    /// The range must be verified first. Run the task where blocking is allowed, then retry.
     Cold(ColdRead),
 }
 
-/// Where frames begin that follow those answered lately.
+/// The positions at which recent reads ended.
 #[derive(Debug, Default)]
 pub(super) struct Hints(Mutex<HintRing>);
 
 #[derive(Debug, Default)]
 struct HintRing {
     hints: [Option<Hint>; HINTS_MAX],
-    /// Overwritten next.
+    /// The slot to overwrite next.
     oldest: usize,
 }
 
@@ -54,7 +54,7 @@ struct Hint {
 }
 
 impl Hints {
-    /// Entries behind the index are gone: others may come in their place.
+    /// Removes the hints after `index`, whose entries may be replaced.
     pub(super) fn forget_behind(&self, index: u64) {
         let mut ring = self.0.lock();
         for hint in &mut ring.hints {
@@ -69,7 +69,7 @@ impl Hints {
         found.map(|h| h.pos)
     }
 
-    /// `from` was answered up to `hint`, which takes the place of the hint it came by.
+    /// Records that a read from `from` ended at `hint`, replacing the hint that the read used.
     fn note(&self, from: u64, hint: Hint) {
         let mut ring = self.0.lock();
         let came_by =
@@ -82,9 +82,9 @@ impl Hints {
     }
 }
 
-/// A call under way.
+/// The state of a read in progress.
 struct Walk {
-    /// The index wanted next.
+    /// The next index to read.
     next: u64,
     to: u64,
     room: usize,
@@ -99,12 +99,13 @@ enum Start {
 }
 
 impl Log {
-    /// Frames from `from` to `to`, both included, as they are stored: about `max_bytes` at most, at least one. It may
-    /// end earlier, at the commit index or before a range that must be verified: go on behind the last one.
+    /// Returns the stored frames in `from..=to`: at least one, and up to about `max_bytes`. The
+    /// result may end early, at the commit index or before an unverified range; continue after the
+    /// last frame.
     ///
     /// # Errors
-    /// [`Error::IndexOutOfRange`] outside [`Log::first_index`] to [`Log::last_index`], [`Error::Damaged`] when `from`
-    /// can't be read, I/O errors.
+    /// [`Error::IndexOutOfRange`] outside [`Log::first_index`] to [`Log::last_index`],
+    /// [`Error::Damaged`] if `from` cannot be read, I/O errors.
     pub fn frames(self: &Arc<Self>, from: u64, to: u64, max_bytes: usize) -> Result<FramesOutcome> {
         let state = self.state.lock();
         for index in [from, to] {
@@ -114,7 +115,7 @@ impl Log {
         }
         let committed = state.committed.index;
         if from > committed {
-            // Under the lock until the slices are taken: a truncation sees every map that they hold.
+            // Hold the lock while slicing, so that a truncation sees every map in use.
             let start = self.start_of_uncommitted(&state, from)?;
             return self.walk_frames(from, to, max_bytes, start);
         }
@@ -127,8 +128,8 @@ impl Log {
         }
     }
 
-    /// Bytes of the frames behind an entry, to the end of the log; about `INDEX_EVERY` too many at most. Where a file's
-    /// index is not in memory the whole file counts. No I/O.
+    /// Estimates the bytes after entry `index`, without I/O. Overestimates by up to about
+    /// `INDEX_EVERY`, or counts the whole segment if its index is not loaded.
     pub fn bytes_behind(&self, index: u64) -> u64 {
         if index >= self.last_index() {
             return 0;
@@ -153,7 +154,7 @@ impl Log {
         })
     }
 
-    /// Where the frame of an uncommitted entry begins: behind the entry before it, or first in its file.
+    /// Locates an uncommitted entry's frame: after its predecessor, or at the start of its segment.
     fn start_of_uncommitted(&self, state: &LogState, from: u64) -> Result<(Arc<Segment>, u64)> {
         let at = state.entries.partition_point(|e| e.place.index < from);
         let before = match at.checked_sub(1) {
@@ -171,7 +172,8 @@ impl Log {
         Ok((segment.clone(), pos))
     }
 
-    /// A position at or shortly before the frame of a committed entry, confirmed by the frame there.
+    /// A position at or shortly before the frame of a committed entry, confirmed by the frame
+    /// there.
     fn start_of_committed(&self, from: u64) -> Result<Start> {
         let segment = {
             let files = self.files.read();
@@ -248,11 +250,12 @@ impl Log {
         Ok(FramesOutcome::Frames(walk.frames))
     }
 
-    /// Goes over to the next file, takes the frames of one window, or says what must be done first.
+    /// Advances to the next segment, reads one window of frames, or returns the task that must run
+    /// first.
     fn walk_on(&self, walk: &mut Walk) -> Result<Option<ColdTask>> {
         let segment = walk.segment.clone();
         if walk.pos >= segment.end() {
-            // Compaction may have taken the entries meanwhile.
+            // The entries may have been compacted in the meantime.
             let next = self.file_after(&segment).filter(|next| {
                 next.kept.is_none() && (next.first.index < walk.next || !segment.is_replaced())
             });
@@ -285,7 +288,7 @@ impl Log {
                 }
             }
             if frame.len() < len {
-                // The next window begins with it.
+                // The next window starts at this frame.
                 break;
             }
             if header.index >= walk.next {
@@ -318,7 +321,7 @@ impl Walk {
     }
 }
 
-/// An entry whose frame damage took.
+/// The error for an entry that was lost to damage.
 fn lost(index: u64, offset: i64) -> Error {
     Error::Damaged {
         from: offset,

@@ -1,11 +1,12 @@
-//! A staged snapshot becomes the log: in memory at once, on disk by one journal record.
+//! Replaces the log with a staged snapshot: immediately in memory, and on disk with one journal
+//! record.
 //!
-//! From the call on the log is what the snapshot holds; the files it replaces are dead. The record goes with the next
-//! cycle, before anything that is appended behind it, and the durable index follows when that cycle is synced: as with
-//! an append, nothing may be promised before. Until then, and after a crash before it, what counts is what was
-//! committed here before, which the snapshot holds too.
+//! The record is written by the next group commit, before any later append. The snapshot must not
+//! be acknowledged until that commit is synced and the durable index advances. An earlier crash
+//! recovers the previously committed entries, which the snapshot also contains.
 //!
-//! A checkpoint in between lists the new files, and the record that comes later finds them there.
+//! An intervening checkpoint lists the new segments, and replaying the record then finds them in
+//! the table.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,10 +20,10 @@ use crate::log::snapshot::Sealed;
 use crate::membership::Memberships;
 use crate::snapshot::EntryPlace;
 
-/// A record that waits for a cycle.
+/// An install record waiting for a group commit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InstallRecord {
-    /// The file of the row.
+    /// The file that holds the checkpoint row.
     pub(crate) file: FileId,
     /// The last installed segment.
     pub(crate) last_file: FileId,
@@ -31,13 +32,14 @@ pub(crate) struct InstallRecord {
 }
 
 impl Log {
-    /// Makes a finished snapshot the log. Commit index, and term if it is lower, rise to its last entry's; what an
-    /// uncommitted tail held is gone, and so is damage. It is durable when [`Log::durability`] tells an index at or
-    /// behind the snapshot's last. No I/O: it may be called where appends are.
+    /// Replaces the log with a finished snapshot, discarding uncommitted entries and damage. The
+    /// commit index and term rise to those of its last entry. The snapshot is durable when
+    /// [`Log::durability`] reaches that entry. Performs no I/O.
     ///
     /// # Errors
-    /// [`Error::Refused`]: it is not finished, is another log's, or what it holds is committed here already.
-    /// [`Error::Poisoned`]. Nothing is changed then, and the staged files are dropped.
+    /// [`Error::Refused`] if the snapshot is unfinished, belongs to another log or is already
+    /// committed locally; [`Error::Poisoned`]. The log is then unchanged and the staged files are
+    /// deleted.
     pub fn install(self: &Arc<Self>, install: Install) -> Result<()> {
         self.shared.check_poison()?;
         if !Arc::ptr_eq(install.log(), self) {
@@ -63,9 +65,9 @@ impl Log {
             last_file: row.tail.file,
             last_index: row.tail.index,
         });
-        // Both histories have what was committed.
+        // Only committed entries are known to be common to both histories.
         state.durable = state.durable.min(state.committed.index);
-        // A reader may stand in one of the old files. It must not read on there into what was never committed.
+        // Prevent a reader in an old segment from continuing into uncommitted entries.
         let committed = state.committed;
         if let Some(file) = self.files.read().iter().find(|f| f.id == committed.file) {
             file.cut_at(committed.pos);
@@ -93,7 +95,7 @@ impl Log {
         state.unproven = None;
         state.broken = None;
         let size = files.iter().map(|f| f.end()).sum();
-        // The replaced ones count until a checkpoint does without them.
+        // Replaced segments count towards the size until a checkpoint drops them.
         self.size_bytes.fetch_add(size, Ordering::Relaxed);
         let replaced = std::mem::replace(&mut *self.files.write(), files);
         replaced.iter().for_each(|file| file.set_replaced());
@@ -114,7 +116,7 @@ impl Log {
         Ok(())
     }
 
-    /// Planted: the journal tells of a staged file as of any new one.
+    /// Injected bug: journals a staged segment like a regular new one.
     pub(crate) fn announce_staged(self: &Arc<Self>, id: FileId, first: &EntryPlace) {
         if self.shared.has_bug(Bug::StagedLive) {
             let first = first.within(FileId::NONE, 0);
@@ -128,7 +130,7 @@ impl Log {
 }
 
 impl LogState {
-    /// Nothing waits any more that concerns files of before.
+    /// Discards all pending work for the replaced segments.
     fn forget_tail(&mut self) {
         self.entries.clear();
         self.pending.clear();

@@ -1,7 +1,8 @@
-//! The log's side of compaction: where it stands, and the exchange of files for a kept one.
+//! Tracks a log's compaction state and swaps in compacted segments.
 //!
-//! An exchange happens in memory, and the next checkpoint's table makes it durable. Until then a crash finds the old files, which are
-//! deleted only when neither table lists them. Both read right, so the journal need not tell of it.
+//! A swap happens in memory and becomes durable with the next checkpoint. An earlier crash recovers
+//! the old segments, which are deleted only when neither checkpoint table lists them. Both states
+//! are valid, so the swap is not journaled.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use crate::file_header::FIRST_FRAME;
 use crate::position::LogPosition;
 use crate::segment::{DamagedRange, Segment};
 
-/// The entries of one file, up to a place.
+/// The entries of one segment, up to a position.
 #[derive(Clone, Debug)]
 pub(crate) struct Stretch {
     pub(crate) segment: Arc<Segment>,
-    /// Behind the last of them.
+    /// The position after the last entry.
     pub(crate) last: LogPosition,
 }
 
 impl Stretch {
-    /// A file, up to where the next one begins.
+    /// The span of `pair[0]`, up to the start of `pair[1]`.
     fn of(pair: &[Arc<Segment>]) -> Stretch {
         let segment = pair[0].clone();
         Stretch {
@@ -36,7 +37,7 @@ impl Stretch {
         }
     }
 
-    /// About how many of its bytes lie at this offset or behind it.
+    /// Estimates the bytes at or after `offset`.
     pub(crate) fn bytes_from(&self, offset: i64) -> u64 {
         let (first, last) = (self.segment.first.next_offset, self.last.next_offset);
         match offset {
@@ -46,7 +47,7 @@ impl Stretch {
         }
     }
 
-    /// All of it as a damaged range.
+    /// Describes the whole span as a damaged range.
     pub(crate) fn as_damage(&self, why: &str) -> DamagedRange {
         DamagedRange {
             pos: (FIRST_FRAME, self.last.pos),
@@ -56,13 +57,13 @@ impl Stretch {
     }
 }
 
-/// Compaction in a log. Changed only while the log's state is locked, too; read without waiting for that.
+/// A log's compaction state. Writers must also hold the log state lock; readers need not.
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     state: CompactionState,
     /// The first checkpoint that has `state.reached`, by [`crate::shared::Shared::captures`].
     durable_with: u64,
-    /// What a crash leaves of `state.reached.goal.seen` until then.
+    /// The compacted offset that survives a crash before that checkpoint.
     cleaned_before: i64,
     /// Counts installed snapshots.
     installs: u64,
@@ -78,14 +79,15 @@ impl Compaction {
     }
 }
 
-/// The right to exchange files of a log. It ends when the log is removed, or replaced by a snapshot.
+/// Exclusive permission to swap a log's segments. Revoked when the log is removed or replaced by a
+/// snapshot.
 #[derive(Debug)]
 pub(crate) struct Claim {
     log: Arc<Log>,
     installs: u64,
 }
 
-/// The files that have every entry.
+/// Returns the uncompacted segments.
 pub(super) fn dense(files: &[Arc<Segment>]) -> &[Arc<Segment>] {
     match files.first() {
         Some(first) if first.kept.is_some() => {
@@ -95,7 +97,7 @@ pub(super) fn dense(files: &[Arc<Segment>]) -> &[Arc<Segment>] {
     }
 }
 
-/// Looks something up in a log's files, and again if one of them was replaced and deleted meanwhile.
+/// Runs a lookup, and retries if a segment was concurrently replaced and deleted.
 pub(super) fn past_exchanges<T>(look: impl Fn() -> Result<T>) -> Result<T> {
     const TRIES: usize = 4;
     let is_gone = |found: &Result<T>| matches!(found, Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound);
@@ -106,14 +108,14 @@ pub(super) fn past_exchanges<T>(look: impl Fn() -> Result<T>) -> Result<T> {
 }
 
 impl Log {
-    /// What was decided, and how far this replica is with it.
+    /// The latest compaction decision and this replica's progress.
     pub fn compaction(&self) -> CompactionState {
         self.compaction.lock().state
     }
 
-    /// What the other replicas are told.
+    /// The compaction status to report to other replicas.
     pub fn compaction_report(&self) -> CompactionReport {
-        // First: a decision up to this entry shows in the state.
+        // Read this first, so that the state includes every decision up to this index.
         let commit_index = self.commit_index();
         let compaction = self.compaction.lock();
         CompactionReport {
@@ -132,7 +134,7 @@ impl Log {
         }
     }
 
-    /// About how many bytes hold records that no pass has seen, those of the active file included.
+    /// Estimates the bytes that no compaction pass has processed, including the active segment.
     pub fn dirty_bytes(&self) -> u64 {
         let seen = self.compaction().reached.goal.seen;
         let files = self.files.read();
@@ -154,7 +156,7 @@ impl Log {
             .any(|entry| entry.decision.is_some())
     }
 
-    /// The caller holds the log's state.
+    /// The caller must hold the log state lock.
     pub(super) fn change_compaction(&self, change: impl FnOnce(&mut CompactionState)) {
         let mut compaction = self.compaction.lock();
         let (before, cleaned) = (compaction.state.reached, self.durably_cleaned(&compaction));
@@ -170,18 +172,18 @@ impl Log {
         }
     }
 
-    /// A snapshot has become the log.
+    /// Adopts the compaction state of an installed snapshot.
     pub(super) fn install_compaction(&self, installed: CompactionState) {
         self.compaction.lock().installs += 1;
         self.change_compaction(|state| *state = installed);
     }
 
-    /// All files but the last.
+    /// All segments except the last.
     pub(crate) fn closed_files(&self) -> Vec<Stretch> {
         self.files.read().windows(2).map(Stretch::of).collect()
     }
 
-    /// Those of them that can be exchanged now.
+    /// The closed segments that can be replaced now.
     pub(crate) fn files_at_rest(&self) -> Vec<Stretch> {
         let state = self.state.lock();
         let files = self.files.read();
@@ -192,14 +194,14 @@ impl Log {
             .collect()
     }
 
-    /// The first closed file that begins behind an entry.
+    /// The first closed segment that starts after entry `index`.
     pub(crate) fn closed_file_behind(&self, index: u64) -> Option<Stretch> {
         let files = self.files.read();
         let at = files.partition_point(|file| file.first.index < index);
         files.get(at..at + 2).map(Stretch::of)
     }
 
-    /// The last file that begins before an entry.
+    /// The last segment that starts before entry `index`.
     pub(crate) fn file_before(&self, index: u64) -> Option<Arc<Segment>> {
         let files = self.files.read();
         files[..files.partition_point(|file| file.first.index < index)]
@@ -207,7 +209,7 @@ impl Log {
             .cloned()
     }
 
-    /// All files, as far as they are committed.
+    /// The committed parts of all segments.
     pub(crate) fn committed_files(&self) -> Vec<Stretch> {
         let state = self.state.lock();
         let (files, last) = (self.files.read(), state.committed);
@@ -219,7 +221,8 @@ impl Log {
         files.windows(2).map(Stretch::of).chain(end).collect()
     }
 
-    /// `None` while somebody else has it, or a file that the decision concerns is not at rest.
+    /// Acquires the claim. Returns `None` if it is already held or an affected segment cannot be
+    /// replaced yet.
     pub(crate) fn claim(self: &Arc<Self>) -> Option<(Claim, CompactionState)> {
         let state = self.state.lock();
         let files = self.files.read();
@@ -227,7 +230,7 @@ impl Log {
         let seen = compaction.state.decision.goal.seen;
         let concerned = files.partition_point(|file| file.first.next_offset < seen);
         let mut pairs = files.get(..=concerned)?.windows(2);
-        // The record of an install must find its last file in any table that comes before it.
+        // A table written before an install record must list the last installed segment.
         let is_settled = state.install.is_none() && pairs.all(|pair| state.is_at_rest(pair));
         if state.removed || !is_settled || std::mem::replace(&mut compaction.is_claimed, true) {
             return None;
@@ -243,7 +246,7 @@ impl Log {
 }
 
 impl LogState {
-    /// Whether neither the writer nor the journal will name the first of two files again.
+    /// Whether neither the writer nor the journal will refer to `pair[0]` again.
     fn is_at_rest(&self, pair: &[Arc<Segment>]) -> bool {
         pair[1].is_announced()
             && pair[1].first.index < self.committed.index
@@ -253,7 +256,7 @@ impl LogState {
 
 impl Claim {
     /// # Errors
-    /// [`Error::Released`] when it has ended, [`Error::Poisoned`].
+    /// [`Error::Released`] if the claim was revoked, [`Error::Poisoned`].
     pub(crate) fn check(&self) -> Result<()> {
         self.check_in(&self.log.state.lock())
     }
@@ -268,10 +271,11 @@ impl Claim {
         }
     }
 
-    /// Puts a durable kept file in the place of those from its beginning up to an entry. False: retention has taken them all.
+    /// Replaces the segments that a durable compacted segment covers, up to `last_index`. Returns
+    /// false if retention has deleted them all.
     pub(crate) fn exchange(&self, kept: Segment, last_index: u64) -> Result<bool> {
         let log = &self.log;
-        // A table that has the exchange begins behind all that the journal tells of the old files.
+        // A table that includes the swap must start after all journal records for the old segments.
         let _no_capture = log.shared.capturing.lock();
         let mut state = log.state.lock();
         self.check_in(&state)?;
@@ -291,7 +295,7 @@ impl Claim {
             .sum::<u64>()
             .saturating_sub(bytes);
         log.compaction.lock().state.saved_bytes += saved;
-        // The replaced ones count until a checkpoint does without them.
+        // Replaced segments count towards the size until a checkpoint drops them.
         log.size_bytes.fetch_add(bytes, Ordering::Relaxed);
         state.dead.extend(replaced);
         state.terms.drop_below(last_index);
@@ -299,7 +303,7 @@ impl Claim {
         Ok(true)
     }
 
-    /// Notes how far the files are.
+    /// Records compaction progress.
     pub(crate) fn reach(&self, reached: Reached) -> Result<()> {
         let state = self.log.state.lock();
         self.check_in(&state)?;

@@ -1,10 +1,10 @@
-//! Mending: a damaged stretch of a segment file gets back the frames that were there, from another replica.
+//! Repairs a damaged range of a segment with frames from another replica.
 //!
-//! A frame is the same bytes on every replica (INV-4), and the chain tells one history from another by eight bytes. What
-//! continues the entry before a stretch, and is continued by the one behind it, is what was there: no position is given new
-//! content. So nothing has to be written down first, and a mending that is cut short leaves damage, as it found it.
+//! Frames are identical on all replicas (INV-4). If the received frames fit the hash chain on both
+//! sides of the range, they are the original content. A repair therefore needs no journal record,
+//! and an interrupted repair just leaves the range damaged.
 //!
-//! Not here: who has the frames, and when to look.
+//! The caller chooses the source replica and schedules the checks.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::position::LogPosition;
 use crate::recovery::{RecoveryReport, prove_row};
 use crate::segment::{DamagedRange, Segment, full_or};
 
-/// What an entry must continue.
+/// The state that the next entry must continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Last {
     index: u64,
@@ -55,16 +55,16 @@ impl Last {
     }
 }
 
-/// What proves the end of a stretch.
+/// The evidence used to verify the end of a repaired range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Until {
-    /// Its last entry is this one.
+    /// The last entry of the range.
     Entry(Last),
-    /// This one comes next.
+    /// The first frame after the range.
     Next(FrameHeader),
 }
 
-/// Entries whose bytes are damaged, and where they belong.
+/// A range of damaged entries and their location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     file: FileId,
@@ -80,7 +80,7 @@ impl Gap {
         self.before.index + 1
     }
 
-    /// Index of the last one.
+    /// The index of the last missing entry.
     pub fn to(&self) -> u64 {
         self.last
     }
@@ -92,12 +92,12 @@ impl Gap {
 }
 
 impl Log {
-    /// The files of the log, oldest first.
+    /// The IDs of the log's segments, oldest first.
     pub fn file_ids(&self) -> Vec<FileId> {
         self.files.read().iter().map(|file| file.id).collect()
     }
 
-    /// Whether compaction made a file.
+    /// Whether the segment is compacted.
     pub fn is_kept(&self, id: FileId) -> bool {
         self.files
             .read()
@@ -105,15 +105,16 @@ impl Log {
             .any(|file| file.id == id && file.kept.is_some())
     }
 
-    /// Whether nothing of a file is known to be damaged.
+    /// Whether the segment has no known damage.
     pub fn is_whole(&self, id: FileId) -> bool {
         let files = self.files.read();
         let file = files.iter().find(|file| file.id == id);
         file.is_none_or(|file| file.damage().is_empty())
     }
 
-    /// Reads a file through and gives what of it is damaged. When nothing is, its damage is forgotten and its footer made anew
-    /// if it has none. `each_read` is told of bytes that were read, and may block to hold the reading up. Blocking.
+    /// Scans a segment and returns its damaged ranges. If there are none, clears the recorded
+    /// damage and rewrites a missing footer. `each_read` receives byte counts and may block to
+    /// throttle the scan. Blocking.
     ///
     /// # Errors
     /// I/O errors other than unreadable sectors.
@@ -135,7 +136,8 @@ impl Log {
             }],
             false => self.find_gaps(&segment, &last, each_read)?,
         };
-        // Whole frames do not prove that a kept file has the right records: only a repair takes its damage away.
+        // Intact frames do not prove that a compacted segment has the right records, so only a
+        // repair clears its damage.
         if gaps.is_empty() && (segment.kept.is_none() || segment.damage().is_empty()) {
             self.restore_ends(&segment, &last)?;
             segment.set_verified(FIRST_FRAME, last.pos);
@@ -144,7 +146,7 @@ impl Log {
         Ok(gaps)
     }
 
-    /// A file, and the place behind its last entry as of now.
+    /// Returns a segment and the current position after its last entry.
     fn extent(&self, id: FileId) -> Option<(Arc<Segment>, LogPosition)> {
         let state = self.state.lock();
         let files = self.files.read();
@@ -172,11 +174,12 @@ impl Log {
         last: &LogPosition,
         mut each_read: impl FnMut(u64),
     ) -> Result<Vec<Gap>> {
-        // A handle of its own: all files are looked at, and few are used.
+        // Bypass the handle cache, because all segments are checked but few are in use.
         let disk = &self.shared.disk;
         let file = disk.open(&segment.path, OpenMode::ReadOnly);
         let file = file.map_err(Error::io(format!("opening {}", segment.name())))?;
-        // The last file may be written just now, and what is in the cache of the others says nothing of the disk.
+        // Bypass the page cache to check the device, except for the last segment, which may be
+        // receiving writes.
         let is_last = self.files.read().last().is_some_and(|f| f.id == segment.id);
         let mut scan = segment.scan(&*file, last.pos, !is_last);
         let mut gaps = Vec::new();
@@ -234,7 +237,7 @@ impl Log {
             pos = to;
             before = end;
             if let Until::Next(next) = until {
-                // It was found whole, and what it continues can't be checked.
+                // This frame is intact, but its link to the damaged predecessor cannot be checked.
                 pos += next.frame_len();
                 before = Last::of(&next);
             }
@@ -242,13 +245,13 @@ impl Log {
         Ok(gaps)
     }
 
-    /// Writes frames from the beginning of a gap on, and leaves of it what is still missing. True: it is filled, and on stable
-    /// storage. `committed` is the commit index of who gave them. What is behind it is taken only as a whole, because another
-    /// leader may have put other entries in its place. Blocking.
+    /// Writes frames at the start of `gap` and shrinks it. Returns true once the gap is filled and
+    /// synced. `committed` is the source's commit index. Uncommitted frames are accepted only if
+    /// they fill the gap, because another leader may have replaced them. Blocking.
     ///
     /// # Errors
-    /// [`Error::InvalidFrame`], [`Error::Diverged`] for frames that were not there: nothing is written.
-    /// [`Error::StorageFull`], I/O errors.
+    /// [`Error::InvalidFrame`] or [`Error::Diverged`] if the frames differ from the originals;
+    /// nothing is written. [`Error::StorageFull`], I/O errors.
     pub fn mend(
         self: &Arc<Self>,
         gap: &mut Gap,
@@ -309,14 +312,14 @@ impl Log {
         if filled {
             segment.sync(&self.shared)?;
             if segment.is_missing() {
-                // It is there again, and all of it was written just now.
+                // The missing segment has been recreated completely.
                 segment.forget_damage();
             }
         }
         Ok(filled)
     }
 
-    /// Recovery could not tell who wrote entries that it could not read.
+    /// Restores the producer state of entries that recovery could not read.
     fn restore_producers(&self, frames: &[(FrameHeader, Bytes)]) {
         let expiry = i64::try_from(self.config().producer_expiry_ms).unwrap_or(i64::MAX);
         let mut state = self.state.lock();
@@ -334,7 +337,7 @@ impl Log {
         self.tell_stable(&state);
     }
 
-    /// The file, made again with its header if it is gone.
+    /// Opens the segment, recreating it with its header if it is missing.
     fn file_to_mend(&self, segment: &Arc<Segment>) -> Result<Arc<dyn crate::disk::DiskFile>> {
         if !segment.is_missing() {
             return Ok(segment.handle(&self.shared)?.file.clone());
@@ -361,7 +364,8 @@ impl Log {
         }
     }
 
-    /// Header and footer of a file whose frames are whole. Nothing acknowledged depends on either.
+    /// Restores the header and footer of a segment with intact frames. No acknowledged data depends
+    /// on either.
     fn restore_ends(self: &Arc<Self>, segment: &Arc<Segment>, last: &LogPosition) -> Result<()> {
         let disk = &self.shared.disk;
         let io = || Error::io(format!("repairing {}", segment.name()));
@@ -378,7 +382,7 @@ impl Log {
             true => Footer::read(&*file, &segment.name())?.filter(|f| f.first == segment.first),
             false => None,
         };
-        // An index that was made since may go around the damage.
+        // An index built while the segment was damaged may skip the repaired range.
         let was_damaged = !segment.damage().is_empty();
         if segment.is_sealed() && (footer.is_none() || was_damaged) {
             let (producers, membership) = footer
@@ -405,7 +409,7 @@ impl Log {
         Ok(())
     }
 
-    /// Appends a frame behind what is left of a log whose last entries are lost. It takes no other appends before
+    /// Appends a frame to a log that lost its last entries. Other appends are rejected until
     /// [`Log::refilled`].
     ///
     /// # Errors
@@ -417,7 +421,8 @@ impl Log {
         appended.map(drop)
     }
 
-    /// Drops what is not committed of a log whose last entries are lost: they are not its leader's.
+    /// Truncates the uncommitted entries of a log that lost its tail, when they conflict with the
+    /// leader's.
     ///
     /// # Errors
     /// As [`Log::truncate_after`].
@@ -428,14 +433,15 @@ impl Log {
         cut
     }
 
-    /// The log has everything again that it may ever have acknowledged, and all of it is on stable storage.
+    /// Allows appends again. Every entry that the log may have acknowledged must be restored and
+    /// durable.
     pub fn refilled(&self) {
         self.state.lock().broken = None;
         self.shared.want_checkpoint();
     }
 
-    /// After its files are whole again: reads what damage had taken from memory, the terms, members and producers of entries. The
-    /// log is not written meanwhile. False: it can't be proven, and stays as it is. Blocking.
+    /// Rebuilds terms, membership and producer state from the repaired segments. The log must not
+    /// be written concurrently. Returns false and changes nothing if verification fails. Blocking.
     ///
     /// # Errors
     /// [`Error::Damaged`], I/O errors.

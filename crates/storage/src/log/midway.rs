@@ -1,9 +1,8 @@
-//! Snapshots that end in the middle of a file.
+//! Snapshots that end in the middle of a segment.
 //!
-//! A file is sealed once its last entry is committed. A leader whose tail is committed only with the help of a follower that
-//! lacks what is not in the log any more would wait for ever: the follower for a snapshot, the snapshot for the seal, the
-//! seal for the follower. Then a snapshot ends at the commit index, and the footer that the file does not have is made
-//! in memory.
+//! A segment is sealed once its last entry is committed. This deadlocks if the commit requires a
+//! follower that needs a snapshot, because the snapshot waits for the seal. In that case the
+//! snapshot ends at the commit index, with a footer built in memory.
 
 use std::sync::Arc;
 
@@ -14,7 +13,7 @@ use crate::log::snapshot::Sealed;
 use crate::producers::Producers;
 use crate::segment::Segment;
 
-/// A committed entry with others behind it in its file, and all that a footer there would say.
+/// A committed position inside a segment, with the state needed for a footer.
 #[derive(Clone, Debug)]
 pub(super) struct Midway {
     pub(super) end: Sealed,
@@ -22,7 +21,7 @@ pub(super) struct Midway {
 }
 
 impl Midway {
-    /// The footer of a file that ends here.
+    /// Encodes the footer for a segment that ends at this boundary.
     pub(super) fn footer(&self, file: &Segment) -> Vec<u8> {
         let footer = Footer {
             first: file.first,
@@ -37,9 +36,11 @@ impl Midway {
 }
 
 impl Log {
-    /// Makes the last committed entry a boundary, see [`Log::boundary`], though its file goes on behind it. It stays one
-    /// until there is one further on. For a leader that can't commit the rest of the file before a follower has the
-    /// snapshot; otherwise [`Log::close_active`] makes better ones, whose files need not be shipped again. From memory.
+    /// Makes the last committed entry a snapshot boundary ([`Log::boundary`]) until a later one
+    /// exists, even in the middle of a segment. Performs no I/O.
+    ///
+    /// Use this when the leader cannot commit the rest of the segment until a follower has the
+    /// snapshot. Otherwise prefer [`Log::close_active`], whose segments need not be sent again.
     pub fn bound_at_commit(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let membership = &state.memberships.committed;
@@ -56,7 +57,7 @@ impl Log {
         });
     }
 
-    /// The newest place at which a snapshot can end, in the middle of a file or not.
+    /// The latest position at which a snapshot can end, including mid-segment positions.
     pub(super) fn newest_end(&self, state: &LogState) -> Option<Sealed> {
         let sealed = self.newest_sealed(state);
         let index = sealed.as_ref().map_or(0, |sealed| sealed.last.index);

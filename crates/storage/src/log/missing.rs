@@ -1,9 +1,8 @@
-//! Segment files that somebody deletes while the broker runs, such as a cleanup job.
+//! Detects segments deleted by another process, such as a cleanup job, while the broker runs.
 //!
-//! A sealed one is damage, as if a start had missed it: the rest of the log is served, and other replicas give it back. One that is
-//! still written to may have had entries that no sync has covered, and makes the store read-only.
-//!
-//! Not here: files that are open, which serve on until they are closed; the repair (`mend`).
+//! A missing sealed segment is treated as damage: the rest of the log is served, and `repair`
+//! restores the segment from other replicas. A missing unsealed segment may have held unsynced
+//! entries, so it makes the store read-only. Open segments remain readable until they are closed.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use super::Log;
 use crate::disk::OpenMode;
 
 impl Log {
-    /// Looks for all its files that are not open. Blocking.
+    /// Checks that every segment without an open handle still exists. Blocking.
     pub(crate) fn find_missing_files(&self) {
         let mut closed = self.files.read().clone();
         closed.retain(|file| !file.is_open() && !file.is_missing());

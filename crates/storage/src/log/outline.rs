@@ -1,7 +1,8 @@
-//! Where a log stands, for everybody who must not wait for its writer.
+//! A summary of the log state that can be read without waiting for the writer.
 //!
-//! The writer keeps the state locked while the disk works: one that hangs would hold up whoever asks, and of the threads that
-//! serve clients soon each. So a copy of what is asked often is taken whenever the state is let go, and asking locks only that.
+//! The writer holds the state lock during I/O, so a stalled disk would soon block every thread that
+//! serves clients. Frequently read fields are therefore copied to a separately locked summary
+//! whenever the state lock is released.
 
 use std::ops::{Deref, DerefMut};
 
@@ -12,7 +13,7 @@ use super::raft::Durability;
 use crate::membership::Membership;
 use crate::options::HardState;
 
-/// The state as of when it was let go last.
+/// The state as of the last unlock.
 #[derive(Clone, Debug)]
 pub(super) struct Outline {
     pub(super) last_index: u64,
@@ -54,7 +55,7 @@ impl Outline {
     }
 }
 
-/// The state, and the outline of it.
+/// The log state and its summary.
 #[derive(Debug)]
 pub(super) struct Outlined {
     state: Mutex<LogState>,
@@ -69,7 +70,7 @@ impl Outlined {
         }
     }
 
-    /// Waits for whoever has it, and so for the disk.
+    /// Locks the state, which may wait for disk I/O.
     pub(super) fn lock(&self) -> StateGuard<'_> {
         StateGuard {
             state: self.state.lock(),
@@ -78,13 +79,13 @@ impl Outlined {
         }
     }
 
-    /// Waits for nothing but another look. `look` takes no lock.
+    /// Reads the summary without waiting for I/O. `read` must not take locks.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Outline) -> T) -> T {
         look(&self.outline.lock())
     }
 }
 
-/// The locked state; the outline follows when it is let go.
+/// A lock on the state that updates the summary when dropped.
 pub(super) struct StateGuard<'a> {
     state: MutexGuard<'a, LogState>,
     outline: &'a Mutex<Outline>,

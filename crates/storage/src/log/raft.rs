@@ -1,6 +1,5 @@
-//! What Raft asks of its log beside the entries: hard state, terms, membership, and what of it is durable.
-//!
-//! All of it is answered from memory. What it means is the caller's.
+//! Raft metadata of a log: hard state, terms, membership and durability. All queries are served
+//! from memory.
 
 use std::sync::Arc;
 
@@ -10,10 +9,10 @@ use super::Log;
 use super::kept::dense;
 use crate::options::HardState;
 
-/// What is on stable storage.
+/// The parts of a log that are on stable storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Durability {
-    /// Entries up to here, as they are in the log now: a sync of what was truncated does not count.
+    /// The last durable index in the current log. Syncs of truncated entries do not count.
     pub index: u64,
     /// Hard states up to this version, see [`Log::set_hard_state`].
     pub hard_version: u64,
@@ -27,10 +26,12 @@ impl Log {
         self.state.look(|log| log.hard)
     }
 
-    /// Sets term and vote; they are durable with the next cycle. Returns the version that [`Log::durability`] must
-    /// reach; it counts up from 0, which is what was found at the start. The commit index rides along with what else
-    /// is written; a change of it alone is no new version. It is kept by [`Log::commit_to`], too, and that makes a
-    /// version when it commits a membership.
+    /// Sets the term and vote, which become durable with the next group commit. Returns the version
+    /// that [`Log::durability`] must reach; version 0 is the recovered state.
+    ///
+    /// A change of the commit index alone creates no version and is persisted with other writes.
+    /// [`Log::commit_to`] also updates that index, and creates a version when it commits a
+    /// membership change.
     pub fn set_hard_state(self: &Arc<Self>, hard: HardState) -> u64 {
         let mut state = self.state.lock();
         let commit = state.hard.commit.max(hard.commit.min(state.tail.index));
@@ -49,7 +50,7 @@ impl Log {
             .look(|log| log.durability.hard_version == log.hard_version)
     }
 
-    /// Entries and hard states on stable storage, in one look.
+    /// Returns a consistent view of the durable entries and hard state.
     pub fn durability(&self) -> Durability {
         self.state.look(|log| log.durability)
     }
@@ -59,8 +60,9 @@ impl Log {
         self.state.look(|log| log.durability.index)
     }
 
-    /// Term of the entry at an index from `first_index() - 1` to [`Log::last_index`], otherwise `None`; of index 0,
-    /// as long as the log begins there, 0. No I/O.
+    /// Returns the term of the entry at `index`, or `None` outside the range from
+    /// `first_index() - 1` to [`Log::last_index`]. Index 0 has term 0 while the log starts there.
+    /// Performs no I/O.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         let state = self.state.lock();
         if index > state.tail.index || index + 1 < self.first_index_of(&state) {
@@ -82,20 +84,22 @@ impl Log {
         before.max(state.terms.base()) + 1
     }
 
-    /// The payload of the last committed config entry and the entry's index; `(0, empty)` before any.
+    /// The payload of the last committed config entry and the entry's index; `(0, empty)` before
+    /// any.
     pub fn membership(&self) -> (u64, Bytes) {
         let membership = self.state.look(|log| log.membership.clone());
         (membership.index, membership.payload)
     }
 
-    /// The payload of the newest config entry, committed or not, and the entry's index; `(0, empty)` before any.
+    /// The payload of the newest config entry, committed or not, and the entry's index;
+    /// `(0, empty)` before any.
     pub fn last_membership(&self) -> (u64, Bytes) {
         let membership = self.state.look(|log| log.last_membership.clone());
         (membership.index, membership.payload)
     }
 
-    /// Indexes and payloads of the config entries that are not committed, oldest first. Those that damage took are missing:
-    /// [`Log::unproven`] tells of that.
+    /// The indexes and payloads of uncommitted config entries, oldest first. Entries lost to damage
+    /// are omitted, which [`Log::unproven`] reports.
     pub fn uncommitted_memberships(&self) -> Vec<(u64, Bytes)> {
         let state = self.state.lock();
         let uncommitted = state.memberships.uncommitted();
@@ -104,22 +108,22 @@ impl Log {
             .collect()
     }
 
-    /// Others know of entries that were acknowledged here and are gone: as after damage that hides the last ones, nothing is
-    /// appended before another replica has told what they were. A start remembers it from the next checkpoint on.
+    /// Records that this log lost entries that other replicas know it acknowledged. Appends are
+    /// rejected until a peer restores them. The next checkpoint persists this status.
     pub fn lose_end(&self, why: String) {
         self.state.lock().broken.get_or_insert(why);
         self.shared.want_checkpoint();
     }
 
-    /// Why this replica must not vote before a peer has repaired it (INV-6): damage hides the last entry, or it took
-    /// terms or config entries that nothing else tells of.
+    /// Returns the reason if this replica must not vote until it is repaired (INV-6): damage hides
+    /// its last entry, or destroyed terms or config entries.
     pub fn unproven(&self) -> Option<String> {
         self.state
             .look(|log| log.broken.clone().or_else(|| log.unproven.clone()))
     }
 
-    /// Whoever knows all members says that damage took no config entry: the last one that is known counts. What hides the last
-    /// entry is not mended by that.
+    /// Accepts the last known membership, after the caller has confirmed that no config entry was
+    /// lost. Does not repair a lost tail.
     pub fn trust_members(&self) {
         self.state.lock().unproven = None;
     }

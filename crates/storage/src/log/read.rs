@@ -1,8 +1,9 @@
-//! Reading committed records: slices of the map, as they are stored.
+//! Reads committed batches as zero-copy slices of the memory map.
 //!
-//! A reader walks with a [`Cursor`]. What this process wrote or verified is answered at once; a range that it did
-//! not is a [`ColdRead`], which verifies it through the file on a thread that may block: an unreadable sector is an
-//! error there and kills the process in the map. Damage is remembered and answered with its range.
+//! A reader advances with a [`Cursor`]. Ranges that this process wrote or verified are served
+//! immediately. Other ranges return a [`ColdRead`], which verifies them with blocking file reads,
+//! because an unreadable sector would kill the process if accessed through the map. Damage is
+//! recorded and reported with its range.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,10 +23,10 @@ use crate::segment::{DamagedRange, Segment};
 
 /// Bytes verified by one cold read.
 const VERIFY_BYTES: u64 = 4 << 20;
-/// Most batches returned by one read.
+/// Maximum number of batches returned by one read.
 const BATCHES_MAX: usize = 4096;
 
-/// Where a reader stands.
+/// A reader's position in the log.
 #[derive(Clone, Debug)]
 pub struct Cursor {
     offset: i64,
@@ -34,17 +35,17 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// The next offset wanted.
+    /// The next offset to read.
     pub fn offset(&self) -> i64 {
         self.offset
     }
 }
 
-/// The answer to a read.
+/// The result of a read.
 #[derive(Debug)]
 pub enum ReadOutcome {
-    /// Stored batches in order, without copying. The first may begin before the cursor's offset; none at the high
-    /// watermark.
+    /// Stored batches in order, without copying. The first may begin before the cursor's offset;
+    /// none at the high watermark.
     Batches(Vec<Bytes>),
     /// The range must be verified first.
     Cold(ColdRead),
@@ -66,10 +67,10 @@ pub(super) enum ColdTask {
 }
 
 impl ColdRead {
-    /// Reads and verifies. Blocking; then read again.
+    /// Verifies the range, after which the caller retries the read. Blocking.
     ///
     /// # Errors
-    /// I/O errors. Damage is no error here: the next read answers with it.
+    /// I/O errors. Damage is reported by the next read instead.
     pub fn run(self) -> Result<()> {
         let done = match self.task {
             ColdTask::LoadIndex => self.log.load_index(&self.segment).map(|_| ()),
@@ -80,7 +81,7 @@ impl ColdRead {
         if is_gone && !self.segment.is_replaced() {
             self.log.find_missing_files();
         }
-        // The next read goes to the file in its place, or answers with the damage.
+        // The next read uses the replacement segment or reports the damage.
         if self.segment.is_replaced() || is_gone && self.segment.is_missing() {
             Ok(())
         } else {
@@ -98,27 +99,27 @@ enum Step {
 enum Next {
     File(Arc<Segment>),
     Nothing,
-    /// The segment is no part of the log any more: its start was removed, or a snapshot took its place, whose files begin
-    /// elsewhere. The offset has to be looked up.
+    /// The segment was trimmed or replaced by a snapshot, so the offset must be looked up again.
     Unknown,
 }
 
 impl Log {
-    /// A reader that begins at an offset. Whether the offset is valid is answered by the read.
+    /// Creates a cursor at `offset`. Reads validate the offset.
     pub fn cursor(&self, offset: i64) -> Cursor {
         Cursor { offset, at: None }
     }
 
-    /// Whole batches from the cursor on, up to the high watermark and to about `max_bytes`; the first is returned
-    /// whatever its size. Moves the cursor behind them.
+    /// Reads whole batches up to the high watermark and about `max_bytes`, and advances the cursor
+    /// past them. The first batch is returned regardless of its size.
     ///
     /// # Errors
-    /// [`Error::OffsetOutOfRange`], [`Error::Damaged`] when the cursor stands on a damaged range, [`Error::Uncleaned`], I/O errors.
+    /// [`Error::OffsetOutOfRange`], [`Error::Damaged`] if the cursor is in a damaged range,
+    /// [`Error::Uncleaned`], I/O errors.
     pub fn read(self: &Arc<Self>, cursor: &mut Cursor, max_bytes: usize) -> Result<ReadOutcome> {
         self.read_to(cursor, i64::MAX, max_bytes)
     }
 
-    /// As [`Log::read`], and no batch that begins at `end` or behind it.
+    /// Like [`Log::read`], but excludes batches that start at or after `end`.
     ///
     /// # Errors
     /// As [`Log::read`].
@@ -185,7 +186,7 @@ impl Log {
         Ok(ReadOutcome::Batches(batches))
     }
 
-    /// [`Log::read`] that verifies what it must on this thread. Blocking.
+    /// Like [`Log::read`], but verifies cold ranges on the calling thread. Blocking.
     ///
     /// # Errors
     /// As [`Log::read`].
@@ -202,11 +203,11 @@ impl Log {
         }
     }
 
-    /// When the record at this offset, or else the next one there is, was appended, ms since the epoch; `None` at the high
-    /// watermark. Blocking.
+    /// Returns the append time of the first record at or after `offset`, in Unix milliseconds, or
+    /// `None` at the high watermark. Blocking.
     ///
     /// # Errors
-    /// [`Error::Damaged`] where that can't be told, I/O errors.
+    /// [`Error::Damaged`], I/O errors.
     pub fn append_time_of(self: &Arc<Self>, offset: i64) -> Result<Option<i64>> {
         Ok(self.frame_of(offset)?.map(|header| header.append_time_ms))
     }
@@ -259,8 +260,8 @@ impl Log {
         self.step_at(cursor, segment, pos)
     }
 
-    /// Goes from a position to the one where the cursor's offset can be read: over file ends and over damage that
-    /// lies before it.
+    /// Advances to where the cursor's offset can be read, crossing segment boundaries and skipping
+    /// earlier damage.
     fn step_at(
         &self,
         cursor: &mut Cursor,
@@ -305,7 +306,7 @@ impl Log {
             let after = files.partition_point(|f| f.first.next_offset <= offset);
             match (after.checked_sub(1), files.first()) {
                 (Some(at), _) => files[at].clone(),
-                // Files before the first one are lost, and it knows of that.
+                // The first segment records the loss of any segments before it.
                 (None, Some(first)) if first.damage_of_offset(offset).is_some() => first.clone(),
                 (None, _) => return Ok(Step::End),
             }
@@ -324,7 +325,7 @@ impl Log {
                 return Ok(Step::Cold(segment, ColdTask::Verify { pos: entry.pos }));
             }
         } else if !self.shared.has_bug(Bug::TrustIndex) {
-            // Derived data is believed only as far as the log confirms it.
+            // Check the index entry against the frame before using it.
             let header =
                 FrameHeader::decode(&segment.slice(&self.shared, entry.pos, FRAME_HEADER_LEN)?);
             let confirmed =
@@ -336,7 +337,7 @@ impl Log {
         Ok(Step::At(segment, entry.pos))
     }
 
-    /// Where a reader goes that has read a segment to its end.
+    /// Finds where a reader continues after the end of a segment.
     fn next_of(&self, segment: &Segment) -> Next {
         let files = self.files.read();
         match files.iter().position(|f| f.id == segment.id) {
@@ -350,7 +351,7 @@ impl Log {
         let at = files.iter().position(|f| f.id == segment.id);
         match at {
             Some(at) => files.get(at + 1).cloned(),
-            // It was deleted under the reader: whatever begins where it ended.
+            // The segment was deleted during the read; continue with the next one.
             None => files
                 .iter()
                 .find(|f| f.first.index > segment.first.index)
@@ -412,7 +413,7 @@ impl Log {
         Ok(())
     }
 
-    /// Bytes that were good once are not any more.
+    /// The error for previously verified bytes that are now corrupt.
     pub(super) fn trusted_is_bad(&self, segment: &Segment, pos: u64, offset: i64) -> Error {
         Error::Damaged {
             from: offset,
@@ -427,7 +428,7 @@ impl Log {
     /// Verifies frames from a position on.
     fn verify(&self, segment: &Arc<Segment>, pos: u64) -> Result<()> {
         let handle = segment.handle(&self.shared)?;
-        // The writer may go on meanwhile: one end for the scan and the loop.
+        // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut at = pos;
@@ -453,7 +454,7 @@ impl Log {
                 Err(fault) => fault,
             };
             let Some(last) = last else {
-                // Perhaps only the index is wrong: a walk from the file's start tells, and notes what is damaged.
+                // Only the index may be wrong. A full scan rebuilds it and records any damage.
                 return self.rebuild_index(segment).map(|_| ());
             };
             let (from, index) = (last.next_offset(), last.index);
@@ -506,7 +507,7 @@ impl Log {
         self.rebuild_index(segment)
     }
 
-    /// Reads a whole segment: indexes it, verifies it, notes damage.
+    /// Scans a whole segment to index it, verify it and record any damage.
     pub(crate) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         let handle = segment.handle(&self.shared)?;
         let mut end = segment.end();
@@ -547,7 +548,8 @@ impl Log {
                         good_from = pos;
                         segment.add_damage(damage);
                         if let Ok(header) = scan.header(pos)? {
-                            // The chain can't be followed across the hole; it goes on behind it.
+                            // The hash chain cannot be checked across the gap, so it restarts after
+                            // it.
                             index.push(
                                 header.index,
                                 header.base_offset,
@@ -569,7 +571,7 @@ impl Log {
             if segment.install_index(&index, end) || segment.end() < end {
                 return Ok(Arc::new(index));
             }
-            // The writer went on: index the rest too.
+            // Index the frames that were appended during the scan.
             end = segment.end();
             scan = segment.scan(&*handle.file, end, false);
         }

@@ -1,11 +1,8 @@
-//! A log goes on as another replica of the same partition: its files, entries and state stay where they are, its replica id
-//! is another one.
+//! Reassigns a log to a new replica ID of the same partition, preserving its segments and state.
 //!
-//! One journal record of 17 bytes says so, in a cycle before anything that is told under the new id. Until that cycle is
-//! synced a crash finds the log under the old id, afterwards under the new one; never under both, and never half of it.
-//! Headers of files that it had keep the old id: no position in a live file is ever given new content.
-//!
-//! Not here: why. Who may take a log over from whom is the caller's.
+//! A 17-byte journal record, written before any record with the new ID, makes the rename atomic
+//! across crashes. Existing segment headers keep the old ID, because live segments are never
+//! overwritten. The caller decides when a rename is allowed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,15 +14,15 @@ use crate::shared::Queue;
 use crate::store::Store;
 
 impl Store {
-    /// Makes the log of `old` that of `new`, which nobody had. What held the old one reads on and writes nothing any more.
-    /// It is durable when the next entry or hard state of the new one is.
+    /// Reassigns the log of `old` to the unused ID `new`. Handles to the old log become read-only.
+    /// The rename is durable with the new log's next entry or hard state.
     ///
     /// # Errors
-    /// [`Error::InUse`]: something of the log is on its way to the disk; retry when that is done. [`Error::Refused`] for an
-    /// id that exists, for one that does not, and for a log that can't prove what it has. [`Error::Poisoned`].
+    /// [`Error::InUse`] while writes are in flight; retry later. [`Error::Refused`] if `new`
+    /// exists, `old` does not, or the log is unverified. [`Error::Poisoned`].
     pub fn rename_replica(&self, old: ReplicaId, new: ReplicaId) -> Result<Arc<Log>> {
         self.shared().check_poison()?;
-        // A checkpoint sees either the one or the other.
+        // The lock ensures that a checkpoint sees exactly one of the two IDs.
         let mut logs = self.inner.logs.write();
         if logs.contains_key(&new) {
             return Err(Error::Refused(format!("replica {new} exists")));
@@ -43,7 +40,8 @@ impl Store {
 }
 
 impl Log {
-    /// The same log under another id. This one is removed then, and keeps its row for a checkpoint that has begun.
+    /// Creates the log with the new ID. This log is marked as removed but keeps its row for a
+    /// running checkpoint.
     fn hand_on(self: &Arc<Self>, new: ReplicaId) -> Result<Arc<Log>> {
         let mut state = self.state.lock();
         self.check_writable(&state)?;
@@ -63,7 +61,7 @@ impl Log {
             hard: state.hard,
             unborn: false,
             tail: state.tail,
-            // Files of the old id get no entries of the new one.
+            // New entries must not go into segments that carry the old ID.
             tail_closed: true,
             may_reopen: false,
             log_start: self.log_start(),
@@ -109,7 +107,7 @@ impl Log {
 }
 
 impl LogState {
-    /// Nothing waits for a cycle or a sync.
+    /// Whether nothing is waiting for a group commit or sync.
     fn is_settled(&self) -> bool {
         let nothing_new = self.pending.is_empty() && self.new_files.is_empty();
         let nothing_under_way =

@@ -1,14 +1,15 @@
-//! After an unclean stop: whether a log may go on in its last file.
+//! Decides whether appends can resume in the last segment after an unclean shutdown.
 //!
-//! No position of a live file is ever given new content, and bytes may lie behind the last proven entry. Where none do, on the device
-//! and in the page cache, nothing was ever written there that could still turn up: recovery has put back what the journal has of
-//! the file. So a log that gets an entry after every crash, an election's, does not get a file each time.
+//! Live segments are never overwritten, and stray bytes may follow the last verified entry. Reuse
+//! is safe if that space is zero both on the device and in the page cache after journal replay.
+//! This avoids creating a segment for the election entry that follows every crash.
 //!
-//! Recovery says whether the file is one to look at (`may_reopen`): the table that it began with, and the journal from there on,
-//! must leave it open. They are replayed again when the newer table is lost, and entries behind a cut don't count.
+//! Recovery sets `may_reopen` only if its checkpoint table and the subsequent journal leave the
+//! segment open. Both are replayed again if the newer table is lost, and entries after a truncation
+//! point would then be ignored.
 //!
-//! Nobody looks before there is an entry. Until then checkpoints have the file as one that may go on, but for the last one of a clean
-//! stop: the next start takes its word.
+//! The check runs at the first append. Until then, checkpoints record the segment as open, except
+//! for the final checkpoint of a clean shutdown, which the next startup trusts.
 
 use std::sync::Arc;
 
@@ -16,11 +17,11 @@ use super::{Log, LogState};
 use crate::file_header::{ENCODED_LEN, FileHeader};
 use crate::segment::Segment;
 
-/// Space behind the end that is looked at, bytes at most: an active file of more than this goes on in another one.
+/// Maximum bytes to check after the last entry. A segment with more trailing space is not reopened.
 const LOOKED_AT_MAX: u64 = 64 << 10;
 
 impl Log {
-    /// Opens the file again that recovery closed, at the first entry after it.
+    /// At the first append, reopens the segment that recovery closed, if that is safe.
     pub(super) fn reopen_tail(&self, state: &mut LogState) {
         if !std::mem::take(&mut state.closed_at_start) || !state.tail_closed {
             return;
@@ -37,12 +38,12 @@ impl Log {
         state.tail_closed = !goes_on;
     }
 
-    /// Whether the next append starts a file, as far as that is known.
+    /// Whether the next append is known to start a new segment.
     pub(crate) fn is_tail_closed(&self) -> bool {
         self.state.lock().tail_closed
     }
 
-    /// Whether a file is this replica's own, and has nothing but zeros behind its end.
+    /// Whether the segment belongs to this replica and contains only zeros after its last entry.
     fn is_blank_behind(&self, segment: &Arc<Segment>) -> std::io::Result<bool> {
         let handle = segment.handle(&self.shared);
         let handle = handle.map_err(std::io::Error::other)?;
@@ -53,7 +54,7 @@ impl Log {
         }
         let (end, len) = (segment.end(), handle.file.len()?);
         let behind = len.saturating_sub(end);
-        // A sealed or shipped file ends where its content does.
+        // A sealed or transferred segment has no trailing space.
         if behind == 0 || behind > LOOKED_AT_MAX {
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! Reading entries by index, as a state log or replication wants them.
+//! Replays entries by index, for state machines and replication.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::segment::Segment;
 pub struct EntryRef {
     /// Position in the sequence of entries.
     pub index: u64,
-    /// Term of the leader that proposed it.
+    /// Term of the leader that proposed the entry.
     pub term: u64,
-    /// What it is.
+    /// The entry type.
     pub kind: EntryKind,
-    /// Offset of its first record, or of the next one.
+    /// Offset of the entry's first record, or of the next record if the entry has none.
     pub base_offset: i64,
-    /// When it was appended, ms since the epoch.
+    /// The append time in Unix milliseconds.
     pub append_time_ms: i64,
-    /// Its payload.
+    /// The entry's payload.
     pub payload: Bytes,
 }
 
@@ -34,7 +34,8 @@ impl Log {
     /// Calls `each` with every committed entry from `from_index` on, in order, verified. Blocking.
     ///
     /// # Errors
-    /// [`Error::IndexOutOfRange`] when `from_index` is gone, [`Error::Damaged`], I/O errors, and what `each` returns.
+    /// [`Error::IndexOutOfRange`] when `from_index` is gone, [`Error::Damaged`], I/O errors, and
+    /// what `each` returns.
     pub fn replay(
         self: &Arc<Self>,
         from_index: u64,
@@ -43,10 +44,10 @@ impl Log {
         self.replay_files(from_index, false, each).map(drop)
     }
 
-    /// [`Log::replay`] without the entries that can't be read. Returns whether there are none.
+    /// Like [`Log::replay`], but skips unreadable entries. Returns true if none was skipped.
     ///
     /// # Errors
-    /// As that, but for damage.
+    /// Those of `replay`, except for damage.
     pub fn replay_readable(
         self: &Arc<Self>,
         from_index: u64,
@@ -55,7 +56,7 @@ impl Log {
         self.replay_files(from_index, true, each)
     }
 
-    /// The same up to an entry, which need not be committed.
+    /// Replays the readable entries in a range, which may include uncommitted entries.
     ///
     /// # Errors
     /// As [`Log::replay_readable`].
@@ -67,12 +68,12 @@ impl Log {
         self.replay_range(*part.start(), *part.end(), true, each)
     }
 
-    /// Index of the first entry in each file, oldest first.
+    /// Index of the first entry in each segment, oldest first.
     pub fn files_begin(&self) -> Vec<u64> {
         self.with_state(|_, files| files.read().iter().map(|f| f.first.index + 1).collect())
     }
 
-    /// Calls `each` with the entries behind the committed ones: what they say may never count. Blocking.
+    /// Calls `each` with the uncommitted entries, which may still be truncated. Blocking.
     ///
     /// # Errors
     /// As [`Log::replay`].
@@ -122,8 +123,8 @@ impl Log {
         Ok(whole)
     }
 
-    /// First index that [`Log::replay`] can give. The term of the entry before it need not be known, so it may lie
-    /// below [`Log::first_index`].
+    /// First index that [`Log::replay`] can give. The term of the entry before it need not be
+    /// known, so it may lie below [`Log::first_index`].
     pub fn first_stored_index(&self) -> u64 {
         self.with_state(|state, files| {
             dense(&files.read())
@@ -152,7 +153,7 @@ impl Log {
             });
         }
         let handle = segment.handle(&self.shared)?;
-        // The writer may go on meanwhile: one end for the scan and the loop.
+        // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
         let (mut pos, mut last, mut next_offset) = self.replay_start(segment, &mut scan, from)?;
@@ -165,13 +166,14 @@ impl Log {
                     to: next_offset + 1,
                     what: format!("{} at {pos}: {fault}", segment.name()),
                 };
-                // What a newer program wrote is not damaged, and skipping it could change what the log means.
+                // An entry from a newer version is not damage, and skipping it could change the
+                // log's meaning.
                 let is_newer = matches!(fault, FrameFault::Kind(_) | FrameFault::Version(_));
                 let is_wanted = last + 1 >= from;
                 if is_newer || is_wanted && !skip {
                     return Err(damaged());
                 }
-                // Damage in front of what is wanted is no matter.
+                // Ignore damage before the requested range.
                 let next = scan.next_whole(pos, last)?;
                 let hits = next.as_ref().is_none_or(|(_, next)| next.index > from);
                 if hits && !skip {
@@ -206,7 +208,8 @@ impl Log {
         Ok(whole)
     }
 
-    /// A frame at an entry or before it: its position, the index before it, and its offset.
+    /// Finds a frame at or before entry `from`. Returns its position, the preceding index and its
+    /// offset.
     fn replay_start(
         &self,
         segment: &Segment,

@@ -1,4 +1,4 @@
-//! Retention and rolling: what is too old or too much, and when an old file is full.
+//! Retention by time and size, and segment rolling.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ use crate::segment::Segment;
 use crate::spare::Need;
 use crate::store::Store;
 
-/// A retention shorter than this closes no files sooner, ms: each costs a sync or two.
+/// Lower bound in ms for rolling caused by a short retention. Each roll costs one or two syncs.
 const ROLL_MS_MIN: u64 = 60_000;
 
 impl Log {
-    /// The committed entry `index` of a state log says all that the ones before it said: files that have only those go with the next
-    /// checkpoint. A start does not remember it; files that are gone stay so.
+    /// Declares that committed entry `index` of a state log supersedes all earlier entries. The
+    /// next checkpoint deletes segments that contain only such entries. The index itself is not
+    /// persisted.
     pub fn forget_before(&self, index: u64) {
         let goes = {
             let mut state = self.state.lock();
@@ -32,15 +33,16 @@ impl Log {
         }
     }
 
-    /// The log start that size and age allow; `None` when nothing is to go. The leader proposes it with
-    /// [`Log::append_log_start`]. The newest file goes by age alone, and only while nothing in it waits for its commit.
+    /// Returns the log start that retention requires, or `None` if nothing has expired. The leader
+    /// proposes it with [`Log::append_log_start`]. The newest segment expires only by age, and only
+    /// if it is fully committed.
     pub fn retention_target(&self, ages: &Ages) -> Option<i64> {
         let config = self.config();
         let state = self.state.lock();
         let files = self.files.read();
         let mut size: u64 = files.iter().map(|f| f.end()).sum();
         if config.retention_ms.is_some() {
-            // All of them age from now on, not each when the one before it has gone.
+            // Start ageing all future-dated segments now, instead of one after another.
             for (segment, next) in files.iter().zip(files.iter().skip(1)) {
                 segment
                     .age
@@ -75,11 +77,11 @@ impl Log {
         target.filter(|t| *t > self.log_start())
     }
 
-    /// Closes the active file when its first entry is older than the configuration allows: than `segment.ms`, or than what
-    /// is kept at all.
+    /// Rolls the active segment if its first entry is older than `segment.ms` or the retention
+    /// time.
     ///
     /// # Errors
-    /// None today; a roll costs nothing until the next append.
+    /// The new segment cannot be created.
     pub fn maybe_roll(self: &Arc<Self>, ages: &Ages) -> Result<()> {
         self.roll_within(ages, u64::MAX)
     }
@@ -99,7 +101,8 @@ impl Log {
         Ok(())
     }
 
-    /// As [`Log::maybe_roll`], and when it has records and is older than this.
+    /// Like [`Log::maybe_roll`], but also rolls a segment that has records and is older than
+    /// `records_ms_max`.
     pub(crate) fn roll_within(self: &Arc<Self>, ages: &Ages, records_ms_max: u64) -> Result<()> {
         let config = self.config();
         let mut state = self.state.lock();
@@ -117,12 +120,12 @@ impl Log {
             } else {
                 u64::MAX
             });
-        // A time that is still to come tells no age: it begins now.
+        // Clamp a future start time to now.
         state.active_since_ms = state.active_since_ms.map(|since| since.min(ages.now_ms));
         let old = state
             .active_since_ms
             .is_some_and(|since| ages.is_over(since, max));
-        // A file without entries is not closed for its age.
+        // An empty segment is not rolled because of its age.
         let has_entries = active.is_some_and(|f| f.id == state.tail.file);
         if old && has_entries && self.check_writable(&state).is_ok() {
             self.start_next_file(&mut state)?;
@@ -131,8 +134,8 @@ impl Log {
         Ok(())
     }
 
-    /// The file that an entry of `len` bytes goes to. A log start behind all records begins a file, so that the one with the
-    /// records can go; where there is no space for that at all, it goes into the old one.
+    /// Returns the segment for an entry of `len` bytes. A log start that trims all records rolls
+    /// the segment, so that the old one can be deleted, unless the disk is full.
     pub(super) fn file_for(
         self: &Arc<Self>,
         state: &mut LogState,
@@ -143,7 +146,8 @@ impl Log {
         let end = state.tail.next_offset;
         let start = payload.first_chunk::<8>().map(|b| i64::from_le_bytes(*b));
         let newest = self.files.read().last().map(|f| f.first.next_offset);
-        // Replicas end their files at different places. Each closes the one that has records to be compacted.
+        // Segment boundaries differ between replicas, so each replica rolls the segment that has
+        // records to compact.
         if kind == EntryKind::Decision
             && Decision::decode(payload)
                 .zip(newest)
@@ -171,7 +175,8 @@ impl Log {
 }
 
 impl Store {
-    /// Reads how old the records of one file are that retention asked about. Blocking; the upkeep thread does it.
+    /// Loads the newest timestamp of one segment queued by retention. Blocking; runs on the
+    /// maintenance thread.
     pub fn read_next_age(&self) {
         let shared = self.shared();
         let segment = shared.queue.lock().ages.pop_front();
@@ -187,7 +192,7 @@ impl Store {
             Ok(Some(footer)) if footer.first == segment.first => {
                 segment.age.learn(footer.index.max_timestamp);
             }
-            // It ages from its last append.
+            // Fall back to the time of the last append.
             other => {
                 tracing::debug!(file = %segment.name(), ?other, "no valid footer to determine the segment's age")
             }

@@ -1,7 +1,7 @@
-//! Sealing: a closed file whose last entry is committed gets a footer and gives back the space it does not need.
+//! Seals closed, fully committed segments by writing a footer and releasing unused space.
 //!
-//! It happens beside the writer, on an upkeep thread. A crash in the middle leaves a closed file, which is sealed
-//! again.
+//! Sealing runs on a maintenance thread, concurrently with the writer. A segment whose sealing is
+//! interrupted by a crash is sealed again.
 
 use std::sync::Arc;
 
@@ -17,25 +17,25 @@ use crate::producers::Producers;
 use crate::segment::{Segment, full_or};
 use crate::store::Store;
 
-/// A file to be sealed.
+/// A segment waiting to be sealed.
 #[derive(Debug)]
 pub struct SealDue {
     pub(super) log: Arc<Log>,
     file: Complete,
 }
 
-/// A closed file whose last entry is committed, and what its footer will say.
+/// A closed, fully committed segment and the state for its footer.
 #[derive(Debug)]
 pub(crate) struct Complete {
     segment: Arc<Segment>,
     last: LogPosition,
     producers: Producers,
-    /// As of `last`; none when that, or the producers, are not known.
+    /// The membership as of `last`. Empty if the membership or producer state is unknown.
     membership: Membership,
 }
 
 impl LogState {
-    /// The committed membership, if damage did not take config entries.
+    /// The committed membership, or an empty one if config entries may be lost.
     fn proven_membership(&self) -> Membership {
         match &self.unproven {
             None => self.memberships.committed.clone(),
@@ -45,9 +45,11 @@ impl LogState {
 }
 
 impl Log {
-    /// If the committed place is the end of a closed file, that file can be sealed with the producer state of now.
+    /// Schedules sealing, with the current producer state, if the commit position is the end of a
+    /// closed segment.
     ///
-    /// The footer may lie where cut entries lay. If the cut was not durable, recovery would look for them there.
+    /// The footer may overwrite truncated entries, so the truncation must be durable first.
+    /// Otherwise recovery would expect those entries there.
     pub(crate) fn seal_due(self: &Arc<Self>, state: &mut LogState) {
         let files = self.files.read();
         let Some(at) = files.iter().position(|f| f.id == state.committed.file) else {
@@ -63,7 +65,7 @@ impl Log {
         {
             return;
         }
-        // Entries may have been given a time that nobody trusts yet.
+        // Entry timestamps may come from a clock that is not yet trusted.
         let ages = Ages {
             now_ms: state.committed.time_ms.min(state.ages.now_ms),
             ..state.ages
@@ -81,7 +83,7 @@ impl Log {
         self.release_seals(state);
     }
 
-    /// Forgets producers that were silent for longer than they are remembered. Their memory is free then, whether or not somebody writes.
+    /// Expires idle producers and frees their memory, even if the log receives no writes.
     pub fn expire_producers(&self, ages: &Ages) {
         self.expire_producers_in(&mut self.state.lock(), ages);
     }
@@ -96,7 +98,7 @@ impl Log {
         }
     }
 
-    /// Queues the seals of complete files that the journal knows to be closed.
+    /// Queues complete segments for sealing once their successor is journaled.
     pub(crate) fn release_seals(self: &Arc<Self>, state: &mut LogState) {
         if state.complete.is_empty() {
             return;
@@ -120,8 +122,8 @@ impl Log {
         self.shared.wake_upkeep.notify_one();
     }
 
-    /// Closed files that were not sealed when the log was opened: sealed without producers and membership unless the
-    /// commit index is their end, since the checkpoint table holds these for the log as a whole.
+    /// Queues the closed but unsealed segments found at startup. Their footers omit producers and
+    /// membership unless they end at the commit index; the checkpoint table holds that state.
     pub(crate) fn seal_found(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let files = self.files.read().clone();
@@ -135,7 +137,7 @@ impl Log {
                 && !state.sealing.contains(&segment.id)
             {
                 state.sealing.push(segment.id);
-                // LogState is kept as of the committed place only.
+                // The state is known only as of the commit position.
                 let known = next.first.index == state.committed.index;
                 let (producers, membership) = match known {
                     true => (state.producers_committed.clone(), state.proven_membership()),
@@ -157,23 +159,23 @@ impl Log {
 }
 
 impl Store {
-    /// Takes the next file that waits to be sealed; not those that were refused, until [`Store::retry_seals`].
+    /// Takes the next segment to seal. Deferred seals are skipped until [`Store::retry_seals`].
     pub fn begin_seal(&self) -> Option<SealDue> {
         self.shared().queue.lock().seals.pop_front()
     }
 
-    /// Those that were refused wait in line again, behind the others.
+    /// Moves deferred seals to the back of the queue.
     pub fn retry_seals(&self) {
         let mut queue = self.shared().queue.lock();
         let refused = std::mem::take(&mut queue.refused_seals);
         queue.seals.extend(refused);
     }
 
-    /// Seals a file. Blocking.
+    /// Seals a segment. Blocking.
     ///
     /// # Errors
-    /// [`Error::StorageFull`], [`Error::InUse`]: refused for now. [`Error::Damaged`]: it stays
-    /// unsealed. Anything else poisons the directory.
+    /// [`Error::StorageFull`] and [`Error::InUse`] defer the seal. [`Error::Damaged`] leaves the
+    /// segment unsealed. Other errors poison the directory.
     pub fn run_seal(&self, seal: SealDue) -> Result<()> {
         let result = seal.run();
         if result.as_ref().is_err_and(is_refused_for_now) {
@@ -183,16 +185,16 @@ impl Store {
     }
 }
 
-/// Whether it can be sealed later.
+/// Whether sealing can be retried after this error.
 fn is_refused_for_now(error: &Error) -> bool {
     matches!(error, Error::InUse { .. }) || error.is_shortage()
 }
 
 impl SealDue {
-    /// Writes the footer and syncs the file. Blocking.
+    /// Writes the footer and syncs the segment. Blocking.
     ///
     /// # Errors
-    /// [`Error::StorageFull`], [`Error::InUse`]: tried again later. Anything else is final.
+    /// [`Error::StorageFull`] and [`Error::InUse`] are retried later. Other errors are not retried.
     fn run(&self) -> Result<()> {
         let log = &self.log;
         let mut result = self.write_footer();
@@ -200,7 +202,7 @@ impl SealDue {
             result = Ok(());
         }
         if result.as_ref().is_err_and(is_refused_for_now) {
-            // It waits again, and stays marked: a footer is written once.
+            // Keep the segment marked until the retry, so that its footer is written only once.
             return result;
         }
         match &result {
@@ -212,7 +214,7 @@ impl SealDue {
             state.sealing.retain(|id| *id != self.file.segment.id);
             let files = files.read();
             self.note_boundary(state, &files);
-            // It can go only now that it is not being sealed any more.
+            // The segment could not be deleted while it was being sealed.
             let next = files
                 .windows(2)
                 .find(|pair| pair[0].id == self.file.segment.id);
@@ -224,7 +226,8 @@ impl SealDue {
         result
     }
 
-    /// A snapshot can end here, if the log still has the file and the footer says all.
+    /// Records a snapshot boundary if the segment is still in the log and its footer has the full
+    /// state.
     fn note_boundary(&self, state: &mut LogState, files: &[Arc<Segment>]) {
         let file = &self.file;
         let newest = state.sealed.as_ref().map_or(0, |s| s.last.index);
@@ -245,7 +248,7 @@ impl SealDue {
         shared.check_poison()?;
         let segment = &self.file.segment;
         if segment.is_cut_part_held() {
-            // The footer would change bytes under somebody's eyes, and the cut file end before them.
+            // Sealing would overwrite or truncate bytes that a reader still has mapped.
             let what = segment.name();
             return Err(Error::InUse { what });
         }

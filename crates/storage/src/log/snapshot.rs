@@ -1,10 +1,9 @@
-//! The sender's side of a snapshot: where one can end, what it holds, and its bytes.
+//! Selects, pins and reads snapshots for sending.
 //!
-//! Raft asks for a boundary, the end of a sealed file, and is answered from memory. Whoever ships it takes a
-//! [`Snapshot`], whose files stay until it is dropped. Bytes are read through the file, not through the map, and are
-//! not checked here: the receiver checks every frame before it believes any, so a check here would cost a second
-//! pass over the same bytes and prove less. What is known to be damaged is not offered; a receiver that refuses bytes
-//! makes the sender look, see [`Snapshot::verify`].
+//! Raft requests a boundary, the end of a sealed segment, which is known in memory. The sender then
+//! takes a [`Snapshot`], which pins its segments until dropped. Data is read with file I/O and is
+//! not verified here, because the receiver verifies every frame. Segments with known damage are not
+//! offered. If the receiver rejects a segment, the sender checks it with [`Snapshot::verify`].
 
 use std::sync::Arc;
 use std::sync::Weak;
@@ -26,39 +25,40 @@ use crate::snapshot::{EntryPlace, SegmentManifest, SnapshotManifest};
 
 /// Snapshots of one log that may be held at a time.
 pub const SNAPSHOTS_MAX: usize = 8;
-/// Bytes answered by one read of a snapshot, at most.
+/// Maximum bytes returned by one snapshot read.
 pub const SNAPSHOT_READ_MAX: usize = 4 << 20;
 
-/// Where a snapshot can end.
+/// A log position at which a snapshot can end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Boundary {
-    /// Its last entry.
+    /// Index of the snapshot's last entry.
     pub index: u64,
     /// That entry's term.
     pub term: u64,
-    /// Index of the last config entry up to there.
+    /// Index of the last config entry at or before the boundary.
     pub membership_index: u64,
     /// That entry's payload.
     pub membership: Bytes,
 }
 
-/// The end of a sealed file whose footer tells membership and producers.
+/// The end of a sealed segment whose footer contains membership and producer state.
 #[derive(Clone, Debug)]
 pub(crate) struct Sealed {
     pub(crate) last: LogPosition,
     pub(crate) membership: Membership,
 }
 
-/// Keeps files of a log from deletion.
+/// Prevents the deletion of a log's segments.
 #[derive(Debug)]
 struct Hold {
-    /// It held more than the bound: its files may be gone.
+    /// Set when the pin is released, for example for exceeding the size limit. Its segments may
+    /// then be deleted.
     released: AtomicBool,
-    /// They stay although compaction replaces them. Sorted.
+    /// The sorted IDs of segments to retain even if compaction replaces them.
     files: Vec<FileId>,
 }
 
-/// The holds on a log's files. All end with the last file, so only where they begin counts.
+/// The pins on a log's segments. Each extends to the last segment, so only its start matters.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
     holds: Vec<(u64, Weak<Hold>)>,
@@ -87,7 +87,7 @@ impl Pins {
         alive.any(|(from, _)| *from <= first_index)
     }
 
-    /// Whether a snapshot is made of this very file.
+    /// Whether a live snapshot includes this segment.
     pub(super) fn has(&self, file: FileId) -> bool {
         let mut alive = self.holds.iter().filter_map(|(_, hold)| hold.upgrade());
         alive.any(|hold| {
@@ -95,7 +95,7 @@ impl Pins {
         })
     }
 
-    /// All that is held is let go.
+    /// Releases all pins.
     pub(super) fn release(&mut self) {
         for (_, hold) in self.holds.drain(..) {
             if let Some(hold) = hold.upgrade() {
@@ -105,19 +105,19 @@ impl Pins {
     }
 }
 
-/// Sealed segments of a log, kept from deletion as long as this lives, and as long as no more bytes than
-/// [`crate::StoreOptions::pinned_bytes_max`] are kept for such reasons alone.
+/// Sealed segments that are pinned until this value is dropped, or until the bytes retained only
+/// for snapshots exceed [`crate::StoreOptions::pinned_bytes_max`].
 #[derive(Debug)]
 pub struct Snapshot {
     log: Arc<Log>,
     manifest: SnapshotManifest,
     files: Vec<Arc<Segment>>,
-    /// The last segment's footer, where its file goes on and has none there.
+    /// The in-memory footer, if the snapshot ends mid-segment.
     footer: Option<Vec<u8>>,
     hold: Arc<Hold>,
 }
 
-/// Files that are held for a snapshot, each with the place behind what is taken of it.
+/// The pinned segments of a snapshot and their end positions.
 struct Pinned {
     files: Vec<Arc<Segment>>,
     ends: Vec<EntryPlace>,
@@ -127,8 +127,8 @@ struct Pinned {
 }
 
 impl Log {
-    /// The newest entry at which a snapshot can end, if there is one. From memory; after a start the older ones are
-    /// not known, [`Log::close_active`] makes a new one.
+    /// The latest entry at which a snapshot can end, if any. Performs no I/O. Older boundaries are
+    /// unknown after a restart; [`Log::close_active`] creates a new one.
     pub fn boundary(&self) -> Option<Boundary> {
         let state = self.state.lock();
         self.newest_end(&state).map(|sealed| Boundary {
@@ -139,8 +139,8 @@ impl Log {
         })
     }
 
-    /// Bytes of sealed files whose first entry is this one or a later one. From memory, newest first: cheap for whoever
-    /// follows closely.
+    /// The size of the sealed segments that start at or after `index`. Performs no I/O and is cheap
+    /// for recent indexes.
     pub fn sealed_bytes_from(&self, index: u64) -> u64 {
         let files = self.files.read();
         let behind = files
@@ -150,8 +150,8 @@ impl Log {
         behind.filter(|f| f.is_sealed()).map(|f| f.end()).sum()
     }
 
-    /// Bytes of files whose first entry is this one or a later one, sealed or not. From memory, as
-    /// [`Log::sealed_bytes_from`].
+    /// Total size of the segments, sealed or not, that start at or after `index`. Like
+    /// [`Log::sealed_bytes_from`], performs no I/O.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let files = self.files.read();
         let behind = files.iter().rev();
@@ -161,7 +161,8 @@ impl Log {
             .sum()
     }
 
-    /// A snapshot includes the last decision: without it its records could lack those that made others go.
+    /// A snapshot must include the last compaction decision, or it could lack the records that
+    /// superseded removed ones.
     pub(super) fn may_end_at(&self, index: u64) -> bool {
         index >= self.compaction().index
     }
@@ -187,11 +188,12 @@ impl Log {
             .then_some(known)
     }
 
-    /// Closes the active file, unless a boundary at or behind `index` exists or is about to: once the last entry of
-    /// the closed file is committed, it is sealed. Call it as often as you like.
+    /// Rolls the active segment, unless a boundary at or after `index` exists or is pending. The
+    /// segment is sealed once its last entry is committed. Idempotent.
     ///
     /// # Errors
-    /// [`Error::Refused`] for an index behind the last entry, [`Error::StorageFull`], [`Error::Poisoned`].
+    /// [`Error::Refused`] if `index` exceeds the last index, [`Error::StorageFull`],
+    /// [`Error::Poisoned`].
     pub fn close_active(self: &Arc<Self>, index: u64) -> Result<()> {
         let mut state = self.state.lock();
         self.check_writable(&state)?;
@@ -218,11 +220,11 @@ impl Log {
         self.start_next_file(&mut state)
     }
 
-    /// The segments from the log's start up to the boundary at `index`; `None` when there is no such boundary (any
-    /// more), or damage is known before it. Blocking: it reads footers.
+    /// Returns the segments from the log start to the boundary at `index`, or `None` if there is no
+    /// such boundary or they are damaged. Blocking, because it reads footers.
     ///
     /// # Errors
-    /// [`Error::Refused`] when too many snapshots are held, I/O errors.
+    /// [`Error::Refused`] if too many snapshots are held, I/O errors.
     pub fn snapshot(self: &Arc<Self>, index: u64) -> Result<Option<Snapshot>> {
         let Some(pinned) = self.pin(index)? else {
             return Ok(None);
@@ -264,7 +266,7 @@ impl Log {
                 footer.map(|f| f.membership).unwrap_or_default()
             }
         };
-        // A footer of a later start tells neither members nor producers.
+        // A footer written after a restart contains neither membership nor producers.
         if membership.index == 0 {
             return Ok(None);
         }
@@ -287,7 +289,7 @@ impl Log {
         }))
     }
 
-    /// The files up to the boundary that hold anything readable.
+    /// Pins the segments with readable data up to the boundary.
     fn pin(&self, index: u64) -> Result<Option<Pinned>> {
         let mut state = self.state.lock();
         self.check_poison_or_removed(&state)?;
@@ -354,17 +356,17 @@ impl Drop for Snapshot {
 }
 
 impl Snapshot {
-    /// What it holds.
+    /// The snapshot's manifest.
     pub fn manifest(&self) -> &SnapshotManifest {
         &self.manifest
     }
 
-    /// At most `len` bytes of a segment from a position on, at most [`SNAPSHOT_READ_MAX`]; none behind its end.
-    /// Blocking. The bytes are not checked: the receiver does.
+    /// Reads up to `len` bytes at `pos`, limited by [`SNAPSHOT_READ_MAX`] and the segment's end.
+    /// The receiver verifies the bytes. Blocking.
     ///
     /// # Errors
-    /// [`Error::Released`]: the files went, take another snapshot. [`Error::Refused`] for positions outside, I/O
-    /// errors.
+    /// [`Error::Released`] if the segments are gone; take a new snapshot. [`Error::Refused`] for a
+    /// position outside the segment, I/O errors.
     pub fn read(&self, segment: usize, pos: u64, len: usize) -> Result<Vec<u8>> {
         let (file, manifest) = self.part(segment)?;
         if pos < FIRST_FRAME || pos > manifest.end() {
@@ -399,8 +401,8 @@ impl Snapshot {
         Ok(bytes)
     }
 
-    /// Reads a segment through and notes damage in it; then no snapshot is offered before it is repaired. For a
-    /// segment that a receiver refused. Blocking.
+    /// Scans a segment that a receiver rejected and records any damage, which blocks snapshots
+    /// until it is repaired. Blocking.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Released`], I/O errors.

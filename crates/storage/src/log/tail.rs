@@ -13,10 +13,10 @@ use crate::position::LogPosition;
 use crate::producers::ProducerWrite;
 use crate::segment::Segment;
 
-/// Elements for which an empty queue keeps its memory: there may be many thousand logs.
+/// Maximum capacity that an empty queue retains, since there may be thousands of logs.
 const KEPT_ROOM: usize = 256;
 
-/// Gives the memory of a queue back that was long and is empty.
+/// Frees the buffer of a large, empty queue.
 pub(crate) fn release<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() && queue.capacity() > KEPT_ROOM {
         *queue = VecDeque::new();
@@ -26,20 +26,20 @@ pub(crate) fn release<T>(queue: &mut VecDeque<T>) {
 /// An entry that is not committed yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
-    /// Behind the entry.
+    /// The position after the entry.
     pub(crate) place: LogPosition,
-    /// What it does to the producer state.
+    /// The update to the producer state.
     pub(crate) producer: Option<ProducerWrite>,
-    /// The log start it sets.
+    /// The log start offset that the entry sets.
     pub(crate) log_start: Option<i64>,
-    /// The compaction it decides on.
+    /// The entry's compaction decision.
     pub(crate) decision: Option<Box<Decision>>,
 }
 
-/// Most bytes in front of a payload: the frame's header and, for data, the batch's stamped one.
+/// Maximum length of the headers: the frame header and, for data, the stamped batch header.
 pub(crate) const HEAD_MAX: usize = FRAME_HEADER_LEN + timberline_record::BATCH_HEADER_LEN;
 
-/// Counts bytes of entries for as long as it lives: until they are durable, whoever wrote them keeps them in memory.
+/// A guard that accounts for the memory that entries occupy until they are durable.
 #[derive(Debug)]
 pub(crate) struct Held {
     all: Arc<AtomicU64>,
@@ -47,7 +47,7 @@ pub(crate) struct Held {
 }
 
 impl Held {
-    /// What an entry takes beside its bytes, here and in who wrote it.
+    /// Memory overhead per entry, in this crate and in the caller.
     pub(crate) const PER_ENTRY: u64 = (size_of::<Pending>() + size_of::<Entry>()) as u64 + 128;
 
     pub(crate) fn new(all: &Arc<AtomicU64>, bytes: u64) -> Held {
@@ -65,16 +65,16 @@ impl Drop for Held {
     }
 }
 
-/// A frame that no cycle took yet.
+/// A frame that is not yet in a group commit.
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) _held: Held,
     pub(crate) segment: Arc<Segment>,
     pub(crate) index: u64,
     pub(crate) pos: u64,
-    /// With padding.
+    /// The frame length, including padding.
     pub(crate) len: u64,
-    /// Records that it holds; one for an entry without any.
+    /// The record count, or 1 for an entry without records.
     pub(crate) records: usize,
     pub(crate) head: [u8; HEAD_MAX],
     pub(crate) head_len: usize,
@@ -91,12 +91,13 @@ pub(crate) struct Mark {
     pub(crate) done: bool,
 }
 
-/// Which sync.
+/// The kind of sync that a mark waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MarkKind {
-    /// The cycle in flight.
+    /// The group commit in flight.
     Cycle,
-    /// A direct sync of the file up to the position, once a cycle names it. `synced`: only the name is missing.
+    /// A direct sync of `file` up to `upto`, complete once a group commit records it. `synced`
+    /// means that only the record is outstanding.
     Direct {
         file: FileId,
         upto: u64,

@@ -1,4 +1,4 @@
-//! Tests of the log over an in-memory disk, cycles driven by hand.
+//! Log tests on an in-memory disk, with manually driven group commits.
 
 mod cache;
 mod mend;
@@ -60,7 +60,7 @@ fn batch(values: &[&str], timestamp: i64, producer: Option<ProducerStamp>) -> Ba
     builder.build(producer).unwrap()
 }
 
-/// Runs everything that waits until nothing does.
+/// Runs all pending work to completion.
 fn settle(store: &Store) {
     loop {
         let work = store.begin_cycle(false);
@@ -117,13 +117,13 @@ fn bytes_count_as_held_until_they_are_durable() {
     let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
     settle(store);
     assert_eq!(store.held_bytes(), 0);
-    // The second goes past the journal.
+    // The second size bypasses the journal.
     for bytes in [1 << 10, 128 << 10] {
         let value = "x".repeat(bytes);
         log.append_batch(3, &batch(&[&value], 1000, None), 5000)
             .unwrap();
         assert!(store.held_bytes() > bytes as u64);
-        // Taken is not written.
+        // Beginning a group commit does not release the bytes.
         let work = store.begin_cycle(false);
         assert!(store.held_bytes() > bytes as u64);
         for direct in work.direct {
@@ -137,7 +137,7 @@ fn bytes_count_as_held_until_they_are_durable() {
         settle(store);
         assert_eq!(store.held_bytes(), 0);
     }
-    // Nor are those that are cut off.
+    // Truncated entries release their bytes too.
     log.append_batch(3, &batch(&["cut"], 1000, None), 5000)
         .unwrap();
     log.truncate_after(log.last_index() - 1).unwrap();
@@ -345,7 +345,7 @@ fn producers_are_remembered_over_restarts() {
     }
 }
 
-/// A partition that remembers no more producers tells so, unless the one that it forgets was about to expire.
+/// A producer eviction is counted unless the producer was due to expire.
 #[test]
 fn producers_that_are_forgotten_too_early_are_counted_by_the_leader() {
     let (leader, follower) = (open(&FaultDisk::new(8)), open(&FaultDisk::new(9)));
@@ -418,7 +418,7 @@ fn a_removed_replica_leaves_nothing() {
     commit_all(&opened.store, &log);
     opened.store.remove_replica(ReplicaId(1)).unwrap();
     settle(&opened.store);
-    // One for each table that may list its files.
+    // Run one checkpoint for each checkpoint table that may list the replica's segments.
     opened.store.checkpoint_now(false).unwrap();
     opened.store.checkpoint_now(false).unwrap();
     assert!(disk.list(Path::new("/data/logs")).unwrap().is_empty());

@@ -1,4 +1,4 @@
-//! Finding offsets by time, and by the term of their leader.
+//! Offset lookup by timestamp and by leader epoch.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::index::{IndexEntry, Noted};
 use crate::segment::Segment;
 
 impl Log {
-    /// Offset and timestamp of the first readable record whose timestamp is at or after this; `None` when there is
-    /// none. Blocking: it may have to index a segment.
+    /// Returns the offset and timestamp of the first readable record at or after `timestamp_ms`, if
+    /// any. Blocking, because a segment may need indexing.
     ///
     /// # Errors
-    /// I/O errors, and [`Error::Damaged`] when the batch that would answer can't be read.
+    /// I/O errors, and [`Error::Damaged`] if the matching batch is unreadable.
     pub fn offset_for_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
         past_exchanges(|| self.look_for_time(timestamp_ms))
     }
@@ -46,7 +46,7 @@ impl Log {
         Ok(None)
     }
 
-    /// As [`Log::offset_for_time`], of the newest timestamp that there is.
+    /// Like [`Log::offset_for_time`], for the largest timestamp in the log.
     ///
     /// # Errors
     /// As [`Log::offset_for_time`].
@@ -70,8 +70,10 @@ impl Log {
         }
     }
 
-    /// The latest term up to this one that has committed entries, and the offset behind its last record. Of a term whose entries are gone it is
-    /// the first offset of a later term that can be read: all that was read in it is still true. `None` where an entry went meanwhile. Blocking.
+    /// Returns the latest term at or below `term` that has committed entries, and the offset after
+    /// its last record. If that term's entries are gone, returns the first readable offset of a
+    /// later term, so earlier reads stay valid. Returns `None` if an entry was removed
+    /// concurrently. Blocking.
     ///
     /// # Errors
     /// As [`Log::frames`].
@@ -81,7 +83,7 @@ impl Log {
         if last < first || term_of(first) > term {
             return Ok(Some((term, self.first_offset_behind(term)?)));
         }
-        // Terms never fall: the first entry of a later one.
+        // Terms never decrease, so binary-search for the first entry of a later term.
         let (mut low, mut high) = (first, last + 1);
         while low < high {
             let middle = low + (high - low) / 2;
@@ -104,7 +106,8 @@ impl Log {
         }
     }
 
-    /// Where the first batch of a later term begins. Batches tell their terms also where Raft has no entries any more.
+    /// Returns the offset of the first batch of a later term. Batches retain their terms after the
+    /// Raft entries are gone.
     fn first_offset_behind(self: &Arc<Self>, term: u64) -> Result<i64> {
         let (start, mut found) = (self.log_start(), self.high_watermark());
         let (mut low, mut high) = (start, found);

@@ -1,7 +1,7 @@
-//! Transactions in a partition: how they end, what is stable, and which records were aborted.
+//! A partition's transaction markers, last stable offset and aborted transactions.
 //!
-//! **Invariant.** A reader that goes no further than the stable offset, and leaves out what [`Log::aborted`] names, reads committed
-//! transactions only.
+//! **Invariant.** A reader that stops at the last stable offset and filters out the result of
+//! [`Log::aborted`] sees only committed transactions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,25 +17,26 @@ use crate::position::LogPosition;
 use crate::producers::{ProducerView, Producers, TransactionState};
 use crate::segment::Segment;
 
-/// An aborted transaction with records among those that were asked for: all of this producer from `first` on, up to its next marker.
+/// An aborted transaction that overlaps the requested range. It covers the producer's records from
+/// `first` to its next marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Whose it was.
+    /// The producer ID.
     pub producer_id: i64,
     /// Offset of its first record in the partition.
     pub first: i64,
 }
 
-/// The answer to a question for aborted transactions.
+/// The result of a lookup of aborted transactions.
 #[derive(Debug)]
 pub enum AbortedOutcome {
-    /// In order of their ends.
+    /// The transactions in marker order.
     Known(Vec<AbortedTransaction>),
-    /// Indexes of files must be read first.
+    /// Segment indexes must be loaded first.
     Cold(ColdLookup),
 }
 
-/// A question for aborted transactions that reads from the disk.
+/// A lookup of aborted transactions that requires disk I/O.
 #[derive(Debug)]
 pub struct ColdLookup {
     log: Arc<Log>,
@@ -44,7 +45,7 @@ pub struct ColdLookup {
 }
 
 impl ColdLookup {
-    /// Answers it. Blocking.
+    /// Runs the lookup. Blocking.
     ///
     /// # Errors
     /// As [`Log::aborted`], I/O errors.
@@ -63,14 +64,15 @@ fn for_readers(aborted: Vec<Aborted>) -> Vec<AbortedTransaction> {
     aborted.into_iter().map(told).collect()
 }
 
-/// The stable offset, and that of the last abort, or -1.
+/// Returns the last stable offset and the offset of the last abort marker, which is -1 if there is
+/// none.
 pub(super) fn bounds(committed: &Producers, place: &LogPosition) -> (i64, i64) {
     let stable = committed.stable().unwrap_or(place.next_offset);
     (stable, committed.last_abort().unwrap_or(-1))
 }
 
 impl Log {
-    /// Appends the end of a transaction. It counts once it is committed.
+    /// Appends a transaction marker, which takes effect on commit.
     ///
     /// # Errors
     /// As [`Log::append_batch`].
@@ -95,12 +97,12 @@ impl Log {
         self.append_in(&mut state, Draft::of(term, &batch, now_ms))
     }
 
-    /// What is known here of a producer's transactions, committed or not.
+    /// The producer's transaction state, including uncommitted entries.
     pub fn transaction_of(&self, producer_id: i64) -> TransactionState {
         self.state.lock().producers.transaction_of(producer_id)
     }
 
-    /// Producers that are known here, as far as what they wrote is committed.
+    /// The tracked producers as of the commit index.
     pub fn producers(&self) -> Vec<ProducerView> {
         self.state.lock().producers_committed.views()
     }
@@ -110,18 +112,20 @@ impl Log {
         self.state.lock().producers.may_open()
     }
 
-    /// Up to here all transactions have ended: the end for readers of committed ones. No further than the high watermark.
+    /// The last stable offset, below which all transactions have ended. Never exceeds the high
+    /// watermark.
     pub fn stable_offset(&self) -> i64 {
         let stable = self.stable.load(Ordering::Acquire);
         stable.max(self.log_start()).min(self.high_watermark())
     }
 
-    /// Whether an aborted transaction may have records at `from` or behind it.
+    /// Whether an aborted transaction may have records at or after `from`.
     pub fn may_have_aborted(&self, from: i64) -> bool {
         self.last_abort.load(Ordering::Acquire) >= from
     }
 
-    /// Aborted transactions with records from `from` on, up to `to`, which is no further than the stable offset.
+    /// Aborted transactions with records from `from` on, up to `to`, which is no further than the
+    /// stable offset.
     ///
     /// # Errors
     /// [`Error::Damaged`] where a marker may be missing.
@@ -137,9 +141,10 @@ impl Log {
         })
     }
 
-    /// As [`Log::aborted`], and reads what it must.
+    /// Like [`Log::aborted`], but loads missing indexes. Blocking.
     pub(crate) fn aborted_blocking(&self, from: i64, to: i64) -> Result<Vec<Aborted>> {
-        // Each index is used as it comes: with few files open the first may be put away before the last is read.
+        // Use each index immediately. With a low open-file limit, loading a later index may evict
+        // it.
         let index = |file: &Arc<Segment>| match file.index() {
             Some(index) => Ok(Some(index)),
             None => self.load_index(file).map(Some),
@@ -147,7 +152,7 @@ impl Log {
         past_exchanges(|| self.look_for_aborted(from, to, index)).map(Option::unwrap_or_default)
     }
 
-    /// `None`: an index is missing.
+    /// Returns `None` if an index is not loaded.
     fn look_for_aborted(
         &self,
         from: i64,
@@ -169,7 +174,7 @@ impl Log {
             let Some(index) = index(&file)? else {
                 return Ok(None);
             };
-            // An index that was made just now may have gone around a marker.
+            // A rebuilt index may have skipped a damaged marker.
             check_whole_from(&file, from)?;
             for one in index.aborted().iter().filter(|one| one.marker >= from) {
                 if one.first < to {
@@ -183,7 +188,8 @@ impl Log {
         Ok(Some(found))
     }
 
-    /// After a change of what is committed, and of the high watermark.
+    /// Publishes the last stable offset. Call after updating the commit position and high
+    /// watermark.
     pub(super) fn tell_stable(&self, state: &LogState) {
         let producers = match self.shared.has_bug(Bug::StableUncommitted) {
             true => &state.producers,

@@ -1,4 +1,4 @@
-//! Conflict truncation: the log ends at a cut, and goes on in another file.
+//! Truncates conflicting entries. The log then continues in a new segment.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,11 +8,12 @@ use crate::bugs::Bug;
 use crate::error::{Error, Result};
 
 impl Log {
-    /// Drops every entry behind `index`. Nothing is rewritten: the file that holds `index` ends there, the next
-    /// append starts another.
+    /// Removes all entries after `index`. Nothing is overwritten: the segment ends there, and the
+    /// next append starts a new one.
     ///
     /// # Errors
-    /// [`Error::Refused`] for what is committed (Raft section 5.3: a leader never overwrites it), and behind the end.
+    /// [`Error::Refused`] if `index` is below the commit index (Raft section 5.3) or past the last
+    /// entry.
     pub fn truncate_after(self: &Arc<Self>, index: u64) -> Result<()> {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -56,7 +57,7 @@ impl Log {
                 state.pending_bytes -= frame.len;
             }
         }
-        // A late sync of what was cut must not count for what comes in its place.
+        // A late sync of truncated entries must not be credited to their replacements.
         state.durable = state.durable.min(index);
         if !self.shared.has_bug(Bug::CountCutSyncs) {
             for mark in &mut state.marks {

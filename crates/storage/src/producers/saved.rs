@@ -1,21 +1,23 @@
-//! Producer state as it is saved with seals, snapshots and checkpoints.
+//! The encoding of producer state in footers, snapshots and checkpoints.
 //!
-//! Without transactions it has the form that programs read which know of none. What contains it raises its own version where
-//! [`has_transactions`] says so.
+//! State without transactions remains readable by versions that predate them. The enclosing
+//! structure raises its format version if [`has_transactions`] is true.
 
 use std::sync::Arc;
 
 use super::{BATCHES_REMEMBERED, Ended, Mark, Producer, Producers, Transactions};
 use crate::codec::{Malformed, Put, Reader};
 
-/// Set beside the number of producers: the offset of the last abort follows, and some have been in transactions.
+/// Flag in the producer count: the last abort offset follows, and producers may have transaction
+/// state.
 const TRANSACTIONS: u32 = 1 << 31;
-/// Set beside an epoch that did not begin with sequence 0. Programs that do not know it read the low 16 bits only.
+/// Flag in the epoch field: the epoch did not start at sequence 0. Older versions read only the low
+/// 16 bits.
 const BEGAN_LATER: u32 = 1 << 16;
-/// Set beside the epoch of a producer whose transactions follow its batches.
+/// Flag in the epoch field: transaction state follows the producer's batches.
 const IN_TRANSACTIONS: u32 = 1 << 17;
 
-/// Whether an encoded state tells of transactions.
+/// Whether encoded producer state includes transactions.
 pub(crate) fn has_transactions(encoded: &[u8]) -> bool {
     let first = encoded.first_chunk::<4>();
     first.is_some_and(|bytes| u32::from_le_bytes(*bytes) & TRANSACTIONS != 0)

@@ -1,4 +1,4 @@
-//! Which segment files lie in the directory. Names are parsed, contents not looked at.
+//! Lists a directory's segment files by name, without reading them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,14 +8,14 @@ use crate::error::{Error, Result};
 use crate::ids::FileId;
 use crate::shared::Shared;
 
-/// Segment files by id.
+/// Segment files by ID.
 pub(crate) type Paths = BTreeMap<FileId, PathBuf>;
 
-/// Segment files, and rows of installs, by id.
+/// Segment files and snapshot install files, by ID.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     pub(crate) files: Paths,
-    /// Rows of installs.
+    /// The files that hold the checkpoint rows of snapshot installations.
     pub(crate) installs: BTreeMap<FileId, PathBuf>,
 }
 
@@ -26,11 +26,11 @@ impl Listing {
     }
 }
 
-/// Lists `logs/*/*.seg` and `logs/*/*.ins`. What has another name is reported and left alone.
+/// Lists `logs/*/*.seg` and `logs/*/*.ins`. Other files are reported and left untouched.
 pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listing> {
     let mut listing = Listing::default();
     let logs = shared.logs_dir();
-    // A topic's directory may be there and not be durable: nobody will create it again.
+    // An existing topic directory may not be durable yet, and will not be created again.
     shared.dirs.changed(&logs);
     let what = |path: &PathBuf| Error::io(format!("listing {}", path.display()));
     let topics = match shared.disk.list(&logs) {
@@ -63,7 +63,7 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
     Ok(listing)
 }
 
-/// The id in a name, and whether it is a segment's.
+/// Parses a file name into its ID and whether it is a segment.
 pub(crate) fn parse(name: &str) -> Option<(FileId, bool)> {
     let (name, kind) = name.rsplit_once('.')?;
     let is_segment = match kind {

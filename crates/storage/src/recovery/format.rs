@@ -1,6 +1,6 @@
-//! The directory's own files: which there are, and how they are made.
+//! Creates and opens a data directory's identity file, journal and checkpoint tables.
 //!
-//! The identity is written last, so that a directory is ours only when the rest of it is whole.
+//! The identity is written last, so it marks a fully initialized directory.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -21,16 +21,16 @@ use crate::table::Table;
 pub(crate) const TABLES: [&str; 2] = ["table.0", "table.1"];
 /// The journal ring.
 pub(crate) const JOURNAL: &str = "journal";
-/// Format version and the directory's id.
+/// Format version and the directory's ID.
 pub(crate) const IDENTITY: &str = "identity";
 const MAGIC: &[u8; 8] = b"TBLDIRID";
 const VERSION: u32 = 1;
 const IDENTITY_LEN: usize = 32;
 
-/// The directory's id, unless that is lost; the directory is made when it is empty.
+/// Returns the directory ID, or `None` if it is lost. Initializes an empty directory.
 ///
 /// # Errors
-/// [`Error::NewerFormat`]: nothing is changed then.
+/// [`Error::NewerFormat`], without changing anything.
 pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Result<Option<Uuid>> {
     let path = shared.dir.join(IDENTITY);
     match shared.disk.open(&path, OpenMode::Existing) {
@@ -41,14 +41,14 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
                 .map_err(Error::io(format!("reading {}", path.display())))?;
             let unwritten = read < IDENTITY_LEN || bytes == [0; IDENTITY_LEN];
             if unwritten && !holds_data(shared) {
-                // The power failed while the directory was made.
+                // Power was lost while the directory was being created.
                 return create(shared, report).map(Some);
             }
             let directory = match read_identity(&bytes, &path.display().to_string()) {
                 Err(Error::Corrupt { .. }) => return Ok(None),
                 other => other?,
             };
-            // Whoever wrote it may have been stopped before the sync.
+            // The previous process may have stopped before syncing the file.
             let io = |what: &str| Error::io(format!("syncing {what} of {}", shared.dir.display()));
             file.sync().map_err(io("the identity"))?;
             shared
@@ -84,7 +84,7 @@ fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Uuid> {
     reader.uuid().map_err(bad)
 }
 
-/// Whether anybody has used the directory: then it is never made anew.
+/// Whether the directory has been used. A used directory is never reinitialized.
 fn holds_data(shared: &Shared) -> bool {
     let used = |name: &&str| {
         let file = shared.disk.open(&shared.dir.join(name), OpenMode::ReadOnly);
@@ -132,13 +132,13 @@ fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
     Ok(directory)
 }
 
-/// Length of a journal that is made now, bytes.
+/// The size of a new journal in bytes.
 pub(super) fn journal_bytes(shared: &Shared) -> u64 {
     let wanted = shared.options.journal_bytes.max(JOURNAL_BYTES_MIN);
     wanted.next_multiple_of(1 << 16)
 }
 
-/// Gives a journal its length.
+/// Preallocates and syncs the journal.
 pub(super) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u64) -> Result<()> {
     let io = || Error::io(format!("creating the journal of {}", shared.dir.display()));
     journal
@@ -147,7 +147,7 @@ pub(super) fn reserve_journal(shared: &Shared, journal: &dyn DiskFile, bytes: u6
     journal.sync().map_err(io())
 }
 
-/// Writes whose the directory is, behind everything else in it.
+/// Writes the identity file after making the other directory entries durable.
 pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
     let io = |what: &str| Error::io(format!("initializing {}: {what}", shared.dir.display()));
     let mut bytes = Vec::with_capacity(IDENTITY_LEN);
@@ -167,14 +167,14 @@ pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
     shared.disk.sync_dir(&shared.dir).map_err(io("its entries"))
 }
 
-/// Whether the file system has no syncs, because nothing is ever written to it.
+/// Whether the error indicates a read-only file system that does not support syncs.
 fn is_never_synced(error: &std::io::Error) -> bool {
     [Errno::INVAL, Errno::ROFS, Errno::NOTSUP]
         .iter()
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Makes the directory's own name durable, and those above it: whoever made them may have been stopped before.
+/// Syncs all ancestor directories, because their creator may have stopped before doing so.
 fn sync_names_above(shared: &Shared) -> Result<()> {
     for above in shared.dir.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() {
@@ -183,9 +183,9 @@ fn sync_names_above(shared: &Shared) -> Result<()> {
             above
         };
         match shared.disk.sync_dir(above) {
-            // Not ours to write, so not made by us.
+            // The broker cannot have created an entry in an inaccessible directory.
             Err(e) if e.kind() == ErrorKind::PermissionDenied => break,
-            // Nothing can be made there: the root of an appliance is often a squashfs.
+            // Skip read-only file systems, such as an appliance's squashfs root.
             Err(e) if is_never_synced(&e) => {}
             other => other.map_err(Error::io(format!("syncing {}", above.display())))?,
         }

@@ -1,7 +1,8 @@
-//! What segment files tell of their logs where checkpoint tables, or the journal, are lost.
+//! Reconstructs logs from their segments when the checkpoint tables or the journal are lost.
 //!
-//! Each file says whose it is and which place it continues, and its frames are a chain: a log is found again up to its last
-//! whole frame. Whether there was more is not known then ([`super::RecoveryReport::ends_lost`]).
+//! Each segment names its replica and predecessor, and its frames form a hash chain. A log can thus
+//! be recovered up to its last intact frame, but later entries may be missing
+//! ([`super::RecoveryReport::ends_lost`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::shared::Shared;
 use crate::table::{Table, TableFile, TableReplica};
 use crate::terms::TermRuns;
 
-/// A segment file as it lies there.
+/// A segment file found on disk.
 #[derive(Debug)]
 struct FoundFile {
     header: FileHeader,
@@ -33,18 +34,19 @@ struct FoundFile {
 }
 
 impl FoundFile {
-    /// Of a whole file that compaction made: its footer.
+    /// The footer, if this is a complete compacted segment.
     fn kept(&self) -> Option<&Footer> {
         self.footer.as_ref().filter(|footer| footer.kept.is_some())
     }
 
-    /// Whether it came with a snapshot or a compaction, which may be one that never became part of the log.
+    /// Whether a snapshot or compaction produced the segment. It may never have become part of the
+    /// log.
     fn is_shipped(&self) -> bool {
         self.header.cut.file == FileId::ELSEWHERE
     }
 }
 
-/// All files whose headers are whole, in order of creation.
+/// All segments with intact headers, in creation order.
 fn files(disk: &dyn Disk, paths: &Paths, footers: bool) -> Result<Vec<FoundFile>> {
     let mut found = Vec::new();
     for path in paths.values() {
@@ -72,26 +74,27 @@ fn files(disk: &dyn Disk, paths: &Paths, footers: bool) -> Result<Vec<FoundFile>
                     known: crate::file_header::VERSION,
                 });
             }
-            // Its log is found up to there.
+            // The log is recovered only up to this segment.
             Err(HeaderFault::Bad) => {}
         }
     }
     Ok(found)
 }
 
-/// Adds to a replay what a lost journal would have told: files made since the table, and how far they may reach.
+/// Replaces lost journal records: adds the segments created since the checkpoint, and their maximum
+/// extents.
 pub(super) fn tell(
     shared: &Shared,
     listing: &Listing,
     table: &Table,
     replay: &mut Replay<'_>,
 ) -> Result<()> {
-    // Of a snapshot that was installed since, too.
+    // The replay state also reflects snapshots installed since the checkpoint.
     replay.table_is_later = true;
     for file in files(&*shared.disk, &listing.files, false)? {
         let header = file.header;
-        // One of before that no replica lists is dead. One of a snapshot is live by the record of its install alone: without that
-        // it may be staged, and the log is what it was.
+        // An older segment that no replica lists is obsolete. A snapshot segment is live only with
+        // its install record; otherwise it may be merely staged.
         if header.id.0 >= table.next_file && !file.is_shipped() {
             replay.record(&Record::Create { spec: header.spec })?;
             replay.record(&Record::NewFile { header })?;
@@ -105,7 +108,7 @@ pub(super) fn tell(
     Ok(())
 }
 
-/// The directory's own id, as the entries of one of its logs tell it: the last of them that does.
+/// Recovers the directory ID from the last log entry that contains it.
 pub(super) fn identify(shared: &Shared, listing: &Listing) -> Result<Option<Uuid>> {
     let Some(identify) = &shared.options.identify else {
         return Ok(None);
@@ -129,7 +132,7 @@ pub(super) fn identify(shared: &Shared, listing: &Listing) -> Result<Option<Uuid
     Ok(directory)
 }
 
-/// Makes the table anew from the files, for a replay of all that the journal still has.
+/// Rebuilds the checkpoint table from the segments, for a replay of the entire remaining journal.
 pub(crate) fn table(
     disk: &dyn Disk,
     paths: &Paths,
@@ -143,7 +146,7 @@ pub(crate) fn table(
         of_one.push(file);
     }
     let oldest = journal.as_ref().map(Ring::oldest).transpose()?.flatten();
-    // Ids of files begin with the boot that made them.
+    // The high bits of a file ID hold the boot number.
     let max_id = paths.last_key_value().map_or(0, |(id, _)| id.0);
     let boot = max_id >> super::BOOT_SHIFT;
     let (from, seq, boot) = oldest.unwrap_or((0, 0, boot));
@@ -168,8 +171,8 @@ pub(crate) fn table(
     })
 }
 
-/// Gives the row of a compacted log its last decision up to the committed place; later ones are walked. Tombstones may be gone by it, and a
-/// leader that knew nothing of it would let other replicas keep them.
+/// Restores a compacted log's last decision up to the commit position; the scan finds later ones. A
+/// leader that lost the decision would let other replicas keep tombstones that it has removed.
 fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Result<()> {
     if row.files.iter().all(|file| file.kept.is_none()) {
         return Ok(());
@@ -205,15 +208,15 @@ fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Resu
     Ok(())
 }
 
-/// The dense files of the log, in order, of all that are there of one replica.
+/// Selects and orders the log's uncompacted segments from all files of one replica.
 fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
     let mut chain: Vec<&FoundFile> = Vec::new();
     for file in files.iter().filter(|file| !file.is_shipped()) {
-        // A file that continues another place of the log cuts off what lies behind that.
+        // A segment that continues an earlier position truncates everything after that position.
         let before = file.header.cut.file;
         match chain.iter().position(|one| one.header.id == before) {
             Some(at) => chain.truncate(at + 1),
-            // A snapshot that was gone on behind took the log's place.
+            // The segment continues a snapshot that replaced the log.
             None => chain = shipped_up_to(files, before),
         }
         chain.push(file);
@@ -226,8 +229,9 @@ fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
     chain
 }
 
-/// Puts kept files before the dense ones, or in the place of the first of them. They join by index and chain. Of several ways the one
-/// counts that reaches furthest back, and then the newest: files that were replaced may still lie there.
+/// Prepends compacted segments, which may replace leading uncompacted ones. Segments link by index
+/// and chain hash. Replaced segments may still exist, so the sequence that reaches furthest back
+/// wins, then the newest.
 fn with_kept<'a>(files: &'a [FoundFile], dense: Vec<&'a FoundFile>) -> Vec<&'a FoundFile> {
     let begin = |file: &FoundFile| (file.header.cut.index, file.header.cut.chain);
     let mut kept: Vec<_> = files
@@ -236,7 +240,7 @@ fn with_kept<'a>(files: &'a [FoundFile], dense: Vec<&'a FoundFile>) -> Vec<&'a F
         .collect();
     kept.retain(|(last, file)| file.header.cut.index < last.index);
     kept.sort_by_key(|(last, file)| (last.index, file.header.id));
-    // By the place where they end: the lowest index that is reached from there, and by which file.
+    // Maps each end position to the lowest reachable index and the segment that leads there.
     let mut ways: BTreeMap<(u64, u64), (u64, &FoundFile)> = BTreeMap::new();
     let reach = |ways: &BTreeMap<_, (u64, _)>, file| {
         ways.get(&begin(file)).map_or(begin(file).0, |way| way.0)
@@ -260,7 +264,7 @@ fn with_kept<'a>(files: &'a [FoundFile], dense: Vec<&'a FoundFile>) -> Vec<&'a F
     chain
 }
 
-/// The files of a snapshot up to one of them: each tells the entry that it continues, and no file.
+/// The segments of a snapshot up to `last`. They link by preceding entry, not by file ID.
 fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
     let shipped = || {
         files
@@ -274,7 +278,7 @@ fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
         let first = file.header.cut;
         next = shipped().find(|one| {
             let last = one.footer.as_ref().map(|footer| footer.last);
-            // It has entries: no file comes twice.
+            // Require a non-empty segment, so that none is visited twice.
             last.is_some_and(|last| {
                 (last.index, last.chain) == (first.index, first.chain)
                     && one.header.cut.index < last.index
@@ -285,7 +289,8 @@ fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
     chain
 }
 
-/// The row of a log that begins with these files. What stands behind its committed place is walked.
+/// Builds the checkpoint row for these segments. Entries after its commit position are scanned
+/// later.
 fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     let first = chain.first()?;
     let mut row = empty_row(first.header.spec);
@@ -311,11 +316,11 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     if begins.index == 0 && last_kept.is_none() {
         return Some(row);
     }
-    // Members and producers of before stand in the footers only.
+    // Earlier membership and producer state exist only in footers.
     let mut footers = chain.iter().rev().filter_map(|file| file.footer.as_ref());
     let known = footers.find(|footer| footer.membership.index > 0);
     row.log_start = begins.next_offset;
-    // Kept files have no entries to walk.
+    // Compacted segments have no Raft entries to scan.
     let ends = known.into_iter().chain(last_kept).map(|footer| footer.last);
     row.committed = ends.max_by_key(|last| last.index).unwrap_or(begins);
     row.tail = row.committed;
@@ -330,7 +335,7 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     Some(row)
 }
 
-/// Whether the logs are those that a table lists: it may have come from another directory.
+/// Whether the logs match the checkpoint table, which may have come from another directory.
 pub(super) fn are_listed(table: &Table, listing: &Listing) -> bool {
     let mut files = table.replicas.iter().flat_map(|row| row.files.iter());
     let none = files.clone().next().is_none();

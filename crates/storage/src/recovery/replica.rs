@@ -1,4 +1,4 @@
-//! Replaying the journal, sorted by replica: which files are live, what is proven of them.
+//! Replays the journal per replica to determine the live segments and their durable ranges.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -24,14 +24,14 @@ use crate::segment::Segment;
 use crate::shared::Shared;
 use crate::table::{Table, TableReplica};
 
-/// What the journal says of one replica.
+/// The journal records of one replica.
 struct Story<'a> {
     row: TableReplica,
-    /// Files since the table, in order of creation.
+    /// Segments created since the checkpoint, in order.
     new_files: Vec<FileHeader>,
     frames: Vec<(FileId, u64, &'a [u8])>,
     proven: BTreeMap<FileId, Ranges>,
-    /// Something happened since the table.
+    /// Whether the log needs a scan because it has new or uncommitted entries.
     touched: bool,
 }
 
@@ -40,26 +40,28 @@ pub(crate) struct Replay<'a> {
     shared: &'a Arc<Shared>,
     listing: &'a Listing,
     clean: bool,
-    /// The table tells of the end, not of the beginning of what is replayed.
+    /// Whether the table describes the state at the end of the replayed records instead of the
+    /// start.
     pub(crate) table_is_later: bool,
     stories: BTreeMap<ReplicaId, Story<'a>>,
     owners: BTreeMap<FileId, ReplicaId>,
-    /// Rows that records of the journal name: it may be replayed from the other table again.
+    /// Install files that the journal references. A replay from the other table may need them
+    /// again.
     named_installs: Vec<FileId>,
     damage: Vec<String>,
 }
 
-/// What replay makes of a directory.
+/// The result of replaying the journal.
 pub(crate) struct Recovered {
     pub(crate) logs: Vec<(ReplicaSpec, LogParts)>,
-    /// Files that no log has.
+    /// Files that belong to no log.
     pub(crate) dead: Vec<Arc<Segment>>,
-    /// Dead once no table needs the journal's cycles of before.
+    /// Files that become obsolete once no checkpoint table needs the replayed group commits.
     pub(crate) dying: Vec<Arc<Segment>>,
 }
 
 impl<'a> Replay<'a> {
-    /// `clean`: nothing was written since the table.
+    /// `clean` means that nothing was written after the checkpoint table.
     pub(crate) fn new(
         shared: &'a Arc<Shared>,
         table: &Table,
@@ -101,8 +103,8 @@ impl<'a> Replay<'a> {
         self.stories.insert(story.row.spec.replica, story);
     }
 
-    /// Takes one record. A record of a replica or file that is gone says nothing: what was live at the table is
-    /// listed there, what came later has a record of its own.
+    /// Applies one record. Records of unknown replicas or segments are ignored, because every live
+    /// one is in the table or has a creation record.
     ///
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
@@ -132,7 +134,7 @@ impl<'a> Replay<'a> {
             Record::NewFile { header } => {
                 let later = self.table_is_later;
                 if let Some(story) = self.stories.get_mut(&header.spec.replica)
-                    // One that was cut off, or that a snapshot replaced.
+                    // Skip a segment that was truncated or replaced by a snapshot.
                     && !(later && story.row.files.iter().any(|file| file.kept.is_none() && file.id > header.id))
                     && self.owners.insert(header.id, header.spec.replica).is_none()
                 {
@@ -156,7 +158,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// A snapshot became the log, and everything of before is dead; unless the table tells of it already.
+    /// Replaces the log with a snapshot, unless the table already reflects the installation.
     fn install(&mut self, replica: ReplicaId, file: FileId, last_file: FileId) -> Result<()> {
         self.named_installs.push(file);
         let Some(story) = self.stories.get_mut(&replica) else {
@@ -178,7 +180,7 @@ impl<'a> Replay<'a> {
                 story.replace(row, self.shared.has_bug(Bug::KeepReplaced));
             }
             None => {
-                // Whatever the log was is not the log any more.
+                // The previous log was replaced and must not be used.
                 story.row.broken = true;
                 let what = format!(
                     "{}: the checkpoint row of an installed snapshot is missing or damaged",
@@ -190,7 +192,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// A log is another replica's from here on; unless the table tells of it already.
+    /// Reassigns a log to a new replica ID, unless the table already reflects the rename.
     fn rename(&mut self, old: ReplicaId, new: ReplicaId) {
         if self.stories.contains_key(&new) {
             return;
@@ -203,7 +205,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Files in order of creation, where only some of them come from the journal.
+    /// Sorts new segments by creation order, since only some may come from the journal.
     pub(super) fn order_new_files(&mut self) {
         for story in self.stories.values_mut() {
             story.new_files.sort_by_key(|header| header.id);
@@ -215,7 +217,7 @@ impl<'a> Replay<'a> {
         self.stories.get_mut(owner)
     }
 
-    /// Makes the logs, and lists the files that none of them has.
+    /// Builds the logs and lists the files that belong to none of them.
     pub(crate) fn finish(self, report: &mut RecoveryReport) -> Result<Recovered> {
         let Replay {
             shared,
@@ -233,7 +235,7 @@ impl<'a> Replay<'a> {
             let spec = story.row.spec;
             let mut parts = story.finish(shared, listing, clean, report)?;
             if report.ends_lost {
-                // Who is alone may say that this is all there is, and goes on.
+                // A sole replica may accept the recovered log and continue.
                 match shared.options.alone {
                     true => parts.unproven.get_or_insert_with(end_lost),
                     false => parts.broken.get_or_insert_with(end_lost),
@@ -272,7 +274,7 @@ impl<'a> Replay<'a> {
 }
 
 impl<'a> Story<'a> {
-    /// An installed row takes the place of the log so far. Term and vote stay.
+    /// Replaces the log with an installed row, keeping the term and vote.
     fn replace(&mut self, row: TableReplica, keep_replaced: bool) {
         let before = std::mem::replace(&mut self.row, row);
         let installed = self.row.committed.index;
@@ -329,12 +331,12 @@ impl<'a> Story<'a> {
         Ok(parts)
     }
 
-    /// Live files in order with where each ends: the table's, then what the journal's new files make of them. The
-    /// newest cut wins, also before the table's position.
+    /// The live segments and their ends: those in the table, updated by the journal's new segments.
+    /// The latest truncation wins, even if it precedes the table's tail.
     fn links(&self) -> Vec<Link> {
         let mut links: Vec<Link> = self.row.files.iter().map(Link::of_table).collect();
         if let Some(active) = links.last_mut().filter(|_| !self.row.tail_closed) {
-            // Entries after the table went on behind its end.
+            // Entries appended after the checkpoint extend the active segment.
             active.end = u64::MAX;
         }
         for header in &self.new_files {
@@ -347,7 +349,7 @@ impl<'a> Story<'a> {
                 || links.is_empty()
                 || links[0].first.index == cut.index && links[0].first.chain == cut.chain
             {
-                // Right at the log's first entry: the file before is gone.
+                // The segment starts at the log's first entry, and its predecessor was deleted.
                 links.clear();
             } else {
                 continue;
@@ -389,7 +391,7 @@ impl<'a> Story<'a> {
             .unwrap_or(0)
     }
 
-    /// Writes what the journal holds of a file: its header if the file is missing, and frames.
+    /// Writes a segment's journaled header and frames, recreating the file if necessary.
     fn restore_file(
         &mut self,
         shared: &Arc<Shared>,
@@ -400,7 +402,7 @@ impl<'a> Story<'a> {
     ) -> Result<()> {
         let io = || Error::io(format!("restoring {}", segment.name()));
         if link.header.is_some() {
-            // Whether its entry is durable is not known, even if the page cache shows it.
+            // The directory entry may be cached but not durable.
             if let Some(dir) = segment.path.parent() {
                 shared.dirs.changed(dir);
             }
@@ -442,7 +444,7 @@ impl<'a> Story<'a> {
         Ok(())
     }
 
-    /// A file that only the table knows and that is missing is damage.
+    /// Records damage for a missing segment that the journal cannot recreate.
     fn file_is_missing(
         &mut self,
         segment: &Arc<Segment>,
@@ -455,13 +457,13 @@ impl<'a> Story<'a> {
                 proven.add(*pos, pos + bytes.len() as u64);
             }
         }
-        // Nothing can go on in it.
+        // Appends cannot continue in a missing segment.
         self.row.tail_closed |= next.is_none();
         segment.set_missing(next.map_or(self.row.tail.next_offset, |n| n.first.next_offset));
         report.damage.push(format!("{} is missing", segment.name()));
     }
 
-    /// Nothing happened since the table: its row is the log.
+    /// Builds an unchanged log directly from its table row.
     fn untouched(self, files: Vec<Arc<Segment>>, producers: Producers, clean: bool) -> LogParts {
         let row = self.row;
         let membership = row.membership;
@@ -522,7 +524,7 @@ impl<'a> Story<'a> {
             entries.pop_front();
         }
         if !shared.has_bug(Bug::CommitBeyondEnd) {
-            // An index inside damage has no place.
+            // An index inside a damaged range has no known position.
             hard.commit = committed.index;
         }
         let mut latest = producers.clone();
@@ -555,32 +557,34 @@ impl<'a> Story<'a> {
     }
 }
 
-/// The file in which another replay counts what lies behind its end. Should the checkpoint of this start be lost, the next one
-/// begins where this one did: behind a place where a table or a newer file ends a file, it would find nothing.
+/// The segment in which a repeated replay would accept further appends. If this startup's
+/// checkpoint is lost, the next replay starts from the same table and ignores data after any
+/// recorded segment end.
 fn open_file(links: &[Link], segments: &[Arc<Segment>]) -> Option<FileId> {
     let (link, segment) = links.last().zip(segments.last())?;
     (link.end == u64::MAX && segment.damage().is_empty()).then_some(link.id)
 }
 
-/// Why a log is broken that is whole as far as it goes.
+/// The reason given for a log that is intact but may have lost its tail.
 fn end_lost() -> String {
     "the journal or the checkpoint tables are lost: the log's last entries may be missing, which only another replica can confirm"
         .into()
 }
 
-/// Why a log is broken whose damage an earlier start met.
+/// The reason given for a log that an earlier startup marked as broken.
 fn broken_before() -> String {
     "an earlier startup found the end of the log damaged; the last entry cannot be verified without another replica"
         .into()
 }
 
-/// Why a log is unproven whose damage an earlier start met.
+/// The reason given for a log that an earlier startup marked as unverified.
 fn unproven_before() -> String {
     "an earlier startup found terms or config entries damaged; they must be restored from another replica"
         .into()
 }
 
-/// Commit not beyond the last entry, term not below its (both make Raft panic). A raised term has no vote.
+/// Caps the commit index and raises the term to match the last entry; Raft panics otherwise.
+/// Raising the term clears the vote.
 fn bounded(mut hard: HardState, tail: &LogPosition) -> HardState {
     hard.commit = hard.commit.min(tail.index);
     if hard.term < tail.term {

@@ -1,6 +1,7 @@
-//! The walk over proven frames, from the committed place to the last entry that anybody may have been promised.
+//! Scans the durable frames from the commit position to the last entry that may have been
+//! acknowledged.
 //!
-//! It reads past the page cache: after a failed sync the cache shows bytes that the device does not have.
+//! Reads bypass the page cache, which after a failed sync may show bytes that the device lacks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,13 +27,13 @@ use crate::terms::TermRuns;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
     pub(crate) id: FileId,
-    /// The place its first entry continues.
+    /// The position that the first entry continues.
     pub(crate) first: LogPosition,
-    /// Where the next file goes on, bytes; `u64::MAX` for the last.
+    /// The byte position from which the next segment continues; `u64::MAX` for the last segment.
     pub(crate) end: u64,
     pub(crate) sealed: bool,
     pub(crate) kept: Option<u64>,
-    /// Its header, when the journal made it.
+    /// The header, if the segment's creation is in the journal.
     pub(crate) header: Option<FileHeader>,
 }
 
@@ -49,18 +50,18 @@ impl Link {
     }
 }
 
-/// What the walk found.
+/// The result of the scan.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    /// Entries behind the table's committed place.
+    /// The entries after the table's commit position.
     pub(crate) entries: VecDeque<Entry>,
-    /// Behind the last of them.
+    /// The position after the last entry.
     pub(crate) tail: LogPosition,
-    /// Their terms, and those before that are known.
+    /// The terms of these entries and the known earlier terms.
     pub(crate) terms: TermRuns,
-    /// The table's, and the config entries behind.
+    /// The table's membership and the later config entries.
     pub(crate) memberships: Memberships,
-    /// The last entry can't be proven.
+    /// Set if the last entry cannot be verified.
     pub(crate) broken: Option<String>,
     /// Terms or config entries were lost.
     pub(crate) unproven: Option<String>,
@@ -84,7 +85,7 @@ struct Walker<'a> {
     unproven: Option<String>,
 }
 
-/// Walks one replica.
+/// Scans the log of one replica.
 pub(crate) fn walk(
     shared: &Arc<Shared>,
     row: &TableReplica,
@@ -129,7 +130,7 @@ pub(crate) fn walk(
 }
 
 impl Walker<'_> {
-    /// Walks one file; true when the next is to be walked.
+    /// Scans one segment. Returns whether to continue with the next segment.
     fn file(&mut self) -> Result<bool> {
         let Some(link) = self.links.get(self.at) else {
             return Ok(false);
@@ -165,7 +166,7 @@ impl Walker<'_> {
         self.next_file(link)
     }
 
-    /// Walks one proven range. False: the log ends here.
+    /// Scans one durable range. Returns false if the log ends here.
     fn range(
         &mut self,
         segment: &Arc<Segment>,
@@ -185,10 +186,10 @@ impl Walker<'_> {
                     self.accept(segment, &header, self.pos, effects);
                 }
                 Err(_) if self.report.ends_lost && self.is_end(scan)? => return Ok(false),
-                // Only its beginning is proven: nobody was promised it.
+                // Only part of the frame is durable, so it was never acknowledged.
                 Err(FrameFault::Short) => return Ok(false),
                 Err(_) if self.shared.has_bug(Bug::CountUnsynced) => return Ok(false),
-                // A newer program wrote it: skipping it would change what the log means.
+                // A newer version wrote this frame, and skipping it would change the log's meaning.
                 Err(fault @ (FrameFault::Kind(_) | FrameFault::Version(_))) => {
                     let name = segment.name();
                     self.broken = Some(format!(
@@ -207,7 +208,7 @@ impl Walker<'_> {
         Ok(true)
     }
 
-    /// Whether nothing follows in the log: where its end is not known, that is the end.
+    /// Whether no intact frame follows. If the log's end is unknown, this position is the end.
     fn is_end(&self, scan: &mut FrameScan<'_>) -> Result<bool> {
         let is_last = self.at + 1 == self.links.len();
         Ok(is_last && scan.next_whole(self.pos, self.place.index)?.is_none())
@@ -237,7 +238,8 @@ impl Walker<'_> {
         });
     }
 
-    /// A proven frame is bad. It is quarantined; the log goes on behind it if what follows can be proven.
+    /// Quarantines a corrupt durable frame. The scan continues if the following entries can be
+    /// verified.
     fn damage(
         &mut self,
         segment: &Arc<Segment>,
@@ -272,7 +274,7 @@ impl Walker<'_> {
             && self.row.tail.pos > pos
             && self.row.tail.pos <= self.links[self.at].end
         {
-            // Unless a newer file cut it off.
+            // Use the table's tail, since no newer segment truncated it.
             self.jump(self.row.tail);
         } else if let Some(next) = self
             .links
@@ -299,7 +301,7 @@ impl Walker<'_> {
         segment.add_damage(DamagedRange { pos, offsets, what });
     }
 
-    /// Goes on behind an entry that is known although its frame is lost.
+    /// Continues after an entry whose position is known although its frame is lost.
     fn jump(&mut self, place: LogPosition) {
         self.bridge(place.index, place.term);
         self.place = place;
@@ -312,8 +314,8 @@ impl Walker<'_> {
         });
     }
 
-    /// The entry before `index`, or that one too, can't be read: what is known of the terms in between. Any of them
-    /// may have been a config entry.
+    /// Fills in the known terms of unreadable entries up to `index`. Marks the log as unverified,
+    /// because any of them may have been a config entry.
     fn bridge(&mut self, index: u64, term: u64) {
         let from = self.place;
         if index <= from.index {
@@ -335,7 +337,7 @@ impl Walker<'_> {
         self.unproven.get_or_insert_with(lost);
     }
 
-    /// The whole file is gone. False: so is the end of the log.
+    /// Skips a missing segment. Returns false if it was the last one.
     fn skip_missing(&mut self, link: &Link) -> bool {
         if let Some(next) = self.links.get(self.at + 1) {
             self.jump(next.first);

@@ -1,14 +1,17 @@
-//! An allocator that leaves blocks of medium size to glibc (ADR 0039).
+//! An allocator that delegates medium-sized blocks to glibc (ADR 0039).
 //!
-//! Invariant: the size of a block alone says which allocator has it. Not here: when free memory is returned (`free_memory`).
+//! Invariant: a block's size alone determines its allocator. `free_memory` decides when memory is
+//! released.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::ops::RangeInclusive;
 
-/// Sizes that go to glibc, bytes. mimalloc has a faster way for smaller blocks, and gives each larger one pages of its own.
+/// Allocation sizes served by glibc, in bytes. mimalloc has a fast path for smaller blocks and
+/// gives larger blocks dedicated pages.
 const MEDIUM: RangeInclusive<usize> = 1025..=80 << 10;
 
-/// Takes blocks of medium size from glibc, and all others from the allocator that it holds. With another C library it takes all from that one.
+/// Allocates medium-sized blocks from glibc and all others from the inner allocator. Without glibc,
+/// only the inner allocator is used.
 #[derive(Debug)]
 pub struct SplitAllocator<A>(pub A);
 
@@ -17,22 +20,26 @@ fn is_medium(size: usize) -> bool {
     cfg!(target_env = "gnu") && MEDIUM.contains(&size)
 }
 
-/// What `malloc` aligns its blocks to, at least, bytes.
+/// The minimum alignment of `malloc`, in bytes.
 const MALLOC_ALIGN: usize = 2 * size_of::<usize>();
 
-/// glibc, by `malloc` and `free` alone. `realloc` and `posix_memalign` cut small pieces off a block and leave them in the thread's cache.
-/// Since small blocks come from elsewhere nobody would take them again, and each would keep its page from being returned.
+/// Uses only glibc's `malloc` and `free`. `realloc` and `posix_memalign` leave small fragments in
+/// the thread cache. Small blocks come from another allocator, so those fragments would never be
+/// reused and would pin their pages.
 struct Glibc;
 
 impl Glibc {
-    /// What is asked for in place of a layout that `malloc` does not align: room to move the block up, with the distance before it.
+    /// Enlarges an over-aligned layout, so that the block can be aligned and its offset stored
+    /// before it.
     fn padded(layout: Layout) -> Option<Layout> {
         Layout::from_size_align(layout.size().checked_add(layout.align())?, MALLOC_ALIGN).ok()
     }
 }
 
-// SAFETY: blocks are the system's. A padded one is moved up by `MALLOC_ALIGN` to `align` bytes, so it has room for its size, and for the
-// distance in an aligned word before it. `dealloc` gets the same layout, so it reads that word for just those blocks.
+// SAFETY: all blocks come from the system allocator. A padded block's pointer is advanced by
+// between `MALLOC_ALIGN` and `align` bytes, which leaves space for the requested size and for an
+// aligned word before the pointer that stores the distance. `dealloc` receives the same layout, so
+// it reads that word only for padded blocks.
 unsafe impl GlobalAlloc for Glibc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: see above; no size is 0.
@@ -63,12 +70,13 @@ unsafe impl GlobalAlloc for Glibc {
     }
 }
 
-// SAFETY: each call goes to an allocator that keeps the contract itself. Which one depends on the size alone, and callers name a block's
-// size exactly as it was allocated, so a block always goes back to where it came from.
+// SAFETY: each call is forwarded to an allocator that upholds the contract. The choice depends only
+// on the size, and callers pass exactly the allocated size, so each block is freed by the allocator
+// that allocated it.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe {
             match is_medium(layout.size()) {
                 true => Glibc.alloc(layout),
@@ -79,7 +87,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe {
             match is_medium(layout.size()) {
                 true => Glibc.alloc_zeroed(layout),
@@ -90,7 +98,7 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the block is of this size, and so of this allocator.
+        // SAFETY: the block's size identifies the allocator that allocated it.
         unsafe {
             match is_medium(layout.size()) {
                 true => Glibc.dealloc(block, layout),
@@ -101,8 +109,10 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the block stays with the inner allocator where both sizes belong to that. Otherwise: the caller promises that the new size
-        // makes a layout, both blocks are live and distinct and have the bytes that are copied, and after a failure the old one is untouched.
+        // SAFETY: the block stays with the inner allocator where both sizes belong to that.
+        // Otherwise: the caller promises that the new size makes a layout, both blocks are live and
+        // distinct and have the bytes that are copied, and after a failure the old one is
+        // untouched.
         unsafe {
             if !is_medium(layout.size()) && !is_medium(size) {
                 return self.0.realloc(block, layout, size);
@@ -117,10 +127,10 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
     }
 }
 
-/// Has threads share so many of glibc's heaps (arenas). It must come before they allocate.
+/// Limits the number of glibc arenas. Must be called before threads allocate.
 pub(crate) fn limit_arenas(count: usize) {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes no pointers, and glibc's own locks. A refusal changes nothing.
+    // SAFETY: `mallopt` takes no pointers and locks internally. A failure has no effect.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, count.try_into().unwrap_or(i32::MAX));
     }
@@ -128,10 +138,10 @@ pub(crate) fn limit_arenas(count: usize) {
     let _ = count;
 }
 
-/// Has glibc return the free pages between its blocks, for all threads. Those that allocate meanwhile may wait.
+/// Makes glibc release free pages for all threads. Concurrent allocations may block.
 pub(crate) fn trim() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes no pointers, and glibc's own locks.
+    // SAFETY: `malloc_trim` takes no pointers and locks internally.
     unsafe {
         libc::malloc_trim(0);
     }
@@ -144,23 +154,23 @@ mod tests {
 
     use super::*;
 
-    /// On both sides of both bounds.
+    /// Sizes on either side of each boundary.
     const SIZES: [usize; 6] = [1, 1024, 1025, 80 << 10, (80 << 10) + 1, 1 << 20];
 
-    /// Knows its blocks, and takes back no others.
+    /// A test allocator that accepts only its own blocks for deallocation.
     #[derive(Default)]
     struct Ledger {
         blocks: RefCell<BTreeMap<usize, Layout>>,
         is_full: Cell<bool>,
     }
 
-    // SAFETY: the blocks are the system's.
+    // SAFETY: all blocks come from the system allocator.
     unsafe impl GlobalAlloc for Ledger {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             if self.is_full.get() {
                 return std::ptr::null_mut();
             }
-            // SAFETY: the caller's promises are passed on.
+            // SAFETY: the caller upholds the same contract.
             let block = unsafe { System.alloc(layout) };
             self.blocks.borrow_mut().insert(block.addr(), layout);
             block

@@ -1,8 +1,8 @@
-//! The memory map of a file, and the hint that no wrapper offers.
+//! Memory maps and the `sync_file_range` write-back hint.
 //!
-//! A map is shared and read-only. Stores into it are impossible; the bytes change only by writes to the file, which
-//! `MappedFile::bytes` forbids its callers within a range they hold. Pages behind the end of the file may be
-//! mapped, and must not be touched (SIGBUS).
+//! Maps are shared and read-only. Their bytes change only through file writes, which
+//! `MappedFile::bytes` forbids within a borrowed range. Pages past the end of the file may be
+//! mapped but must not be accessed (SIGBUS).
 
 use std::fs::File;
 use std::io;
@@ -51,7 +51,7 @@ impl Mapping {
         })
     }
 
-    /// A hint for as much of the range as is mapped: a kernel that refuses it serves the same bytes.
+    /// Applies `advice` to the mapped part of the range. Errors are harmless and ignored.
     pub(crate) fn hint(&self, from: u64, len: usize, advice: Advice) {
         let from = usize::try_from(from).map_or(self.len, |from| from.min(self.len));
         let len = len.min(self.len - from);
@@ -61,16 +61,17 @@ impl Mapping {
     }
 }
 
-/// Starts the write-back of `[from, to)` without waiting, and without the commit of the file system's journal that
-/// a sync brings.
+/// Starts the write-back of `[from, to)` without waiting, and without the commit of the file
+/// system's journal that a sync brings.
 pub(crate) fn start_write_back(file: &File, from: u64, to: u64) {
     let (Ok(from), Ok(len)) = (i64::try_from(from), i64::try_from(to.saturating_sub(from))) else {
         return;
     };
     // A length of 0 would mean: to the end.
     if len > 0 {
-        // SAFETY: the call takes no pointers, and the descriptor is open as long as `file` is borrowed. A refusal
-        // changes nothing. Without the WAIT flags it does not take the error of a write-back from the next sync.
+        // SAFETY: the call takes no pointers, and the descriptor is open while `file` is borrowed.
+        // A failure has no effect. Without the WAIT flags, the call does not consume a write-back
+        // error that the next sync must report.
         let _ = unsafe {
             libc::sync_file_range(file.as_raw_fd(), from, len, libc::SYNC_FILE_RANGE_WRITE)
         };
@@ -86,11 +87,12 @@ struct MapSlice {
 
 impl AsRef<[u8]> for MapSlice {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `Mapping::slice` checked `from + len <= map.len`, so the range lies in one mapping, which lives as long as
-        // `self.map` and so as long as the borrow of `self`. u8 has no alignment and no invalid value. The range is
-        // within the file and not written while slices of it live: that is the documented duty of the callers of
-        // `MappedFile::bytes`, and the log honours it: a written position of a live file never gets new content, and
-        // the pool takes only files of which no map is left.
+        // SAFETY: `Mapping::slice` checked `from + len <= map.len`, so the range lies in one
+        // mapping, which lives as long as `self.map` and so as long as the borrow of `self`. u8 has
+        // no alignment and no invalid value. The range is within the file and not written while
+        // slices of it live: that is the documented duty of the callers of `MappedFile::bytes`, and
+        // the log honours it: a written position of a live file never gets new content, and the
+        // pool takes only files of which no map is left.
         unsafe { slice::from_raw_parts(self.map.raw.as_ptr().add(self.from), self.len) }
     }
 }

@@ -1,5 +1,5 @@
-//! Directories as text: each file a listing of its lines of 16 bytes, all-zero lines left out, so that a change of
-//! format is a change that a reviewer can read.
+//! Directories as text: each file a listing of its lines of 16 bytes, all-zero lines left out, so
+//! that a change of format is a change that a reviewer can read.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -23,7 +23,7 @@ fn fixtures() -> PathBuf {
 }
 
 impl Tree {
-    /// What lies below `dir` now.
+    /// Captures the current files under `dir`.
     pub(crate) fn take(disk: &FaultDisk, dir: &Path) -> Tree {
         let below = disk.files().into_iter().filter_map(|(path, _)| {
             let name = path.strip_prefix(dir).ok()?.to_str()?.to_owned();
@@ -55,14 +55,15 @@ impl Tree {
         self.files.insert(name.to_owned(), bytes);
     }
 
-    /// Removes files whose name ends so; returns how many.
+    /// Removes the files whose names end with `end` and returns their number.
     pub(crate) fn remove_matching(&mut self, end: &str) -> usize {
         let before = self.files.len();
         self.files.retain(|name, _| !name.ends_with(end));
         before - self.files.len()
     }
 
-    /// The committed fixture; all are rewritten first, once, when that was asked for.
+    /// Loads a committed fixture. If an update was requested, the first call regenerates all
+    /// fixtures.
     pub(crate) fn load(fixture: &str) -> Tree {
         static UPDATE: Once = Once::new();
         UPDATE.call_once(|| {

@@ -1,4 +1,4 @@
-//! The history whose traces on disk are the fixtures: every kind of journal record, entry and file end, small.
+//! Generates the fixtures, with every kind of journal record, entry and segment end.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use crate::dump::Tree;
 pub(crate) const RUNNING: &str = "v2/running";
 /// Fixture: stopped cleanly.
 pub(crate) const CLOSED: &str = "v2/closed";
-/// Fixture: killed behind an install that the table does not know.
+/// Fixture: killed after a snapshot installation that is not yet checkpointed.
 pub(crate) const INSTALLED: &str = "v2/installed";
 pub(crate) const RENAMED: &str = "v2/renamed";
 /// Fixtures with transactions: killed, and stopped cleanly.
 pub(crate) const TRANSACTIONS_RUNNING: &str = "v3/running";
 pub(crate) const TRANSACTIONS_CLOSED: &str = "v3/closed";
-/// Fixture with a kept file, and a decision that is still to be carried out.
+/// Fixture with a compacted segment and a pending decision.
 pub(crate) const COMPACTED: &str = "v4/closed";
-/// End of the name of the file that holds the install's row.
+/// Name suffix of the file that holds the row of the snapshot installation.
 pub(crate) const INSTALL_ROW: &str = ".ins";
-/// The same moments as version 1 left them, without replica 5: to be read for ever, written no more.
+/// The version 1 fixtures, without replica 5. They must stay readable and are never rewritten.
 pub(crate) const RUNNING_V1: &str = "v1/running";
 pub(crate) const CLOSED_V1: &str = "v1/closed";
-/// Ends of the names of the segments that the newest table of `running` does not list.
+/// Name suffixes of the segments that the newest checkpoint table of `running` does not list.
 pub(crate) const BORN_AFTER_TABLE: [&str; 2] = ["0004.seg", "0005.seg"];
 /// Memberships of replica 5.
 pub(crate) const FIRST_MEMBERS: &str = "voters: 1 2 5";
@@ -83,7 +83,7 @@ pub(crate) fn produced(value: &str, timestamp: i64, base_sequence: i32) -> Batch
     batch(&[value], timestamp, Some(stamp))
 }
 
-/// Runs everything that waits until nothing does.
+/// Runs all pending work to completion.
 fn settle(store: &Store) {
     loop {
         let work = store.begin_cycle(false);
@@ -112,7 +112,8 @@ fn vote(log: &Arc<Log>, term: u64, vote: u64) {
     log.set_hard_state(HardState { term, vote, commit });
 }
 
-/// Replica 5: what a follower is sent. Two memberships in two terms and two files; the second is not committed.
+/// Creates replica 5, a follower with two memberships in two terms and two segments. The second
+/// membership is uncommitted.
 fn change_members(store: &Store) -> Arc<Log> {
     let log = store.create_replica(spec(5), config()).unwrap();
     let mut chain = chain_seed(spec(5).topic, spec(5).partition);
@@ -156,7 +157,8 @@ pub(crate) fn write() -> (Tree, Tree) {
     let store = opened.store;
     let create = |n| store.create_replica(spec(n), config()).unwrap();
 
-    // Replica 1: records. Its second file comes from a roll, its third from a cut.
+    // Replica 1 holds records. A roll creates its second segment and a truncation creates its
+    // third.
     let data = create(1);
     vote(&data, 1, 1);
     data.append(1, EntryKind::Noop, Bytes::new(), 5_000)
@@ -164,13 +166,13 @@ pub(crate) fn write() -> (Tree, Tree) {
     let two = batch(&["first", "second"], 1_001, None);
     data.append_batch(1, &two, 5_001).unwrap();
     settle(&store);
-    // Enough for a direct sync, which the next cycle names; too much for what is left of the file.
+    // Large enough to require a direct sync and a new segment.
     let large = produced(&"l".repeat(1_200), 1_003, 0);
     data.append_batch(1, &large, 5_003).unwrap();
     settle(&store);
     data.commit_to(3);
 
-    // Replica 3 comes and goes; the table never hears of it.
+    // Replica 3 is created and removed between checkpoints.
     let gone = create(3);
     gone.append(1, EntryKind::Noop, Bytes::new(), 5_003)
         .unwrap();
@@ -196,13 +198,13 @@ pub(crate) fn write() -> (Tree, Tree) {
     state.append_log_start(7, 0, 5_999).unwrap();
     settle(&store);
 
-    // A clock that goes back: the append time does not.
+    // The clock moves backwards, but the append time does not.
     data.append_batch(1, &produced("fourth", 1_004, 1), 5_004)
         .unwrap();
     data.append_batch(1, &produced("truncated", 1_005, 2), 4_000)
         .unwrap();
     settle(&store);
-    // Another leader never had the last one.
+    // The new leader never received the last entry.
     data.truncate_after(4).unwrap();
     vote(&data, 2, 1);
     data.append(2, EntryKind::Noop, Bytes::new(), 5_006)
@@ -226,8 +228,8 @@ pub(crate) fn write() -> (Tree, Tree) {
     (running, Tree::take(&fault, Path::new(DIR)))
 }
 
-/// Two segments of replica 5, with members and a producer, come as a snapshot and take the place of a tail; an entry
-/// follows behind them.
+/// Replica 5 replaces its tail with a two-segment snapshot that has members and a producer, then
+/// appends an entry.
 pub(crate) fn write_installed() -> Tree {
     let there: Arc<dyn Disk> = Arc::new(FaultDisk::new(2));
     let sender = Store::open(there, Path::new(DIR), options()).unwrap().store;
@@ -276,7 +278,7 @@ pub(crate) fn write_installed() -> Tree {
     Tree::take(&fault, Path::new(DIR))
 }
 
-/// The log of replica 5 is replica 6's: the table knows it under the old id, an entry follows under the new one.
+/// Replica 5 is renamed to 6 after the checkpoint, then appends an entry.
 pub(crate) fn write_renamed() -> Tree {
     let fault = FaultDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(fault.clone());
@@ -317,7 +319,8 @@ fn in_transaction(value: &str, id: i64, base_sequence: i32) -> Batch {
     builder.build(Some(stamp)).unwrap()
 }
 
-/// Producer 77 aborts a transaction and commits the next, producer 78 has one open; then the same in a sealed file and a clean stop.
+/// Producer 77 aborts a transaction and commits the next, producer 78 has one open; then the same
+/// in a sealed file and a clean stop.
 pub(crate) fn write_transactions() -> (Tree, Tree) {
     let fault = FaultDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(fault.clone());
@@ -358,7 +361,8 @@ pub(crate) fn write_transactions() -> (Tree, Tree) {
     (running, Tree::take(&fault, Path::new(DIR)))
 }
 
-/// Replica 8: offsets 0 to 2 in term 3 and 3 in term 4 have one key, 4 to 9 have no record. The first decision ends at 3, the second at 10.
+/// Replica 8: offsets 0 to 2 in term 3 and 3 in term 4 have one key, 4 to 9 have no record. The
+/// first decision ends at 3, the second at 10.
 pub(crate) fn write_compacted() -> Tree {
     let fault = FaultDisk::new(1);
     let store = Store::open(Arc::new(fault.clone()), Path::new(DIR), options())

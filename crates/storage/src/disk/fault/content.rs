@@ -1,12 +1,15 @@
-//! One file of the fault disk: what the page cache shows, what the device holds, and how they come together.
+//! A file on the fault disk: its page cache content, its device content and the write-back between
+//! them.
 //!
-//! Content lives in sectors, each with a cache and a device state; a sector that is absent is zeros in both. The
-//! length is metadata with its own history: the durable one first, then every later one up to the current.
-//! A sector is one of
-//! - *clean*: not in `dirty`. Cache and device agree unless a sync failed or lied;
-//! - *dirty*: written since the last writeback; a direct read sees the cache, a power loss may see either;
-//! - *stale*: cut off by a truncation that is not durable: the device still has the old bytes, which come back only
-//!   if a power loss undoes the truncation.
+//! Each sector has a cache state and a device state. An absent sector is zeros in both. The file
+//! length has its own history, from the durable length to the current length. A sector is in one of
+//! these states:
+//! - *clean*: not in `dirty`. Cache and device agree unless a sync failed or falsely reported
+//!   success.
+//! - *dirty*: written since the last write-back. A direct read returns the cached content, and a
+//!   power loss may leave either version.
+//! - *stale*: removed by a truncation that is not durable. The device still has the old bytes,
+//!   which reappear only if a power loss undoes the truncation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -15,7 +18,8 @@ use super::super::SECTOR;
 use super::ranges::Ranges;
 use super::rng::Rng;
 
-/// Lengths that may be pending; the oldest becomes durable by itself when one more comes.
+/// Maximum number of pending length changes. When it is exceeded, the oldest change becomes
+/// durable.
 const MAX_PENDING_LENGTHS: usize = 16;
 
 type Block = Arc<[u8; SECTOR]>;
@@ -47,10 +51,10 @@ pub(super) enum View {
     Direct,
 }
 
-/// What a power loss took from a file.
+/// The changes to a file that a power loss discarded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Lost {
-    /// Dirty sectors that stayed old.
+    /// Dirty sectors that reverted to their old content.
     pub(super) sectors: u64,
     /// 1 if the length is not the one the process saw last.
     pub(super) lengths: u64,
@@ -64,7 +68,7 @@ pub(super) struct Content {
     stale: BTreeSet<u64>,
     /// Never empty: durable length first, current one last.
     lens: Vec<u64>,
-    /// Sectors that take room on the device.
+    /// Sectors allocated on the device.
     pub(super) allocated: Ranges,
     /// Sectors that cannot be read.
     pub(super) bad: BTreeSet<u64>,
@@ -92,7 +96,7 @@ impl Content {
         self.dirty.len()
     }
 
-    /// Writes bytes that lie within one sector into the cache. The length is the caller's to extend.
+    /// Writes bytes within one sector to the cache. The caller must extend the length.
     pub(super) fn write_within(&mut self, pos: u64, bytes: &[u8]) {
         let number = sector_of(pos);
         let at = (pos % SECTOR as u64) as usize;
@@ -124,7 +128,7 @@ impl Content {
         }
     }
 
-    /// Whether `[pos, pos + len)` meets an unreadable sector within the file.
+    /// Whether `[pos, pos + len)` overlaps an unreadable sector of the file.
     pub(super) fn meets_bad(&self, pos: u64, len: usize) -> bool {
         let end = pos.saturating_add(len as u64).min(self.len());
         pos < end
@@ -142,7 +146,7 @@ impl Content {
         }
     }
 
-    /// Cuts or extends to `len`.
+    /// Truncates or extends the file to `len`.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len() {
             let keep = sectors_for(len);
@@ -159,14 +163,14 @@ impl Content {
         }
     }
 
-    /// As if done by another process and synced: no power loss undoes it.
+    /// Sets the length durably, as if another process had changed and synced the file.
     pub(super) fn set_len_durably(&mut self, len: u64) {
         self.set_len(len);
         self.commit_length();
         self.write_back(sector_of(len));
     }
 
-    /// As if done by another process and synced; `bytes` lie within the file.
+    /// Overwrites a range within the file durably, as if another process had written and synced it.
     pub(super) fn overwrite_durably(&mut self, pos: u64, bytes: &[u8]) {
         let mut done = 0;
         while done < bytes.len() {
@@ -189,7 +193,7 @@ impl Content {
         }
     }
 
-    /// A sync that works.
+    /// Simulates a successful sync.
     pub(super) fn sync(&mut self) {
         while let Some(&number) = self.dirty.first() {
             self.write_back(number);
@@ -197,7 +201,8 @@ impl Content {
         self.commit_length();
     }
 
-    /// A sync that the crash cuts short: some sectors and perhaps the length are durable, the rest is still dirty.
+    /// A sync that the crash cuts short: some sectors and perhaps the length are durable, the rest
+    /// is still dirty.
     pub(super) fn sync_partly(&mut self, rng: &mut Rng) {
         for number in self.dirty.clone() {
             if rng.chance(5) {
@@ -209,8 +214,8 @@ impl Content {
         }
     }
 
-    /// A sync that loses sectors, at least one if any is dirty, and marks all of them clean: the cache shows them,
-    /// the device does not. Returns how many. The length stays pending.
+    /// A sync that loses sectors, at least one if any is dirty, and marks all of them clean: the
+    /// cache shows them, the device does not. Returns how many. The length stays pending.
     pub(super) fn sync_losing(&mut self, rng: &mut Rng) -> u64 {
         let victim = rng.below(self.dirty.len() as u64) as usize;
         let mut lost = 0;
@@ -240,7 +245,8 @@ impl Content {
         }
     }
 
-    /// Power fails: every dirty sector is old or new, the length is any of those since the last sync.
+    /// Power fails: every dirty sector is old or new, the length is any of those since the last
+    /// sync.
     pub(super) fn power_loss(&mut self, bias: u64, rng: &mut Rng) -> Lost {
         let mut lost = Lost::default();
         for number in std::mem::take(&mut self.dirty) {
@@ -288,7 +294,7 @@ impl Content {
         }
     }
 
-    /// Feeds everything that later behaviour depends on.
+    /// Hashes all state that affects later behaviour.
     pub(super) fn hash(&self, feed: &mut impl FnMut(&[u8])) {
         for len in &self.lens {
             feed(&len.to_le_bytes());
@@ -329,7 +335,7 @@ impl Content {
         }
     }
 
-    /// The oldest pending length becomes the durable one; what it cut off leaves the device.
+    /// Makes the oldest pending length durable and removes the truncated sectors from the device.
     fn commit_oldest_length(&mut self) {
         self.lens.remove(0);
         let durable = self.lens.first().copied().unwrap_or(0);
@@ -343,7 +349,7 @@ impl Content {
         self.drop_zero_sectors_behind(durable);
     }
 
-    /// Forgets sectors that hold nothing, so that a file that is cut again and again stays small.
+    /// Drops empty sectors, so that a repeatedly truncated file uses little memory.
     fn drop_zero_sectors_behind(&mut self, len: u64) {
         let empty: Vec<u64> = self
             .sectors
@@ -360,7 +366,7 @@ impl Content {
         }
     }
 
-    /// Zeros the cache behind `len` in the sector that `len` splits.
+    /// Zeros the cached bytes after `len` in the sector that contains it.
     fn clear_tail(&mut self, len: u64) {
         let (number, at) = (sector_of(len), (len % SECTOR as u64) as usize);
         if let Some(sector) = self.sectors.get_mut(&number)
@@ -372,7 +378,8 @@ impl Content {
         }
     }
 
-    /// After a power loss: the device is all there is, and nothing lies behind the length.
+    /// Resets the cache to the device state after a power loss, and discards data past the file
+    /// length.
     fn forget_cache(&mut self) {
         let len = self.len();
         let keep = sectors_for(len);

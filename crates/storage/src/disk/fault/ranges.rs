@@ -1,4 +1,5 @@
-//! A set of sector numbers kept as ranges: a file's allocation, where 64 MiB reserved at once cost one entry.
+//! A set of sector numbers kept as ranges: a file's allocation, where 64 MiB reserved at once cost
+//! one entry.
 
 use std::collections::BTreeMap;
 

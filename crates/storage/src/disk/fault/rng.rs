@@ -1,7 +1,7 @@
-//! The fault disk's generator: xorshift64*, our own so that a seed means the same history on every platform and
-//! with every version of every dependency.
+//! The fault disk's generator: xorshift64*, our own so that a seed means the same history on every
+//! platform and with every version of every dependency.
 
-/// A seeded generator of choices; not for secrets.
+/// A seeded random number generator. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub(super) struct Rng(u64);
 
@@ -27,12 +27,12 @@ impl Rng {
         (self.next() >> 11) % bound.max(1)
     }
 
-    /// True in `tenths` of ten draws.
+    /// Returns true with probability `tenths / 10`.
     pub(super) fn chance(&mut self, tenths: u64) -> bool {
         self.below(10) < tenths
     }
 
-    /// How much of what is unsynced a power loss keeps, in tenths: often all or nothing.
+    /// Picks the share of unsynced data that survives a power loss, in tenths. Often all or none.
     pub(super) fn bias(&mut self) -> u64 {
         [0, 1, 5, 9, 10][self.below(5) as usize]
     }

@@ -1,8 +1,7 @@
-//! Names of the fault disk: inodes, directories with a cache and a device state, and what a power loss makes of
-//! entries that were not synced.
+//! The fault disk's directory tree, with separate cached and durable states.
 //!
-//! Entries of one directory survive independently of each other, except that both ends of a rename live or die
-//! together until one of its directories is synced, as every journaling file system has it.
+//! Unsynced entries survive a power loss independently. As in journaling file systems, a rename is
+//! atomic until one of its directories is synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -15,7 +14,8 @@ use super::rng::Rng;
 pub(super) type Ino = u64;
 /// The root directory, which always exists.
 pub(super) const ROOT: Ino = 0;
-/// Renames whose two ends are kept together; older ones fall apart, which only makes the disk meaner.
+/// The number of pending renames that stay atomic. Older ones lose atomicity, which only makes the
+/// model stricter.
 const MAX_PENDING_RENAMES: usize = 4096;
 
 /// An entry: directory and name.
@@ -24,9 +24,9 @@ type Key = (Ino, String);
 /// Entries of a directory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Directory {
-    /// What the process sees.
+    /// The entries visible to the process.
     pub(super) cache: BTreeMap<String, Ino>,
-    /// What a power loss leaves at least.
+    /// The entries that are durable on the device.
     dev: BTreeMap<String, Ino>,
 }
 
@@ -43,7 +43,8 @@ pub(super) struct Tree {
     nodes: BTreeMap<Ino, Node>,
     /// Open handles and maps per inode.
     handles: BTreeMap<Ino, u64>,
-    /// Inodes that the process sees under no name. Short of a power loss, only these can be freed.
+    /// Inodes with no name visible to the process. Except during a power loss, only these can be
+    /// freed.
     unnamed: BTreeSet<Ino>,
     renames: Vec<(Key, Key)>,
     next: Ino,
@@ -122,7 +123,7 @@ impl Tree {
         })
     }
 
-    /// Sectors that files in use take: those with a name or a handle.
+    /// The number of sectors used by files that have a name or an open handle.
     pub(super) fn used_sectors(&self) -> u64 {
         let is_used = |ino| !self.unnamed.contains(ino) || self.handles.contains_key(ino);
         self.nodes
@@ -167,7 +168,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Moves an entry, replacing what has the target's name.
+    /// Moves an entry, replacing any existing target.
     pub(super) fn rename(&mut self, from: Key, to: Key) -> io::Result<()> {
         if from == to {
             return Ok(());
@@ -204,7 +205,8 @@ impl Tree {
         Ok(())
     }
 
-    /// The crash cuts a directory sync short: entries are durable at random, the rest stays pending.
+    /// The crash cuts a directory sync short: entries are durable at random, the rest stays
+    /// pending.
     pub(super) fn sync_dir_partly(&mut self, ino: Ino, rng: &mut Rng) {
         for group in self.pending_groups() {
             if group.iter().any(|key| key.0 == ino) && rng.chance(5) {
@@ -213,7 +215,8 @@ impl Tree {
         }
     }
 
-    /// Power fails: pending entries are old or new, only the device's state is left. Returns how many were lost.
+    /// Power fails: pending entries are old or new, only the device's state is left. Returns how
+    /// many were lost.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
         let mut lost = 0;
         let mut biases: BTreeMap<Ino, u64> = BTreeMap::new();
@@ -238,7 +241,7 @@ impl Tree {
         lost
     }
 
-    /// A handle or map of the inode comes to life.
+    /// Registers a new handle or map of the inode.
     pub(super) fn opened(&mut self, ino: Ino) {
         *self.handles.entry(ino).or_insert(0) += 1;
     }
@@ -256,13 +259,13 @@ impl Tree {
         }
     }
 
-    /// The process is gone, and its handles with it.
+    /// Closes all handles when the process dies.
     pub(super) fn close_all(&mut self) {
         self.handles.clear();
         self.collect();
     }
 
-    /// Feeds everything that later behaviour depends on, handles excepted.
+    /// Hashes all state that affects later behaviour, except handles.
     pub(super) fn hash(&self, feed: &mut impl FnMut(&[u8])) {
         for (ino, node) in &self.nodes {
             feed(&ino.to_le_bytes());
@@ -281,7 +284,8 @@ impl Tree {
         }
     }
 
-    /// It may have another one: a power loss can leave both ends of a rename.
+    /// The inode may still have another link, because a power loss can preserve both ends of a
+    /// rename.
     fn lost_a_name(&mut self, ino: Ino) {
         let names_it = |node: &Node| match node {
             Node::Dir(dir) => dir.cache.values().any(|named| *named == ino),
@@ -292,7 +296,8 @@ impl Tree {
         }
     }
 
-    /// Entries whose cache and device state differ, those bound by a rename together; in the order of the keys.
+    /// Entries that differ between cache and device, in key order. Entries linked by a rename form
+    /// one group.
     fn pending_groups(&self) -> Vec<Vec<Key>> {
         let mut groups: Vec<Vec<Key>> = Vec::new();
         let mut group_of: BTreeMap<Key, usize> = BTreeMap::new();
@@ -327,7 +332,7 @@ impl Tree {
         }
     }
 
-    /// Frees inodes that nothing refers to. Freeing a directory frees what only it held.
+    /// Frees unreferenced inodes, including those referenced only by a freed directory.
     fn collect(&mut self) {
         let mut live: BTreeSet<Ino> = self.handles.keys().copied().collect();
         let mut open: Vec<Ino> = live.iter().copied().chain([ROOT]).collect();
@@ -357,7 +362,7 @@ impl Directory {
             .collect()
     }
 
-    /// Brings one entry to the device.
+    /// Makes one entry durable.
     fn keep(&mut self, name: &str) {
         match self.cache.get(name) {
             Some(&ino) => self.dev.insert(name.to_owned(), ino),

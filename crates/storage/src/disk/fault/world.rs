@@ -1,4 +1,5 @@
-//! The state behind a [`super::FaultDisk`]: the tree, the generator, planned faults, the fuse, and each call.
+//! The state and operations of a [`super::FaultDisk`]: directory tree, random generator, injected
+//! faults and crash countdown.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -15,20 +16,21 @@ use super::tree::{Directory, Ino, Node, Tree};
 
 /// Size of a disk without a limit: large, and safe to add to.
 const UNLIMITED: u64 = 1 << 50;
-/// Most sectors that a hint writes back, less one.
+/// Exclusive upper bound on the sectors that a hint writes back.
 const HINTED_SECTORS_MAX: u64 = 16;
-/// Planned faults that have not happened yet.
+/// Maximum number of pending injected faults.
 const MAX_PLANNED: usize = 4096;
 
 /// A fault that [`super::FaultDisk::inject`] plans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
-    /// A sync of a file fails with EIO and loses sectors that the cache goes on showing as clean; a sync of a
-    /// directory fails with EIO and leaves its entries pending.
+    /// A sync of a file fails with EIO and loses sectors that the cache goes on showing as clean; a
+    /// sync of a directory fails with EIO and leaves its entries pending.
     SyncError,
     /// As [`Fault::SyncError`], but the error is `StorageFull`.
     SyncFull,
-    /// A sync of a file reports success and loses sectors; a sync of a directory reports success and does nothing.
+    /// A sync of a file reports success and loses sectors; a sync of a directory reports success
+    /// and does nothing.
     SyncLies,
     /// A write fails with EIO after a random prefix of its sectors.
     WriteError,
@@ -40,11 +42,11 @@ pub enum Fault {
     ReserveFull,
 }
 
-/// What a disk has met: operations, faults that struck, and what power losses took.
+/// Counters of operations, triggered faults, and data discarded by power losses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "plain counters, named after what they count")]
 pub struct DiskStats {
-    /// What [`super::FaultDisk::crash_after`] counts.
+    /// The operations that [`super::FaultDisk::crash_after`] counts.
     pub ops: u64,
     pub writes: u64,
     pub sectors_written: u64,
@@ -63,7 +65,7 @@ pub struct DiskStats {
     pub sectors_dropped: u64,
     pub write_errors: u64,
     pub read_errors: u64,
-    /// Calls refused with `StorageFull`.
+    /// Calls rejected with `StorageFull`.
     pub no_space: u64,
     pub rotten: u64,
     /// Slices of maps over unreadable sectors: the real disk may kill the process there.
@@ -73,15 +75,15 @@ pub struct DiskStats {
     pub crashes_in_sync: u64,
     pub kills: u64,
     pub power_losses: u64,
-    /// Dirty sectors that power losses left old.
+    /// Dirty sectors reverted by power losses.
     pub sectors_lost: u64,
     /// Files whose length a power loss set back.
     pub lengths_lost: u64,
-    /// Entries that power losses left old.
+    /// Directory entries reverted by power losses.
     pub entries_lost: u64,
 }
 
-/// The source of the error that calls on a crashed disk end in.
+/// The source of the error that calls on a crashed disk return.
 #[derive(Debug, thiserror::Error)]
 #[error("crashed")]
 struct Crashed;
@@ -110,7 +112,7 @@ pub(super) struct World {
     /// Operations until the crash.
     pub(super) fuse: Option<u64>,
     pub(super) crashed: bool,
-    /// Counts processes: handles of an earlier one are dead.
+    /// The current process number. Handles from earlier processes are invalid.
     pub(super) epoch: u64,
     locks: BTreeMap<Ino, u64>,
     next_lock: u64,
@@ -120,7 +122,7 @@ pub(super) struct World {
     pub(super) stats: DiskStats,
 }
 
-/// Life of the machine and of the process.
+/// Host and process lifecycle.
 impl World {
     pub(super) fn new(seed: u64) -> Self {
         Self {
@@ -179,7 +181,7 @@ impl World {
         }
     }
 
-    /// A few random sectors of one file, or none.
+    /// Writes back zero or more random sectors of one file.
     pub(super) fn hint_write_back(&mut self, ino: Ino) -> io::Result<()> {
         for _ in 0..self.rng.below(HINTED_SECTORS_MAX) {
             let file = self.tree.file_mut(ino)?;
@@ -229,7 +231,7 @@ impl World {
         self.tree.close_all();
     }
 
-    /// One operation begins, or the crash comes first.
+    /// Counts one operation, or crashes if the countdown has expired.
     fn op(&mut self) -> io::Result<()> {
         self.alive()?;
         if let Some(left) = &mut self.fuse {
@@ -244,7 +246,8 @@ impl World {
         Ok(())
     }
 
-    /// The first of `faults` that is planned for this call. Each planned fault sees each matching call once.
+    /// The first of `faults` that is planned for this call. Each planned fault sees each matching
+    /// call once.
     fn strikes(&mut self, faults: &[Fault], path: &Path) -> Option<Fault> {
         if self.planned.is_empty() {
             return None;
@@ -265,7 +268,7 @@ impl World {
     }
 }
 
-/// Names.
+/// Directory operations.
 impl World {
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<Ino> {
         self.alive()?;
@@ -407,10 +410,10 @@ impl World {
     }
 }
 
-/// What a sync can meet.
+/// The faults that apply to a sync.
 const SYNC_FAULTS: &[Fault] = &[Fault::SyncError, Fault::SyncFull, Fault::SyncLies];
 
-/// The error a struck call ends in.
+/// The error that an injected fault produces.
 fn fault_error(fault: Fault) -> io::Error {
     match fault {
         Fault::SyncFull | Fault::WriteFull | Fault::ReserveFull => Errno::NOSPC.into(),
@@ -420,7 +423,7 @@ fn fault_error(fault: Fault) -> io::Error {
     }
 }
 
-/// Content.
+/// File content operations.
 impl World {
     pub(super) fn total_bytes(&self) -> u64 {
         self.capacity.unwrap_or(UNLIMITED)
@@ -524,7 +527,7 @@ impl World {
         self.op()
     }
 
-    /// Refuses an extension that could not be filled, which is stricter than most file systems.
+    /// Rejects an extension that exceeds the free space, which is stricter than most file systems.
     pub(super) fn set_len(&mut self, ino: Ino, len: u64) -> io::Result<()> {
         checked_end(len, 0)?;
         let old = self.tree.file(ino)?.len();
@@ -571,7 +574,7 @@ impl World {
     }
 }
 
-/// The end of a range that a file can have.
+/// Returns the end of the range, or an error if it exceeds the maximum file length.
 fn checked_end(pos: u64, len: usize) -> io::Result<u64> {
     pos.checked_add(len as u64)
         .filter(|&end| end <= MAX_FILE_LEN)

@@ -1,4 +1,5 @@
-//! The contract of [`Disk`], run over the real disk in a temporary directory and over the fault disk.
+//! The contract of [`Disk`], run over the real disk in a temporary directory and over the fault
+//! disk.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

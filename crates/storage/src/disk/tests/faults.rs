@@ -1,4 +1,4 @@
-//! Each fault of the fault disk, and that a seed is a history.
+//! Tests each fault of the fault disk, and its determinism.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::super::fault::{Fault, is_crashed};
 use super::super::{Disk, DiskFile, FaultDisk, OpenMode, SECTOR};
 
-/// Seeds tried where one outcome must never be seen and others must all be seen.
+/// The number of seeds for tests that must observe every allowed outcome and no other.
 const SEEDS: u64 = 200;
 
 fn open(disk: &FaultDisk, path: &str) -> Arc<dyn DiskFile> {
@@ -571,7 +571,7 @@ fn one_seed_is_one_history() {
 
 #[test]
 fn synced_content_survives_any_history() {
-    // Whatever happened before: what is synced, file and directory, is there after the power fails.
+    // A synced file in a synced directory survives a power loss after any history.
     for seed in 0..SEEDS {
         let disk = history(seed, 100);
         disk.kill();

@@ -1,4 +1,4 @@
-//! What only the real disk can be asked: other processes, a full file system, the meaning of `O_DIRECT`.
+//! Tests that need the real disk: other processes, a full file system and `O_DIRECT`.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -33,7 +33,7 @@ fn a_second_process_is_locked_out() {
     let disk = RealDisk::new();
     if let Some(path) = std::env::var_os(LOCK_PATH) {
         match disk.lock(Path::new(&path)) {
-            // Leaves without dropping it: the system must free the lock.
+            // Exit without dropping the lock, so that the operating system must release it.
             Ok(_held) => std::process::exit(10),
             Err(e) if e.kind() == ErrorKind::WouldBlock => std::process::exit(11),
             Err(e) => panic!("{e}"),
@@ -104,7 +104,7 @@ fn direct_reads_follow_the_file_not_the_name() {
 
 #[test]
 fn refused_direct_reads_fall_back() {
-    // procfs has no direct reads, and takes no other fault to say so.
+    // procfs does not support direct reads, so no fault injection is needed.
     let disk = RealDisk::new();
     let file: std::sync::Arc<dyn DiskFile> = disk
         .open(Path::new("/proc/version"), OpenMode::ReadOnly)

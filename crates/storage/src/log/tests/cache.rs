@@ -1,4 +1,4 @@
-//! Pages that a follower lets go: readers get the same records, by a cold read.
+//! After a follower evicts pages, cold reads return the same records.
 
 use super::raft::frames;
 use super::*;
@@ -6,7 +6,8 @@ use crate::ReadOutcome;
 
 const BATCHES: u64 = 8;
 
-/// A leader's log, and a follower's that took its large batches one by one. `meanwhile` is done after each.
+/// Returns a leader log and a follower log that replicated its large batches one at a time. Calls
+/// `meanwhile` after each batch.
 fn replicated(meanwhile: impl Fn(&Arc<Log>)) -> [(Store, Arc<Log>); 2] {
     let both = [1, 2].map(|seed| {
         let options = StoreOptions {

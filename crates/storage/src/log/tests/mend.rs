@@ -1,4 +1,4 @@
-//! Damage, and what another replica's frames make of it.
+//! Repairing damage with another replica's frames.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::{
     EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, LogConfig, ReadOutcome, Store,
 };
 
-/// Two replicas' disks with the same entries: some in a sealed file, some behind it, some not committed.
+/// Two replicas' disks with the same sealed, unsealed and uncommitted entries.
 fn twins() -> (FaultDisk, FaultDisk) {
     let write = |seed| {
         let disk = FaultDisk::new(seed);
@@ -69,7 +69,8 @@ fn frames(log: &Arc<Log>, from: u64, to: u64) -> Vec<(FrameHeader, Bytes)> {
     all
 }
 
-/// Fills all gaps of a log, those in the committed part piece by piece. Returns how many there were.
+/// Fills all gaps of a log, those in the committed part piece by piece. Returns how many there
+/// were.
 fn mend(log: &Arc<Log>, whole: &Arc<Log>) -> usize {
     let mut gaps = 0;
     for file in log.file_ids() {
@@ -136,7 +137,7 @@ fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_r
         log.commit_to(log.last_index());
         let mut cursor = log.cursor(0);
         if was_read {
-            // What is verified is served from the map, without a look at it.
+            // Verified bytes are served from the map without another check.
             log.read_blocking(&mut cursor, 1).unwrap();
         }
         store.shared().handles.close_unused(usize::MAX);
@@ -208,7 +209,7 @@ fn whatever_is_damaged_of_a_replica_comes_back_from_another() {
                 assert!(log.prove().unwrap());
             }
             assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
-            // So it stays.
+            // The repair survives a restart.
             store.checkpoint_now(false).unwrap();
             drop((store, log));
             let (_store, log) = reopen(&disk);
@@ -252,7 +253,7 @@ fn frames_of_another_history_fill_nothing() {
 fn a_log_that_lost_its_end_takes_it_from_its_leader_and_nothing_else() {
     let (mine, other) = twins();
     let (_kept, whole) = reopen(&other);
-    // The last table is that of before the end was written, and the journal's copy is gone with the file's.
+    // The last checkpoint precedes the tail, and the journal has no copy of it.
     let (store, log) = reopen(&mine);
     let big = "y".repeat(100_000);
     let large = batch(&[&big], 1, None);
@@ -265,7 +266,7 @@ fn a_log_that_lost_its_end_takes_it_from_its_leader_and_nothing_else() {
     let last = segments(&mine).pop().unwrap();
     let bytes = mine.raw(&last).unwrap();
     let value = bytes.windows(64).position(|some| some == [b'y'; 64]);
-    // Within the frame's header, which is 64 bytes before a batch's of 61.
+    // A position in the 64-byte frame header, which precedes the 61-byte batch header.
     let header = value.unwrap() as u64 - 125;
     mine.overwrite_outside(&last, header, &[0; 4096]).unwrap();
     let (store, log) = reopen(&mine);

@@ -1,4 +1,4 @@
-//! Whoever asks where a log stands does not wait for its writer.
+//! Status queries do not wait for the writer.
 
 use std::sync::mpsc;
 use std::time::Duration;

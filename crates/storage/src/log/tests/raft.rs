@@ -1,5 +1,5 @@
-//! What Raft relies on: frames of another replica, late syncs, commits ahead of this replica's syncs, memberships,
-//! terms and hard states.
+//! Tests of the log behavior that Raft relies on: replicated frames, late syncs, commits ahead of
+//! local syncs, memberships, terms and hard states.
 
 use std::path::PathBuf;
 
@@ -201,7 +201,7 @@ fn a_late_cycle_of_what_was_cut_does_not_count_for_what_came_in_its_place() {
 
 #[test]
 fn a_late_direct_sync_of_what_was_cut_does_not_count_either() {
-    // Cut while the sync runs, while the cycle that names it waits, and while that one is written.
+    // Truncate during the sync, before the group commit that records it, and during that commit.
     for moment in 0..3 {
         let disk = FaultDisk::new(26);
         let (store, log) = created(&disk);
@@ -225,7 +225,7 @@ fn a_late_direct_sync_of_what_was_cut_does_not_count_either() {
         assert_eq!(durable, 0, "no cycle names the sync yet");
         let has_new = moment < 2;
         finish(&store, cycle);
-        // With the new entries in the naming cycle, they are durable by their own copy.
+        // New entries in that group commit are durable through their journal copy.
         let expected = if has_new { 6 } else { 3 };
         assert_eq!(log.durability().index, expected, "cut at moment {moment}");
         let (last, chain) = (log.durability().index, frames(&log, 1, expected, 1));
@@ -361,7 +361,7 @@ fn a_commit_index_is_kept_only_with_its_entry() {
     commands(&log, 1, 2, 10);
     settle(&store);
     config(&log, 1, "members");
-    // Large: synced directly, and known as durable only with the cycle after that.
+    // Large entries are synced directly and become durable with the following group commit.
     commands(&log, 1, 4, 30_000);
     log.commit_to(7);
     let mut work = store.begin_cycle(false);
@@ -454,7 +454,7 @@ fn a_cut_file_is_not_sealed_while_somebody_reads_what_was_cut() {
     drop(held);
     assert!(store.begin_seal().is_none());
     store.retry_seals();
-    // Slices of what is still there hold nothing up.
+    // Slices of retained entries do not block sealing.
     seal().unwrap();
     assert!(committed[2].1.iter().all(|&byte| byte == 2));
     assert_eq!(committed[3].0.term, 2);
@@ -469,7 +469,7 @@ impl crate::Listener for Nobody {
     }
 }
 
-/// Did each of them hold the others up for as long as it waits itself, it would take minutes.
+/// This would take minutes if each deferred seal delayed the others.
 #[test]
 fn files_that_cant_be_sealed_yet_hold_no_others_up() {
     const HELD: u64 = 30;
@@ -513,7 +513,7 @@ fn a_replay_goes_on_where_the_last_one_ended_also_in_a_file_that_a_start_found()
     drop((store, log));
     let (store, log) = reopened(&disk);
     log.replay(1, |_| Ok(())).unwrap();
-    // A replay from the file's beginning would have to go around this.
+    // A replay from the start of the segment would encounter this damage.
     let files = disk.files().into_iter().map(|(path, _)| path);
     let mut files = files.filter(|path| path.extension().is_some_and(|kind| kind == "seg"));
     disk.bad_sector(&files.next().unwrap(), 2).unwrap();

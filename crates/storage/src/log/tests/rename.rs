@@ -1,4 +1,4 @@
-//! A log that goes on under another id: nothing of it is lost, at whatever moment the power goes.
+//! Renaming a replica loses no data, regardless of when power fails.
 
 use super::*;
 use crate::disk::fault::is_crashed;
@@ -46,7 +46,7 @@ fn stamp(sequence: i32) -> ProducerStamp {
     }
 }
 
-/// What recovering a partition does with its survivor.
+/// Performs the steps that unclean recovery applies to the surviving replica.
 fn take_over(store: &Store) -> crate::Result<Arc<Log>> {
     let log = store.rename_replica(OLD, NEW)?;
     let entry = log.append(900, EntryKind::Config, Bytes::from_static(b"one"), 10)?;
@@ -141,7 +141,7 @@ fn a_renamed_log_has_everything_and_goes_on() {
         assert_eq!((log.last_index(), log.end_offset()), (12, 10));
         assert_eq!(log.hard_state().term, 900);
         assert_eq!(&log.membership().1[..], b"one");
-        // The next start is after a clean stop, from the table alone.
+        // After a clean shutdown, the next startup uses only the checkpoint table.
         let clean = opened.store.capture(true).unwrap();
         finish(&opened.store, clean).unwrap();
         drop(opened);
@@ -158,7 +158,7 @@ fn whenever_the_power_goes_the_log_is_there_once_and_whole() {
     let (mut as_old, mut as_new) = (0, 0);
     for point in 0.. {
         let disk = whole.fork(point);
-        // Recovery itself is not what is tried here.
+        // Schedule the crash after recovery, which is not under test.
         let store = open(&disk).store;
         disk.crash_after(point);
         let done = (|| {
@@ -184,7 +184,7 @@ fn whenever_the_power_goes_the_log_is_there_once_and_whole() {
                 as_old += 1;
                 assert!(done.is_err(), "told to be done at {point}");
                 assert_eq!((log.last_index(), log.hard_state().term), (10, 7));
-                // Done again it ends as if nothing had been.
+                // Repeating the rename gives the same result.
                 take_over(&opened.store).unwrap();
                 settle(&opened.store);
             }

@@ -1,11 +1,11 @@
-//! Retention by time: whose age counts, the newest file, clocks that were wrong.
+//! Time-based retention: timestamp selection, the active segment and clock errors.
 
 use super::*;
 
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
 
-/// Records are kept for so long, in files that only a test closes.
+/// A configuration with the given retention. Only the test rolls segments.
 fn keeps(kept_ms: i64) -> LogConfig {
     LogConfig {
         retention_ms: Some(kept_ms as u64),
@@ -23,13 +23,13 @@ fn seal_all(store: &Store) {
     }
 }
 
-/// By a clock that jumped to twenty days.
+/// The reference time after a clock jump to day 20.
 fn since(now_ms: i64) -> Ages {
     let since_ms = 20 * DAY;
     Ages { now_ms, since_ms }
 }
 
-/// Has retention do its work at a time, as the leader does.
+/// Applies retention at `now_ms`, as the leader does.
 fn retain(store: &Store, log: &Arc<Log>, now_ms: i64) -> i64 {
     if let Some(target) = log.retention_target(&Ages::at(now_ms)) {
         log.append_log_start(1, target, now_ms).unwrap();
@@ -95,7 +95,7 @@ fn a_follower_begins_a_file_with_that_log_start_too() {
 
 #[test]
 fn records_age_by_their_own_time_but_not_into_the_future() {
-    // Own time, append time, and until when the record is kept.
+    // Record timestamp, append time and expected expiry.
     let cases = [
         ("written now", DAY, DAY, 2 * DAY),
         ("filled in afterwards", DAY, 9 * DAY, 9 * DAY + HOUR),
@@ -114,7 +114,7 @@ fn records_age_by_their_own_time_but_not_into_the_future() {
             Some(1),
             "{what}"
         );
-        // A clock that jumped: ages begin there.
+        // After a clock jump, ages are measured from the jump.
         let kept = since(21 * DAY);
         assert_eq!(log.retention_target(&kept), None, "{what}, clock jumped");
         let gone = since(21 * DAY + 1);
@@ -231,7 +231,7 @@ fn a_state_log_loses_what_a_later_entry_says_again() {
         command(&log, 5_000);
     }
     commit_all(&opened.store, &log);
-    // Files go when neither table needs them.
+    // Segments are deleted once neither checkpoint table lists them.
     for _ in 0..2 {
         opened.store.checkpoint_now(false).unwrap();
     }

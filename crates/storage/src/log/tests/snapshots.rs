@@ -1,4 +1,4 @@
-//! Snapshots from one store to another: what is offered, what is refused, and what is there afterwards.
+//! Snapshot transfer, validation and installation between two stores.
 
 use super::*;
 use crate::{FIRST_FRAME, Install, Snapshot, SnapshotManifest, verify_directory};
@@ -47,7 +47,8 @@ fn produce(log: &Arc<Log>, term: u64, sequences: std::ops::Range<i32>) {
     }
 }
 
-/// A leader with several segments, two terms and a change of members in the middle; everything is committed.
+/// A leader with several segments, two terms and a change of members in the middle; everything is
+/// committed.
 fn leader(disk: &FaultDisk) -> (Store, Arc<Log>) {
     let (store, log) = created(disk);
     term(&log, 2);
@@ -75,7 +76,7 @@ fn newest(log: &Arc<Log>) -> Snapshot {
     log.snapshot(boundary.index).unwrap().unwrap()
 }
 
-/// Ships what is missing, in pieces, the last first.
+/// Transfers the missing data in chunks, in reverse order.
 fn ship(from: &Snapshot, to: &mut Install) {
     for missing in to.missing().into_iter().rev() {
         for range in missing.ranges {
@@ -132,7 +133,7 @@ fn a_snapshot_becomes_the_log_and_stays_it() {
     let snapshot = newest(&from);
     assert!(snapshot.manifest().segments.len() > 2);
     let (store, log) = created(&here);
-    // A tail of another history.
+    // Give the log a divergent tail.
     term(&log, 1);
     log.append(1, EntryKind::Command, "lost".into(), 1).unwrap();
     settle(&store);
@@ -148,7 +149,7 @@ fn a_snapshot_becomes_the_log_and_stays_it() {
     );
     settle(&store);
     assert_eq!(log.durability().index, index);
-    // What follows goes on behind it, as the leader sent it.
+    // The leader's next entries continue after the snapshot.
     let next = match from.frames(index + 1, from.last_index(), 1 << 20).unwrap() {
         crate::FramesOutcome::Frames(frames) => frames,
         crate::FramesOutcome::Cold(_) => panic!("just written"),
@@ -194,7 +195,8 @@ fn a_reader_of_a_follower_goes_on_in_the_snapshot_and_not_in_what_was_never_comm
         let segments = snapshot.manifest().segments.iter();
         segments.map(|one| one.first.index).collect()
     };
-    // The follower has what the leader has up to somewhere, in files of its own, and something else behind it.
+    // The follower has a prefix of the leader's log in its own segments, followed by divergent
+    // entries.
     for committed in 2..=20 {
         let (store, log) = created(&FaultDisk::new(100 + committed));
         term(&log, 2);
@@ -265,7 +267,7 @@ fn a_crash_before_the_record_leaves_the_log_as_it_was() {
     assert_eq!(segments.filter(|p| p.starts_with("/data/logs")).count(), 1);
 }
 
-/// The entries of a log up to one of them, as its leader sends them.
+/// Replicates a range of entries from one log to another, as a leader does.
 fn send(from: &Arc<Log>, to: &Arc<Log>, indexes: std::ops::RangeInclusive<u64>) {
     let frames = from.frames(*indexes.start(), *indexes.end(), 1 << 20);
     let crate::FramesOutcome::Frames(frames) = frames.unwrap() else {
@@ -355,7 +357,7 @@ fn bytes_that_are_not_the_entries_are_refused_and_missing_again() {
             let mut bad = whole.clone();
             bad[at] ^= 0x40;
             let outcome = install.write(segment, FIRST_FRAME, &bad);
-            // Bytes of no meaning: padding. The footer of an inner segment is not needed.
+            // Only padding and the footers of inner segments may be corrupt without effect.
             if outcome.is_ok() {
                 let is_padding = at < frames && bad[at] == 0x40;
                 assert!(is_padding || (segment != last && at >= frames), "byte {at}");
@@ -388,7 +390,7 @@ fn a_manifest_that_no_replica_writes_is_refused() {
     refused(&|m| m.segments[0].frames_end = u64::MAX);
     refused(&|m| m.segments[0].footer_len = u64::MAX);
     refused(&|m| m.segments[0].first.index = u64::MAX);
-    // Of a membership that its entries do not have, the last footer knows nothing.
+    // A membership that is not in the entries does not match the last footer.
     let mut other = good.clone();
     other.membership = "voters: 9".into();
     let snapshot = newest(&from);
@@ -466,7 +468,7 @@ fn a_held_snapshot_keeps_its_files_and_lets_them_go() {
     forget(20);
     assert_eq!(log.segments(), segments);
     assert!(log.first_index() == 1 && !all_bytes(&snapshot, 0).is_empty());
-    // Another one begins where the log now does.
+    // A new snapshot begins at the new start of the log.
     let later = newest(&log);
     assert!(later.manifest().first().index > 0);
     assert_eq!(later.manifest().log_start, 20);
@@ -539,7 +541,7 @@ fn closing_makes_one_boundary_and_asking_again_none() {
     assert!(matches!(log.close_active(5), Err(Error::Refused(_))));
     store.close().unwrap();
     drop((store, log));
-    // Known again after a start, since nothing is behind it.
+    // The boundary is known after a restart, because no entries follow it.
     let opened = open(&disk);
     assert_eq!(opened.logs[0].boundary(), Some(boundary));
     assert!(opened.logs[0].snapshot(4).unwrap().is_some());
@@ -559,7 +561,7 @@ fn a_snapshot_may_end_in_the_middle_of_a_file() {
     from.bound_at_commit();
     let early = newest(&from);
     assert_eq!(early.manifest().last().index, index);
-    // What comes behind it, a footer of the file's own at last, changes nothing.
+    // Later commits and sealing the segment do not affect the snapshot.
     from.commit_to(last);
     seal_all(&theirs);
     assert_eq!(from.boundary().unwrap().index, last);
@@ -604,7 +606,7 @@ fn a_damaged_log_is_whole_again_and_known_damage_is_not_sent() {
     let index = log.boundary().unwrap().index;
     assert!(log.snapshot(index).unwrap().is_none());
     drop(held);
-    // Nothing new, so nothing to install: a longer one repairs.
+    // The same snapshot is rejected as already committed. Repair needs a longer one.
     let again = log.begin_install(snapshot.manifest().clone());
     assert!(matches!(again, Err(Error::Refused(_))));
     produce(&from, 5, 33..40);
