@@ -1,39 +1,40 @@
-//! When the shards of other brokers were heard last, in ticks of the shard that listens.
+//! Tracks the last heartbeat from each shard of other brokers, in local ticks.
 //!
-//! A group that fell silent is judged by the shards of its members: the replica with the number `n` is driven by shard
-//! `n` modulo the shards of its broker, everywhere.
+//! Quiescent groups rely on shard liveness. On every broker, replica `n` runs on shard `n` modulo
+//! the shard count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The shard that drives a replica, among `shards`, of which there is at least one.
+/// Returns the shard that drives a replica. `shards` must be at least 1.
 pub fn place(replica: u64, shards: usize) -> usize {
     (replica % shards as u64) as usize
 }
 
-/// The shards that were heard, and when.
+/// The last heartbeat of each remote shard.
 #[derive(Debug, Default)]
 pub struct Alive {
     now: u64,
-    /// Of each shard of each broker: the tick, [`NEVER`] before the first.
+    /// Last heartbeat tick by broker and shard, or [`NEVER`].
     heard: BTreeMap<i32, Vec<u64>>,
-    /// Shards that are silent, as of the last look.
+    /// Shards that were unresponsive at the last check.
     silent: BTreeSet<(i32, usize)>,
     /// Brokers that came back with another number of shards.
     changed: BTreeSet<i32>,
 }
 
 impl Alive {
-    /// So many ticks passed.
+    /// Advances the tick count.
     pub fn pass(&mut self, ticks: u64) {
         self.now += ticks;
     }
 
-    /// Ticks so far, from 1: the numbers that groups are given.
+    /// The current tick number, starting at 1.
     pub fn now(&self) -> u64 {
         self.now.max(1)
     }
 
-    /// These of a broker's `shards` shards were alive at that tick, which may not have been counted yet.
+    /// Records a heartbeat from the `alive` shards of a broker at `tick`, which may be in the
+    /// future.
     pub fn note(
         &mut self,
         broker: i32,
@@ -43,7 +44,7 @@ impl Alive {
     ) {
         let heard = self.heard.entry(broker).or_default();
         if heard.len() != shards {
-            // It is another process.
+            // The broker has restarted.
             if !heard.is_empty() {
                 self.changed.insert(broker);
             }
@@ -56,7 +57,7 @@ impl Alive {
         }
     }
 
-    /// Ticks since the shard of a broker's replica was heard; `u64::MAX` if it never was.
+    /// Ticks since the last heartbeat of a replica's shard, or `u64::MAX` if there was none.
     pub fn silent_for(&self, broker: i32, replica: u64) -> u64 {
         let heard = self.heard.get(&broker).filter(|shards| !shards.is_empty());
         let at = heard.map_or(NEVER, |shards| shards[place(replica, shards.len())]);
@@ -66,7 +67,7 @@ impl Alive {
         }
     }
 
-    /// The next tick at which a shard will have been silent for `ticks`, if it is not heard before; `u64::MAX` without any.
+    /// The next tick at which a shard would reach `ticks` without a heartbeat, or `u64::MAX`.
     pub fn next_silence(&self, ticks: u64) -> u64 {
         let heard = self.heard.values().flatten();
         let silent = heard.filter(|at| **at != NEVER).map(|at| at + ticks);
@@ -76,8 +77,8 @@ impl Alive {
             .unwrap_or(u64::MAX)
     }
 
-    /// Brokers of which a shard has now been silent for `ticks` and was not at the last look, or which are other processes.
-    /// Shards that were never heard drive no group that is silent.
+    /// Returns brokers that, since the last check, changed their shard count or had a shard reach
+    /// `ticks` without a heartbeat. Shards that never sent one run no quiescent groups.
     pub fn fell_silent(&mut self, ticks: u64) -> BTreeSet<i32> {
         let now = self.now();
         let shards = self.heard.iter().flat_map(|(&broker, shards)| {
@@ -104,7 +105,7 @@ mod tests {
         alive
     }
 
-    /// Heard at once.
+    /// Records a heartbeat at the current tick.
     fn note<const N: usize>(alive: &mut Alive, broker: i32, shards: usize, heard: [usize; N]) {
         alive.note(broker, shards, heard, alive.now());
     }

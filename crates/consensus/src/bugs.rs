@@ -1,61 +1,62 @@
-//! Deliberate mistakes behind a test-only feature: each must be found by the simulator, or it proves nothing.
+//! Injected bugs, enabled by a test-only feature. The simulator must detect each one.
 
-/// A mistake that an engineer could make.
+/// A realistic bug to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// Entries are accepted before they are synced.
     AcceptEarly,
-    /// A vote is told before it is synced.
+    /// A vote is sent before it is synced.
     VoteEarly,
     /// A leader counts its own entries before they are synced.
     CountUnsynced,
-    /// Term and vote are not found again after a restart.
+    /// Term and vote are lost on restart.
     ForgetHardState,
-    /// A replica votes for everybody who asks.
+    /// A replica grants every vote request.
     VoteTwice,
-    /// A vote is given whatever the candidate's log lacks.
+    /// A vote is granted without comparing logs.
     VoteForShorter,
-    /// An append that is older than the log's end cuts the end off.
+    /// A stale append truncates the log.
     CutByOldAppend,
-    /// A follower accepts its whole log, not what the leader sent.
+    /// A follower acknowledges its whole log instead of only the entries that the leader sent.
     AcceptAll,
-    /// The log is told of a commit up to its end.
+    /// The whole log is marked as committed.
     CommitAll,
     /// A joint configuration counts the incoming voters only.
     IgnoreOutgoing,
-    /// Acceptances of entries that were cut are told, and their late syncs counted.
+    /// Truncated entries are still acknowledged, and their late syncs are counted.
     TellCut,
-    /// A leader commits what a majority has, of whatever term (Raft section 5.4.2).
+    /// A leader commits entries that a majority has, regardless of their term (Raft section 5.4.2).
     CommitOldTerm,
-    /// Who is asked to take over leads at once, without an election.
+    /// The target of a leadership transfer becomes leader without an election.
     CrownSuccessor,
-    /// A replica opens with the membership of its commit index, however much its log proves.
+    /// A replica opens with the membership at its commit index, although its log implies a newer
+    /// one.
     ForgetProvenMembership,
-    /// A sole voter speaks as a leader before its term is synced.
+    /// A sole voter sends leader messages before its term is synced.
     SpeakEarly,
-    /// A candidate that was elected and deposed within one turn forgets that it was.
+    /// An election is not recorded if the leader is deposed in the same iteration.
     ForgetElection,
-    /// Who was removed may go as soon as its leader knows that the change is committed.
+    /// A removed member may leave as soon as the leader knows that the change is committed.
     LeaveEarly,
-    /// A follower whose leader fell silent never asks whether its shard is there.
+    /// A quiescent follower never checks that its leader's shard is alive.
     QuietForever,
     /// A snapshot is accepted before it is on stable storage.
     InstallEarly,
     /// A follower is offered a snapshot from before it was a member.
     OfferUnnamed,
-    /// A snapshot waits for the seal of a file whose tail waits for the snapshot's receiver.
+    /// A snapshot waits for a segment seal that in turn needs the snapshot's receiver.
     WaitForSeal,
-    /// A replica stands although entries are gone that it has not applied.
+    /// A replica campaigns although unapplied entries were trimmed.
     StandUnapplied,
-    /// A follower that answers a beat and lacks something is sent all of it again.
+    /// Each heartbeat response from a lagging follower resends all missing entries.
     SendAgain,
 }
 
 impl Bug {
-    /// Those that cost nothing but time.
+    /// Bugs that only affect performance.
     pub const SLOW: &[Bug] = &[Bug::SendAgain];
 
-    /// All others.
+    /// Bugs that affect correctness.
     pub const ALL: &[Bug] = &[
         Bug::AcceptEarly,
         Bug::VoteEarly,

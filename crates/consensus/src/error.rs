@@ -1,28 +1,28 @@
-//! What can go wrong in a group.
+//! Raft group errors.
 
 use crate::message::NodeId;
 
-/// Bytes that are not what they should be.
+/// Data that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed: {0}")]
 pub struct Malformed(pub &'static str);
 
-/// Why a proposal was not taken. Nothing of it is in the log.
+/// The reason a proposal was rejected. Nothing was appended.
 #[derive(Debug, thiserror::Error)]
 pub enum Refused {
     /// This replica does not lead.
     #[error("this replica does not lead the group")]
     NotLeader {
-        /// Who does, as far as it knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// It leads and hands over just now.
+    /// A leadership transfer is in progress.
     #[error("a leadership transfer is in progress")]
     HandingOver,
-    /// Another change of the membership is under way, or this one does not fit.
+    /// Another membership change is in progress, or this one is invalid.
     #[error("the membership cannot be changed now: {0}")]
     Membership(String),
-    /// The log could not take it.
+    /// The append failed.
     #[error(transparent)]
     Storage(#[from] timberline_storage::Error),
     /// The group stopped after a fault; see the log.
@@ -30,13 +30,13 @@ pub enum Refused {
     Stopped(String),
 }
 
-/// Why a group can't be opened.
+/// An error opening a group.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A configuration entry of the log is not one.
+    /// A configuration entry in the log is malformed.
     #[error("invalid membership in the log: {0}")]
     Membership(#[from] Malformed),
-    /// The Raft library refuses the state.
+    /// The Raft library rejected the state.
     #[error("raft: {0}")]
     Raft(String),
 }

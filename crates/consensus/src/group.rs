@@ -1,15 +1,15 @@
-//! One replica of one group: proposals in, messages both ways, commit out. No I/O of its own, no clock, no thread.
+//! One replica of a Raft group. It has no I/O, clock or thread of its own.
 //!
 //! ```text
 //! propose ─► log.append ─► raft (stub) ─┐
-//! step ────► checks ─────► raft ────────┤► turn: ready ─► log (hard state, entries) ─► messages, each after what it
-//! tick ────────────────────► raft ──────┘                                             promises is durable (INV-5)
-//! durable ─► stages that wait for it ─► raft may commit ─► log.commit_to
+//! step ────► checks ─────► raft ────────┤► iteration ─► log (hard state, entries) ─► messages
+//! tick ──────────────────► raft ────────┘
+//! sync completes ─► waiting stages ─► raft may commit ─► log.commit_to
 //! ```
 //!
-//! **Invariants.** The library and the log agree on the last index whenever [`Group::turn`] has returned. Payload never
-//! enters the library. A vote, and the acceptance of entries, leave only after hard state and entries before them are on
-//! stable storage. A panic inside stops this group and no other.
+//! **Invariants.** The library and the log agree on the last index after [`Group::turn`]. Payloads
+//! never enter the library. Votes and acknowledgments are sent only after the preceding hard state
+//! and entries are durable (INV-5). A panic stops only this group.
 
 mod defer;
 mod flow;
@@ -47,15 +47,15 @@ pub use snapshot::NotInstalled;
 pub use step::{Dropped, FRAMES_MAX};
 pub use view::{PeerView, Role, View};
 
-/// The longest timeout in ticks that can be set; a bound that the library wants.
+/// Upper bound on election timeouts in ticks, required by the library.
 const TIMEOUT_TICKS_MAX: usize = 1 << 20;
 
-/// What a group must be told.
+/// Options for opening a group.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupOptions {
     /// This replica.
     pub node: NodeId,
-    /// The group's tag: the chain's seed.
+    /// The group's tag, which is the seed of its hash chain.
     pub tag: u64,
     /// For randomized timeouts.
     pub seed: u64,
@@ -63,40 +63,41 @@ pub struct GroupOptions {
     pub timing: Timing,
 }
 
-/// What a turn wants done, and what it found out.
+/// Effects that the caller must carry out.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// To be sent, in order for each receiver.
+    /// Messages to send, in order per receiver.
     pub messages: Vec<Envelope>,
-    /// Reads that must run where blocking is allowed, and the follower that waits for each: then
-    /// [`Group::cold_done`].
+    /// Blocking reads and the follower that waits for each. Call [`Group::cold_done`] after each
+    /// read.
     pub cold: Vec<(NodeId, ColdRead)>,
-    /// Followers that lack what is not in the log any more: to be shipped, then [`Group::snapshot_sent`].
+    /// Snapshots for followers that need trimmed entries. Send each, then call
+    /// [`Group::snapshot_sent`].
     pub snapshots: Vec<SnapshotOffer>,
-    /// A follower waits for a snapshot that can't be made yet: the active segment is to be closed, so that a boundary
-    /// at or behind this index comes to be. It is asked for again until there is one.
+    /// Requests a segment roll to create a snapshot boundary at or after this index, for a waiting
+    /// follower. Repeated until the boundary exists.
     pub close_after: Option<u64>,
-    /// Entries were asked for where a follower needs something else first: the group is to take a turn.
+    /// The group must run an iteration before a follower can receive entries.
     pub due: bool,
 }
 
-/// A snapshot that a follower needs. Its segments go beside the stream of messages.
+/// A snapshot that a follower needs. Its segments are transferred separately from messages.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotOffer {
     /// The follower.
     pub to: NodeId,
     /// The leader's term.
     pub term: u64,
-    /// Where it ends.
+    /// The end of the snapshot.
     pub mark: SnapshotMark,
 }
 
-/// What waits until a ready's hard state and entries are durable.
+/// Work that waits until the hard state and entries of a `Ready` are durable.
 struct Stage {
     number: u64,
-    /// The last entry that it wrote, if it wrote any; lowered when that is cut off.
+    /// The last entry written in this stage, lowered on truncation.
     last_index: Option<u64>,
-    /// The snapshot that came with it: applied once it is durable.
+    /// The index of this stage's snapshot, which is applied once durable.
     snapshot: Option<u64>,
     hard_version: u64,
     messages: Vec<raft::eraftpb::Message>,
@@ -108,56 +109,57 @@ pub struct Group<S: LogStore> {
     options: GroupOptions,
     rng: SmallRng,
     membership: Membership,
-    /// Ticks since a hand-over began.
+    /// Ticks since the leadership transfer began.
     handing_over_for: usize,
     /// Revision of the last applied configuration entry.
     revision: u64,
-    /// Bounded by what is under way to the disk.
+    /// Bounded by the writes in flight.
     stages: VecDeque<Stage>,
-    /// What waits for the hard state alone: beats' answers, and what a sole voter says before its term is durable.
+    /// Messages that wait only for durable hard state: heartbeat responses and a sole voter's first
+    /// messages.
     term_waits: Vec<(u64, raft::eraftpb::Message)>,
-    /// Frames of messages that were stepped since the last turn, by index and term.
+    /// Frames received since the last iteration, by index and term.
     incoming: BTreeMap<(u64, u64), Frame>,
-    /// Term and vote set last, and the version of that.
+    /// The most recently set term and vote.
     hard: (u64, u64),
     hard_version: u64,
-    /// Highest commit index that the log was told.
+    /// Highest commit index passed to the log.
     committed: u64,
-    /// The preferred leader of a new group, which nobody has led yet.
+    /// Whether this is the preferred leader of a group that has never had a leader.
     founds: bool,
-    /// The last term in which it was elected; it may have been deposed before its first entry was written.
+    /// The last term this replica won. It may have been deposed before writing its first entry.
     elected: u64,
     /// The election timeout that was set, in ticks, and for which term and leader.
     timeout: (usize, u64, NodeId),
-    /// As a leader: entries on their way to those who follow.
+    /// Leader only: in-flight entries per follower.
     flows: BTreeMap<NodeId, flow::Flow>,
-    /// Ticks for which it has led without having committed anything.
+    /// Ticks as leader without a commit in this term.
     unsettled_ticks: usize,
     /// The last term in which a leader was known.
     led_in: u64,
-    /// Ticks in which it was not silent, and when, by their count, each member answered last.
+    /// Number of non-quiescent ticks. Members' last responses are timed on this count.
     awake_ticks: u64,
     heard: BTreeMap<NodeId, u64>,
-    /// Whether shards' beats stand for this group's.
+    /// Whether shard heartbeats replace this group's heartbeats.
     quiet: Quiet,
-    /// Before this tick it is not asked for again.
+    /// Earliest tick at which quiescence is requested again.
     ask_at: u64,
-    /// Records are read from this replica.
+    /// Whether this replica serves consumers.
     is_read: bool,
-    /// As a leader: what those members that are read from were told to be committed.
+    /// Leader only: the commit index last sent to each member that serves reads.
     told: BTreeMap<NodeId, u64>,
-    /// The members have changed: all are to hear at once that this is committed.
+    /// Set after a membership change, whose commit is broadcast immediately.
     tells_all: bool,
-    /// While a follower waits for a boundary and a tail for its commit: the commit index, and since when it is that one,
-    /// by `awake_ticks`.
+    /// The stalled commit index and the tick since which it has stalled, while a follower waits for
+    /// a snapshot boundary.
     unbounded: Option<(u64, u64)>,
     /// Index of a deferred no-op that was written, and may not be on stable storage yet.
     noop_waits: Option<u64>,
-    /// The last entry was not written for something that may pass.
+    /// The last write failed with a transient error.
     may_pass: bool,
-    /// It is not to take the lead over.
+    /// This replica must not become leader.
     withheld: bool,
-    /// It stopped because the log lacks entries that it had acknowledged.
+    /// The group stopped because acknowledged entries are missing from the log.
     lost_end: bool,
     stopped: Option<String>,
     #[cfg(feature = "planted-bugs")]
@@ -165,7 +167,8 @@ pub struct Group<S: LogStore> {
 }
 
 impl<S: LogStore> Group<S> {
-    /// Opens a replica on its log, of which nothing is read. A replica that is its group's only voter campaigns at once.
+    /// Opens a replica on its log, of which nothing is read. A replica that is its group's only
+    /// voter campaigns at once.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -173,10 +176,10 @@ impl<S: LogStore> Group<S> {
         Group::open_with(options, log, None)
     }
 
-    /// [`Group::open`], with a deliberate mistake.
+    /// [`Group::open`] with an injected bug.
     ///
     /// # Errors
-    /// As that.
+    /// Fails if the log's membership or Raft state is invalid.
     #[cfg(feature = "planted-bugs")]
     pub fn open_planted(options: GroupOptions, log: S, bug: Bug) -> Result<Group<S>, OpenError> {
         Group::open_with(options, log, Some(bug))
@@ -187,8 +190,9 @@ impl<S: LogStore> Group<S> {
         let proven = configs.keys().rev().nth(1).copied();
         let proven = proven.filter(|_| bug != Some(Bug::ForgetProvenMembership));
         if let Some(proven) = proven {
-            // A leader proposes a change of the members only after it has applied the one before: that is committed,
-            // whatever a lost commit index says. A replica two changes behind could win where no majority is one.
+            // A leader proposes a membership change only after applying the previous one, so that
+            // one is committed even if the commit index was lost. A replica lagging by two changes
+            // could win without a real majority.
             log.commit_to(proven);
             configs = configs.split_off(&(proven + 1));
         }
@@ -207,7 +211,7 @@ impl<S: LogStore> Group<S> {
             heartbeat_tick: timing.beat_ticks,
             max_election_tick: TIMEOUT_TICKS_MAX,
             applied: committed,
-            // It sends nothing but probes, of one entry.
+            // The library sends only single-entry probes.
             max_size_per_msg: 0,
             max_inflight_msgs: 1,
             check_quorum: true,
@@ -231,7 +235,7 @@ impl<S: LogStore> Group<S> {
             offers_any: bug == Some(Bug::OfferUnnamed),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        // It panics where the log lacks terms that damage took.
+        // The library panics if corruption removed terms from the log.
         let make = || RawNode::new(&config, storage, &logger).map_err(|error| error.to_string());
         let made = std::panic::catch_unwind(std::panic::AssertUnwindSafe(make));
         let raw = made
@@ -279,7 +283,7 @@ impl<S: LogStore> Group<S> {
         Ok(group)
     }
 
-    /// Stands for election at once, if it may: a replica without a vote may not.
+    /// Starts an election if this replica is an eligible voter.
     pub fn campaign(&mut self) {
         if self.may_stand() && !self.is_withheld() && self.raw.raft.promotable() {
             self.wake();
@@ -289,18 +293,18 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Begins a new group as its preferred leader: stands for election at once, and again, ever more rarely, for as long as one
-    /// election timeout, because the other replicas may not have been made yet.
+    /// Bootstraps a new group as its preferred leader. Campaigns immediately and retries with
+    /// backoff for one election timeout, because other replicas may not exist yet.
     pub fn found(&mut self) {
         self.founds = true;
         self.campaign();
     }
 
-    /// Whether it stands again at this tick.
+    /// Returns whether the replica campaigned again at this tick.
     fn found_again(&mut self) -> bool {
         let patience = self.options.timing.election_ticks as u64;
         self.founds &= self.raw.raft.leader_id == INVALID_ID && self.awake_ticks < patience;
-        // Who was let stand waits for the votes: another round would refuse them.
+        // A candidate waits for its votes, which a new election would invalidate.
         let asks = self.raw.raft.state != StateRole::Candidate;
         let stands = self.founds && asks && self.awake_ticks.is_power_of_two();
         if stands {
@@ -309,9 +313,9 @@ impl<S: LogStore> Group<S> {
         stands
     }
 
-    /// A tick passed, by its number: the groups of a shard that lead beat at the same ones, so that their beats travel
-    /// together. Ticks that came late count once: call it once, however late. `silent_for` says for how many ticks the
-    /// shard of a member was not heard.
+    /// Processes tick `number`. Leaders on a shard send heartbeats at the same ticks so that they
+    /// are batched. Call it only once after missed ticks. `silent_for` returns the ticks since the
+    /// last heartbeat of a member's shard.
     pub fn tick(
         &mut self,
         number: u64,
@@ -325,7 +329,7 @@ impl<S: LogStore> Group<S> {
             return quiet;
         }
         if self.is_withheld() {
-            // It votes for others as soon as the leader's time is over, and stands at once when it may.
+            // Vote for others once the leader times out, and campaign as soon as allowed.
             let raft = &mut self.raw.raft;
             let over = self.options.timing.election_ticks;
             raft.election_elapsed = over.min(raft.election_elapsed + 1);
@@ -339,7 +343,7 @@ impl<S: LogStore> Group<S> {
         self.give_time_to_settle();
         self.contained("ticking", |group| {
             due |= group.raw.tick();
-            // A new leader's first beats come a little early.
+            // A new leader's first heartbeats are sent early, to align with the shard's.
             for _ in 1..beat_ticks {
                 if !group.is_leader() || group.raw.raft.heartbeat_elapsed() == phase {
                     break;
@@ -357,8 +361,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// A new leader does not count who answers before it has committed something: first answers wait for the disks of those who
-    /// give them, which may take longer than an election timeout. It serves nobody until then.
+    /// Postpones a new leader's quorum check until it commits, because followers' first syncs may
+    /// exceed the election timeout. The leader serves no clients until then.
     fn give_time_to_settle(&mut self) {
         if !self.is_leader() || self.is_caught_up() {
             self.unsettled_ticks = 0;
@@ -368,7 +372,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Gives a hand-over up that takes too long.
+    /// Aborts a leadership transfer that has timed out.
     fn limit_transfer(&mut self) {
         if !self.is_handing_over() {
             self.handing_over_for = 0;
@@ -380,9 +384,9 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// A sole voter wins in the step in which it stands, and what it has must be durable by then. The library looks for changes
-    /// of the members in what is not applied yet: of a snapshot that is not durable, or where a slow disk's entries were
-    /// trimmed meanwhile, that is gone.
+    /// Whether this replica may campaign. A sole voter wins immediately, so its log must be
+    /// durable. The library scans unapplied entries for membership changes, so trimming or a
+    /// pending snapshot must not have removed them.
     fn may_stand(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let trimmed = log.applied + 1 < self.log().first_index();
@@ -392,8 +396,8 @@ impl<S: LogStore> Group<S> {
         !self.is_sole_voter() || log.persisted >= log.last_index() || self.is_leader()
     }
 
-    /// Whether it is to leave the lead to others for now: it follows and votes, but does not stand. A leader goes on, and a sole
-    /// voter has nobody to leave it to.
+    /// Prevents this replica from campaigning; it still follows and votes. Has no effect on a
+    /// leader or sole voter.
     pub fn withhold(&mut self, withheld: bool) {
         self.withheld = withheld;
     }
@@ -408,8 +412,8 @@ impl<S: LogStore> Group<S> {
         alone(&self.membership.voters) && !self.membership.is_joint()
     }
 
-    /// Connections to these replicas were reset and can't be made again: a leader among them is taken for dead, and
-    /// its successors stand by rank.
+    /// Reports replicas that cannot be reconnected. A leader among them is presumed dead, and its
+    /// successors campaign in rank order.
     pub fn lost(&mut self, is_lost: impl Fn(NodeId) -> bool) {
         let leader = self.raw.raft.leader_id;
         if self.is_leader() || is_lost(leader) {
@@ -432,13 +436,14 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// These replicas can be reached again. Whoever asked for votes in vain has its next turn now: the majority may be there with them.
+    /// Reports replicas that are reachable again. A pre-candidate retries now, since a majority may
+    /// be available.
     pub fn returned(&mut self, is_back: impl Fn(NodeId) -> bool) {
         let voters = &self.membership.voters;
         let stands = self.raw.raft.state == StateRole::PreCandidate;
         if stands && voters.iter().any(|member| is_back(member.node)) {
-            // From the same moment for all of them, or two have their turns together. These are as short as in the first term without a
-            // leader.
+            // Restart all election slots together so that they do not overlap, and reset their
+            // backoff.
             let raft = &mut self.raw.raft;
             raft.election_elapsed = self.options.timing.election_ticks;
             self.led_in = raft.term;
@@ -447,8 +452,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Messages to or from this replica may have been lost. A leader probes it until it answers; whoever follows it quietly
-    /// wants to hear it again, since it may be another process.
+    /// Reports possible message loss. A leader probes the replica until it responds. Its quiescent
+    /// followers wake, since it may have restarted.
     pub fn unreachable(&mut self, node: NodeId) {
         if self.is_leader() {
             self.wake();
@@ -471,12 +476,12 @@ impl<S: LogStore> Group<S> {
         &self.raw.raft.raft_log.store.log
     }
 
-    /// Gives the log back.
+    /// Closes the group and returns its log.
     pub fn into_log(self) -> S {
         self.raw.raft.r.raft_log.store.log
     }
 
-    /// Whether this mistake is planted.
+    /// Whether this bug is injected.
     fn has_bug(&self, bug: Bug) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.bug == Some(bug);
@@ -487,7 +492,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Runs what may panic inside the library, or fail: either stops the group.
+    /// Runs `work` and stops the group if it fails or panics.
     fn contained(&mut self, what: &str, work: impl FnOnce(&mut Self) -> Result<(), String>) {
         if self.stopped.is_some() {
             return;
@@ -507,30 +512,30 @@ impl<S: LogStore> Group<S> {
         self.stop(format!("{what}: {why}"));
     }
 
-    /// Whether it stopped for something that may pass: there was no space, or a file could not be made. Once the log has room, and
-    /// everything in it and its hard state are durable, another group may be opened on it.
+    /// Whether a transient error (full disk, failed file creation) stopped the group. It may be
+    /// reopened once the log has space and its entries and hard state are durable.
     pub fn stopped_for_now(&self) -> bool {
         self.stopped.is_some() && self.may_pass
     }
 
-    /// Whether it stopped because the log lacks entries that it had acknowledged, and what is known of them. Once the log has
-    /// all that its leader has, another group may be opened on it.
+    /// Returns the reason if the group stopped because acknowledged entries are missing. It may be
+    /// reopened once the log has all of the leader's entries.
     pub fn lost_end(&self) -> Option<&str> {
         self.stopped.as_deref().filter(|_| self.lost_end)
     }
 
-    /// The log is an older copy: what it acknowledged since is to be had from the others, before it takes part again.
+    /// Stops the group because its log is an older copy that must be repaired from peers.
     pub fn lose_end(&mut self, why: String) {
         self.lost_end |= self.stopped.is_none();
         self.stop(why);
     }
 
-    /// What it was told.
+    /// The options the group was opened with.
     pub fn options(&self) -> GroupOptions {
         self.options
     }
 
-    /// Takes no part any more.
+    /// Stops participating in the group.
     pub fn stop(&mut self, why: String) {
         if self.stopped.is_none() {
             tracing::error!(
@@ -550,7 +555,7 @@ impl<S: LogStore> Group<S> {
         self.stopped.get_or_insert(why);
     }
 
-    /// Sets the election timeout, once whenever the library has set one by chance.
+    /// Overrides the election timeout whenever the library has randomized it.
     fn retime(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         if (self.raw.raft.randomized_election_timeout(), term, leader) == self.timeout {

@@ -1,15 +1,19 @@
-//! Raft groups over the log: agreement, without I/O and without a clock.
+//! Raft consensus on top of the log, without I/O or a clock.
 //!
-//! A [`Group`] is one replica of one partition (or of the metadata). Messages and ticks go in, effects come out as
-//! values in an [`Output`]; the log is reached through [`LogStore`]. Time comes in as an argument.
+//! A [`Group`] is one replica of a partition or of the metadata log. It consumes messages and
+//! ticks, returns effects in an [`Output`], and accesses the log through [`LogStore`]. Time is
+//! passed as an argument.
 //!
-//! - `message`: what replicas say to each other. `membership`: who they are, and how that changes.
-//! - `log_store`: the log as a group needs it. `raft_storage`: the same as the Raft library sees it, without payload.
-//! - `group`: one replica. `timing`: who stands for election when. `alive`: which brokers were heard, for groups that are silent.
+//! - `message`: messages between replicas. `membership`: members and membership changes.
+//! - `log_store`: the log interface. `raft_storage`: the Raft library's view of the log, without
+//!   payloads.
+//! - `group`: one replica. `timing`: election timeouts. `liveness`: broker liveness, for quiescent
+//!   groups.
 //!
-//! **Architecture invariant:** no tokio, no sockets, no threads, no clock, no randomness but the seeded one.
-//! **Architecture invariant:** the only crate that names `raft`. What peers send is checked before it sees it, and a
-//! panic inside it stops one group.
+//! **Architecture invariant:** no tokio, sockets, threads, clock or unseeded randomness.
+//!
+//! **Architecture invariant:** only this crate uses `raft`. Peer messages are validated before they
+//! reach that library, and a panic in it stops only one group.
 #![forbid(unsafe_code)]
 #![allow(
     clippy::field_reassign_with_default,

@@ -1,5 +1,5 @@
-//! The log as consensus needs it. The product's is [`timberline_storage::Log`]; scripts bring one in memory whose
-//! durability they control.
+//! The log interface used by consensus. Brokers use [`timberline_storage::Log`]; scripted tests use
+//! an in-memory log with controlled durability.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use timberline_storage::{
 
 use crate::message::{Frame, SnapshotMark};
 
-/// Reserved beside an entry's payload: frame header, padding, and what the file around it may need, bytes.
+/// Bytes reserved per entry for the frame header, padding and segment overhead.
 const ENTRY_OVERHEAD_BYTES: u64 = 4096;
 
-/// What a leader can append.
+/// An entry that a leader can append.
 #[derive(Clone, Debug)]
 pub enum Proposal {
-    /// Records of a client, checked.
+    /// A validated client batch.
     Batch(Batch),
     /// A command of a state log.
     Command(Bytes),
@@ -26,7 +26,7 @@ pub enum Proposal {
     LogStart(i64),
     /// The end of a transaction.
     Marker(Marker),
-    /// What every replica is to compact.
+    /// A compaction decision for all replicas.
     Decision(Decision),
 }
 
@@ -51,21 +51,21 @@ impl Proposal {
 /// Frames, or the work that makes them readable.
 #[derive(Debug)]
 pub enum Frames {
-    /// In order.
+    /// The frames, in order.
     Ready(Vec<Frame>),
-    /// Run it where blocking is allowed, then ask again.
+    /// A blocking read to run before retrying.
     Cold(ColdRead),
 }
 
-/// A snapshot that has come in whole: checked, and on stable storage beside the log.
+/// A complete, verified snapshot that is durable but not yet installed.
 pub trait Staged {
-    /// Where it ends.
+    /// The end of the snapshot.
     fn mark(&self) -> SnapshotMark;
 }
 
 /// One replica's log. Its methods take `&self`; one thread at a time writes.
 pub trait LogStore: Send {
-    /// A snapshot beside the log.
+    /// A staged snapshot.
     type Staged: Staged;
     /// First index that can be read; the term before it is known.
     fn first_index(&self) -> u64;
@@ -73,19 +73,19 @@ pub trait LogStore: Send {
     fn last_index(&self) -> u64;
     /// Term of an entry from `first_index - 1` to the last; 0 at index 0.
     fn term_at(&self, index: u64) -> Option<u64>;
-    /// Everything up to it is committed.
+    /// The highest committed index.
     fn commit_index(&self) -> u64;
-    /// Term and vote as set last.
+    /// The most recently set term and vote.
     fn hard_state(&self) -> HardState;
     /// Index and payload of the last committed configuration entry; (0, empty) before any.
     fn membership(&self) -> (u64, Bytes);
-    /// Index and payload of the configuration entries behind the commit index, in order. From memory: what damage did to the
-    /// entries between them is no matter here.
+    /// Index and payload of the uncommitted configuration entries, in order. Served from memory, so
+    /// corruption does not affect it.
     fn uncommitted_memberships(&self) -> Vec<(u64, Bytes)>;
-    /// Makes sure of space for so many bytes of payload.
+    /// Reserves space for `bytes` of payload.
     ///
     /// # Errors
-    /// Those of the log; nothing is changed.
+    /// Storage errors; nothing is changed.
     fn reserve(&self, bytes: u64) -> Result<(), Error>;
     /// Appends a leader's entry.
     ///
@@ -106,35 +106,36 @@ pub trait LogStore: Send {
     /// Appends a follower's copy of an entry.
     ///
     /// # Errors
-    /// Those of the log; one of them says that the histories differ (INV-4).
+    /// Storage errors, including diverging histories (INV-4).
     fn append_frame(&self, frame: &Frame) -> Result<(), Error>;
-    /// Drops what is behind the index.
+    /// Removes all entries after the index.
     ///
     /// # Errors
-    /// Those of the log.
+    /// Storage errors.
     fn truncate_after(&self, index: u64) -> Result<(), Error>;
-    /// Sets term and vote; the answer counts up and is compared with [`Durability::hard_version`].
+    /// Sets term and vote. Returns an increasing version to compare with
+    /// [`Durability::hard_version`].
     fn set_hard_state(&self, hard: HardState) -> u64;
-    /// What is on stable storage.
+    /// Reports how much of the log is on stable storage.
     fn durability(&self) -> Durability;
-    /// Everything up to the index is committed.
+    /// Advances the commit index.
     fn commit_to(&self, index: u64);
     /// Entries `from..=to`, at least one, about `max_bytes` at most.
     ///
     /// # Errors
     /// Those of the log.
     fn frames(&self, from: u64, to: u64, max_bytes: usize) -> Result<Frames, Error>;
-    /// Bytes of sealed segments that begin at this index or behind it. From memory.
+    /// Bytes of sealed segments that start at or after this index. No I/O.
     fn sealed_bytes_from(&self, index: u64) -> u64;
-    /// The newest end of sealed segments: a snapshot can be made of all up to there. From memory.
+    /// The end of the newest sealed segment, where a snapshot can end. No I/O.
     fn boundary(&self) -> Option<SnapshotMark>;
-    /// Makes the commit index such an end, whatever lies behind it. From memory.
+    /// Makes the commit index a snapshot boundary, regardless of later entries. No I/O.
     fn bound_at_commit(&self);
-    /// The snapshot is the log from here on: commit and last index are its end. It is durable when
-    /// [`Durability::index`] says so of its last entry; until then only what was committed before is.
+    /// Replaces the log with the snapshot, whose end becomes the commit and last index. Until
+    /// [`Durability::index`] reaches it, only previously committed entries are durable.
     ///
     /// # Errors
-    /// Those of the log; nothing is changed.
+    /// Storage errors; nothing is changed.
     fn install(&self, staged: Self::Staged) -> Result<(), Error>;
 }
 

@@ -1,7 +1,7 @@
-//! Who belongs to a group, and how that changes (Raft section 4.3, joint consensus).
+//! Group membership and its changes (Raft section 4.3, joint consensus).
 //!
-//! A configuration entry carries the changes *and* the membership that results, so that whoever reads the log needs no
-//! history: the newest entry says it all. It also carries the metadata's revision that asked for it.
+//! A configuration entry carries both the changes and the resulting membership, so readers need
+//! only the newest one. It also carries the metadata revision that requested it.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::message::NodeId;
 
 /// Version of the encoding.
 const VERSION: u8 = 1;
-/// Most members of one group, in all roles together; a bound for decoding.
+/// Maximum number of members in a group, across all roles. Limits decoding.
 pub const MEMBERS_MAX: usize = 64;
 
 /// A replica and the broker that hosts it.
@@ -22,12 +22,12 @@ pub struct Member {
     pub broker: i32,
 }
 
-/// The members of a group, each list in the order in which successors stand.
+/// The members of a group. Each list is in succession order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Those whose majority commits; while a change is under way the incoming ones.
+    /// The voters; in a joint configuration, the incoming set.
     pub voters: Vec<Member>,
-    /// The voters before the change, whose majority is needed too while it is under way; else empty.
+    /// The outgoing voters of a joint configuration, whose majority is also required.
     pub outgoing: Vec<Member>,
     /// Replicas that follow without a vote.
     pub learners: Vec<Member>,
@@ -36,7 +36,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// These voters and nobody else.
+    /// A membership of only these voters.
     pub fn of_voters(voters: Vec<Member>) -> Membership {
         Membership {
             voters,
@@ -49,7 +49,7 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Everybody, each once.
+    /// All members, without duplicates.
     pub fn members(&self) -> Vec<Member> {
         let mut all: Vec<Member> = Vec::new();
         let lists = [&self.voters, &self.outgoing, &self.learners];
@@ -79,27 +79,27 @@ impl Membership {
 /// One change of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Give it a vote, whether or not it is there.
+    /// Adds a voter or promotes a learner.
     AddVoter(Member),
-    /// Let it follow without a vote; a voter loses its vote.
+    /// Adds a learner or demotes a voter.
     AddLearner(Member),
-    /// It is no member any more.
+    /// Removes a member.
     Remove(NodeId),
 }
 
 /// A configuration entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// Revision of the metadata that asked for it; a lower one than the last is refused.
+    /// The metadata revision that requested the change. Stale revisions are rejected.
     pub revision: u64,
-    /// What changes; empty: the joint configuration ends.
+    /// The changes. An empty list ends the joint configuration.
     pub changes: Vec<Change>,
     /// The members once the entry is applied.
     pub result: Membership,
 }
 
 impl ConfigEntry {
-    /// The first entry of a group: its founding members.
+    /// The first entry of a group, listing its initial members.
     pub fn founding(voters: Vec<Member>) -> ConfigEntry {
         ConfigEntry {
             revision: 0,
@@ -108,9 +108,9 @@ impl ConfigEntry {
         }
     }
 
-    /// The first entry of a group's next incarnation: its majority is lost for good, and what one replica has goes on with
-    /// nobody but `sole`, which nobody knew before. `before` is what that replica's log says last. Nobody votes on this
-    /// entry: it is committed by being there, as a founding one.
+    /// The entry for an unclean recovery, which makes the new replica `sole` the only member.
+    /// `before` is the last membership in the surviving log. Like a bootstrap entry, it is
+    /// committed without a vote.
     pub fn recovering(before: &Membership, sole: Member, revision: u64) -> ConfigEntry {
         let removed = before.members().into_iter();
         let removed = removed.filter(|member| member.node != sole.node);
@@ -124,7 +124,7 @@ impl ConfigEntry {
         }
     }
 
-    /// Whether the members were set, by founding or recovering, and not agreed on.
+    /// Whether bootstrap or unclean recovery set the members without consensus.
     pub fn is_set(&self) -> bool {
         self.changes.len() > 1 && !self.result.is_joint()
     }
@@ -292,7 +292,7 @@ mod tests {
         for at in 0..bytes.len() {
             let mut bad = bytes.to_vec();
             bad[at] ^= 0xff;
-            // No panic and no unbounded allocation is what counts here.
+            // Decoding must neither panic nor allocate without limit.
             let _ = ConfigEntry::decode(&bad);
         }
     }

@@ -1,15 +1,16 @@
-//! What replicas of a group say to each other. Our own types: no peer's bytes reach the Raft library's own decoder.
+//! Messages between replicas. Separate types keep peers' bytes away from the Raft library's
+//! decoder.
 
 use bytes::Bytes;
 use timberline_storage::FrameHeader;
 
-/// One replica's number within consensus, unique in the cluster and never reused. 0 is nobody.
+/// A replica's Raft ID, unique in the cluster and never reused. 0 means none.
 pub type NodeId = u64;
 
 /// A message of one replica to another of the same group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
-    /// The group, named by the chain seed of its topic and partition; a second check beside the ids.
+    /// The group's hash chain seed, checked in addition to the replica IDs.
     pub group: u64,
     /// The sender.
     pub from: NodeId,
@@ -17,66 +18,68 @@ pub struct Envelope {
     pub to: NodeId,
     /// The sender's term; for pre-votes the term it would campaign in (Raft section 9.6).
     pub term: u64,
-    /// What it says.
+    /// The content.
     pub body: Body,
 }
 
-/// What a message says.
+/// The content of a message.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Body {
-    /// Would you vote for me? Changes nothing at the receiver.
+    /// A pre-vote request, which changes no state at the receiver.
     PreVote(Candidacy),
-    /// The answer to [`Body::PreVote`].
+    /// The response to [`Body::PreVote`].
     PreVoteReply(VoteReply),
-    /// Vote for me (Raft section 5.2).
+    /// A vote request (Raft section 5.2).
     Vote(Candidacy),
-    /// The answer to [`Body::Vote`].
+    /// The response to [`Body::Vote`].
     VoteReply(VoteReply),
     /// Entries, or a probe without any (Raft section 5.3).
     Append(Append),
-    /// The answer to [`Body::Append`].
+    /// The response to [`Body::Append`].
     AppendReply(AppendReply),
-    /// The leader is there.
+    /// A heartbeat from the leader.
     Beat {
-        /// What the receiver surely has and may commit.
+        /// The commit index, capped at what the receiver has acknowledged.
         commit: u64,
-        /// It would fall silent from here on: its shard's beats are to stand for its own.
+        /// Requests quiescence: shard heartbeats replace this group's.
         quiesce: bool,
     },
-    /// The answer to [`Body::Beat`].
+    /// The response to [`Body::Beat`].
     BeatReply {
         /// The commit index that the sender will still know after a restart.
         commit: u64,
-        /// It has everything, and takes the leader's shard for the leader until it hears otherwise.
+        /// The follower is caught up and has agreed to quiesce.
         quiesced: bool,
     },
-    /// Campaign at once: the leader hands over to the receiver (Raft section 3.10).
+    /// Transfers leadership by making the receiver campaign immediately (Raft section 3.10).
     TimeoutNow,
-    /// Sealed segments stand for everything up to here; they were shipped beside this stream, staged and verified.
+    /// Offers sealed segments up to this mark. They are transferred, staged and verified
+    /// separately.
     Snapshot(SnapshotMark),
 }
 
-/// What a candidate says of itself.
+/// A candidate's log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidacy {
     /// Index of its last entry.
     pub last_index: u64,
     /// Term of its last entry.
     pub last_term: u64,
-    /// Its commit index and the term there: a receiver that has the entry may commit it too.
+    /// The candidate's commit index. A receiver that has the entry with the same term may commit it
+    /// too.
     pub commit: u64,
     /// Term of the entry at `commit`.
     pub commit_term: u64,
-    /// The leader asked for it: a lease does not stand against it.
+    /// Caused by a leadership transfer, so it overrides the leader lease.
     pub transfer: bool,
 }
 
-/// An answer to a candidate.
+/// A response to a vote request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteReply {
     /// Whether the vote is given.
     pub granted: bool,
-    /// The voter's commit index, when it refuses.
+    /// The voter's commit index, if it rejects the request.
     pub commit: u64,
     /// Term of the entry at `commit`.
     pub commit_term: u64,
@@ -91,59 +94,59 @@ pub struct Append {
     pub prev_term: u64,
     /// The leader's commit index.
     pub commit: u64,
-    /// Frames in order, dense from `prev_index + 1`.
+    /// Consecutive frames, starting at `prev_index + 1`.
     pub frames: Vec<Frame>,
 }
 
-/// An entry as it lies in the log: header and payload are the same bytes on every replica (INV-4).
+/// An entry as stored in the log. Header and payload are identical on every replica (INV-4).
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// Index, term, kind, offsets, chain.
+    /// Index, term, kind, offsets and hash chain.
     pub header: FrameHeader,
     /// The stored payload, by reference.
     pub payload: Bytes,
 }
 
-/// An answer to entries.
+/// A response to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendReply {
-    /// Everything up to here is the leader's and on stable storage; for a refusal the index that did not match.
+    /// The last durable matching index or, in a rejection, the index that did not match.
     pub index: u64,
     /// Set when the entry before the first did not match: where to try next.
     pub refused: Option<Mismatch>,
     /// The commit index that the follower will still know after a restart.
     pub commit: u64,
-    /// The follower has readers, and wants to hear of commits at once.
+    /// The follower has readers and needs immediate commit notifications.
     pub read: bool,
 }
 
-/// Where a follower's log may meet the leader's.
+/// The position at which a follower's log may match the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mismatch {
-    /// Try behind this index.
+    /// Retry after this index.
     pub hint: u64,
-    /// The follower's term there.
+    /// The follower's term at that position.
     pub hint_term: u64,
 }
 
 /// The end of a snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotMark {
-    /// Last index that it holds.
+    /// The last index that the snapshot contains.
     pub index: u64,
-    /// Term there.
+    /// The term of the entry at `index`.
     pub term: u64,
     /// Membership as of that index, encoded.
     pub membership: Bytes,
 }
 
 impl Envelope {
-    /// Whether it is a beat or the answer to one: nearly all that idle groups say.
+    /// Whether this is a heartbeat or a heartbeat response.
     pub fn is_beat(&self) -> bool {
         matches!(self.body, Body::Beat { .. } | Body::BeatReply { .. })
     }
 
-    /// Bytes of payload, for the bound of a queue.
+    /// The payload size in bytes, for queue limits.
     pub fn payload_bytes(&self) -> usize {
         match &self.body {
             Body::Append(append) => append.frames.iter().map(|f| f.payload.len() + 64).sum(),

@@ -1,7 +1,8 @@
 //! The log as the Raft library sees it: indexes and terms, never payload.
 //!
-//! An entry is a stub of index, term and type. Payload goes from the log to the wire and from the wire to the log
-//! without passing through the library, so that applying and sending cost it nothing.
+//! An entry is a stub of index, term and type. Payload goes from the log to the wire and from the
+//! wire to the log without passing through the library, so that applying and sending cost it
+//! nothing.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,27 +15,28 @@ use crate::log_store::LogStore;
 use crate::membership::{ConfigEntry, Member, Membership};
 use crate::message::SnapshotMark;
 
-/// A follower that lacks more sealed bytes than this gets segments, not entries…
+/// A follower receives segments instead of entries only if it lacks more sealed bytes than this.
 const SHIPPED_FROM_BYTES: u64 = 64 << 20;
-/// …and no less than one in so many of all sealed bytes: segments come from the log's beginning, so whoever has the most
-/// of it gets the rest sooner as entries. And a follower that has taken in all segments must not need them again, however
-/// much was written meanwhile.
+/// The follower must also lack at least 1/N of all sealed bytes. Segment transfers start at the
+/// log's beginning, so a smaller gap closes faster with entries, and a finished transfer must not
+/// trigger another.
 const SHIPPED_SHARE: u64 = 2;
 pub(crate) struct RaftStorage<S> {
     pub(crate) log: S,
-    /// Configuration entries that are not applied yet, by index. As many as leaders of one tail can have proposed.
+    /// Unapplied configuration entries, by index.
     pub(crate) configs: BTreeMap<u64, Bytes>,
-    /// Last index that the library has handed over. A leader's proposals are in the log a moment earlier.
+    /// The last index received from the library. A leader's proposals reach the log slightly
+    /// earlier.
     pub(crate) last_index: u64,
-    /// Index and term of a no-op that the library has and the log does not have yet, behind the log's last entry.
+    /// Index and term of a no-op that follows the log's last entry but is not written yet.
     pub(crate) deferred: Option<(u64, u64)>,
-    /// As of the commit index at the start.
+    /// The committed membership at startup.
     pub(crate) initial: ConfState,
-    /// As found at the start.
+    /// The hard state at startup.
     pub(crate) hard: timberline_storage::HardState,
-    /// A snapshot was wanted and could not be offered: a boundary at or behind this index is missing.
+    /// A requested snapshot needs a boundary at or after this index.
     pub(crate) boundary_wanted: Cell<Option<u64>>,
-    /// Planted: also to whom the snapshot does not name.
+    /// Injected bug: offer snapshots whose membership omits the receiver.
     #[cfg(feature = "planted-bugs")]
     pub(crate) offers_any: bool,
 }
@@ -51,7 +53,7 @@ pub(crate) fn conf_state(membership: &Membership) -> ConfState {
 }
 
 impl<S: LogStore> RaftStorage<S> {
-    /// Index of the last entry, one that is deferred included.
+    /// The index of the last entry, including a deferred entry.
     pub(crate) fn end(&self) -> u64 {
         self.deferred
             .map_or_else(|| self.log.last_index(), |(index, _)| index)
@@ -64,7 +66,7 @@ impl<S: LogStore> RaftStorage<S> {
         }
     }
 
-    /// Whether a follower that lacks what is from this index on gets segments.
+    /// Whether a follower that lacks entries from `low` receives segments instead.
     pub(crate) fn is_shipped(&self, low: u64) -> bool {
         if low < self.log.first_index() {
             return true;
@@ -107,7 +109,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         if context.can_async() && self.is_shipped(low) {
             return Err(StorageError::Compacted.into());
         }
-        // A probe has one; everything else wants all, and stubs are small.
+        // A probe needs one entry. Other callers need all, and stubs are small.
         let high = match context.can_async() {
             true => high.min(low + 1),
             false => high,
@@ -136,8 +138,8 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         Ok(self.last_index)
     }
 
-    /// The library silently drops a snapshot whose membership does not name the receiver: none such is offered. What
-    /// the log still has behind its boundary follows by entries.
+    /// Offers only snapshots whose membership includes the receiver, since the library silently
+    /// drops others. Entries after the boundary follow as appends.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         #[cfg(feature = "planted-bugs")]
         if self.offers_any
@@ -146,7 +148,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         {
             return Ok(snapshot(&mark, &members.result));
         }
-        // A membership is committed before the library sends to whom it names.
+        // A membership is committed before the library sends to its members.
         let named_from = self.log.membership().0;
         let from = named_from
             .max(request_index)

@@ -1,4 +1,4 @@
-//! When a follower stands for election: successors have ranks, so that they do not stand against each other.
+//! Election timeouts. Successors are ranked so that they do not split the vote.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +11,25 @@ use crate::message::NodeId;
 /// Timeouts in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// A leader not heard of for so long may be replaced; a leader that hears of no majority for so long steps down.
+    /// Election timeout. A leader that reaches no majority for this long steps down.
     pub election_ticks: usize,
-    /// A leader that has committed nothing yet is given so much longer.
+    /// Extra time for a leader that has not yet committed in its term.
     pub settle_ticks: usize,
-    /// Between two beats.
+    /// Heartbeat interval.
     pub beat_ticks: usize,
-    /// Beyond the election timeout until the first successor stands.
+    /// Delay after the election timeout before the first successor campaigns.
     pub first_ticks: usize,
-    /// Between one successor and the next.
+    /// Delay between consecutive successors.
     pub rank_ticks: usize,
-    /// A hand-over that takes longer is given up: nothing can be proposed meanwhile, and the successor may be gone. It may
-    /// still be elected.
+    /// Leadership transfer timeout. Proposals are blocked during a transfer. The target may still
+    /// be elected afterward.
     pub transfer_ticks: usize,
-    /// A shard that was not heard for so long stands for none of its groups.
+    /// Time without a heartbeat after which a shard is presumed down.
     pub silent_ticks: usize,
-    /// A leader that fell silent asks again whether it may at each multiple of this, which is one of `beat_ticks`.
+    /// Quiescence renewal interval, a multiple of the heartbeat interval.
     pub renew_ticks: usize,
-    /// A follower that was not asked for so long takes its leader for gone, whatever the leader's shard says.
+    /// Time without a renewal after which a follower presumes its leader dead, even if the shard is
+    /// alive.
     pub forget_ticks: usize,
 }
 
@@ -49,11 +50,12 @@ impl Default for Timing {
     }
 }
 
-/// How often the time between two turns doubles while nobody is elected.
+/// Maximum doublings of the election slot while elections fail.
 const DOUBLINGS_MAX: u64 = 3;
 
 impl Timing {
-    /// Timeouts for these two, in ticks; everything else follows from them. At least 2 and 1.
+    /// Derives all timeouts from the election timeout (at least 2) and heartbeat interval (at least
+    /// 1).
     pub fn of(election_ticks: usize, beat_ticks: usize) -> Timing {
         let election_ticks = election_ticks.max(2);
         let beat_ticks = beat_ticks.clamp(1, election_ticks - 1);
@@ -61,7 +63,7 @@ impl Timing {
             election_ticks,
             settle_ticks: 10 * election_ticks,
             beat_ticks,
-            // One beat may be missed, if there is time for that before the timeout.
+            // Tolerate one missed heartbeat if the election timeout allows.
             silent_ticks: (2 * beat_ticks).min(election_ticks - 1),
             renew_ticks: 20 * beat_ticks,
             forget_ticks: 60 * beat_ticks,
@@ -69,10 +71,11 @@ impl Timing {
         }
     }
 
-    /// The timeout of `node` in a term, behind `leader` (0: nobody is known), `in_vain` terms after the first one without a leader.
+    /// The election timeout of `node` under `leader` (0 if unknown), `in_vain` terms after the
+    /// first leaderless term.
     ///
-    /// Two candidates of one term split the votes, and their clocks start again together: so each voter has a turn of its own, and
-    /// another one in the next term. Turns last longer and longer, for hosts that answer slowly.
+    /// To avoid repeated split votes, each voter has its own slot, which rotates every term. Slots
+    /// grow to accommodate slow hosts.
     pub(crate) fn timeout(
         &self,
         membership: &Membership,
@@ -98,7 +101,7 @@ impl Timing {
     }
 }
 
-/// The place of `node` among the voters behind `leader`, from 0.
+/// The zero-based position of `node` among the voters after `leader`.
 fn rank(membership: &Membership, leader: NodeId, node: NodeId) -> Option<usize> {
     let at = |wanted: NodeId| membership.voters.iter().position(|m| m.node == wanted);
     let (leader, node, voters) = (at(leader)?, at(node)?, membership.voters.len());

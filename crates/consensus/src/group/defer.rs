@@ -1,9 +1,9 @@
-//! The no-op with which a leader begins its term, where nobody waits for it.
+//! Defers the no-op that starts a sole voter's term.
 //!
-//! A sole voter needs it for nothing but the library's own count: what it has is committed by being there. Written at once it
-//! would cost each idle partition an entry at every start, and after a crash a file. So it is written with the next entry, and a
-//! crash before takes it along: nobody was told of it. Whoever becomes a member does so by an entry, and finds it in the log.
-//! It counts as committed when it is on stable storage.
+//! A sole voter needs it only for the library's bookkeeping. Writing it immediately would cost each
+//! idle partition an entry per start, and a segment per crash. It is written with the next entry
+//! instead; losing it earlier is safe because no peer has seen it. New members are added by an
+//! entry, so they find it in the log. It is committed once durable.
 
 use timberline_storage::{EntryKind, Error};
 
@@ -11,9 +11,9 @@ use super::Group;
 use crate::log_store::LogStore;
 
 impl<S: LogStore> Group<S> {
-    /// Leaves a no-op behind the log's last entry unwritten, if it may be.
+    /// Defers a no-op that follows the last entry, if allowed.
     pub(super) fn defer(&mut self, index: u64, term: u64) -> bool {
-        // Nor will it have others as soon as what it has counts.
+        // No pending change may add members either.
         let stays_so = self.next_config(u64::MAX).is_none();
         let alone = self.is_sole_voter() && self.membership.learners.is_empty() && stays_so;
         let defers = alone && index == self.log().last_index() + 1;
@@ -23,8 +23,8 @@ impl<S: LogStore> Group<S> {
         defers
     }
 
-    /// Before an entry of the library is written: the deferred no-op comes first, or is what is replaced. Returns whether the
-    /// entry is that one.
+    /// Writes or discards the deferred no-op before an entry is written. Returns whether the entry
+    /// is that no-op.
     pub(super) fn settle_deferred(
         &mut self,
         index: u64,
@@ -44,7 +44,7 @@ impl<S: LogStore> Group<S> {
         Ok(false)
     }
 
-    /// Writes the deferred no-op, if there is one: something is to stand behind it.
+    /// Writes the deferred no-op, if any, so that another entry can follow.
     pub(super) fn write_deferred(&mut self, now_ms: i64) -> Result<(), Error> {
         if let Some((index, term)) = self.raw.raft.raft_log.store.deferred {
             self.write_noop(term, now_ms)?;

@@ -1,16 +1,16 @@
-//! Entries on their way to followers.
+//! Flow control for replication to followers.
 //!
 //! ```text
-//! proposed ─► log ─► lacking: a follower lacks entries and takes more ─► next_entries: one message, when its way has room
-//!                                  ▲                                                      │
-//!                                  └────────── accepted: frees what was sent ◄────────────┘
+//! proposed ─► log ─► follower lags and its window has room ─► next_entries: one message
+//!                                  ▲                                 │
+//!                                  └── acknowledgment frees window ◄─┘
 //! ```
 //!
-//! Entries wait in the log and in no queue: whoever drives the group asks for the next message when the connection to the
-//! follower takes one. So nothing waits twice, and a follower that is slow or away costs no memory and holds up no other.
+//! Entries wait in the log, not in a queue: the driver pulls a message when the connection has
+//! room. A slow or offline follower therefore uses no memory and delays no others.
 //!
-//! The library only finds out where a follower's log ends (it *probes*), and who needs a snapshot; it believes that its own
-//! window to followers is full.
+//! The library only probes for a follower's log end and decides when a snapshot is needed. Its own
+//! send window is kept full.
 
 use std::collections::VecDeque;
 
@@ -23,34 +23,37 @@ use crate::bugs::Bug;
 use crate::log_store::{Frames, LogStore};
 use crate::message::{Append, Body, Envelope, Frame, NodeId};
 
-/// Bytes that a follower may have to accept yet; one message may overrun. A distance of 200 ms at 1 Gbit/s takes 25 MB.
+/// Maximum unacknowledged bytes per follower; one message may exceed it. A 200 ms round trip at 1
+/// Gbit/s needs 25 MB.
 const UNANSWERED_BYTES_MAX: u64 = 32 << 20;
-/// Messages are counted together up to so many bytes: what a follower's flow costs is bounded by both.
+/// Messages are tracked together up to this size, which bounds memory per follower.
 const TOGETHER_BYTES: u64 = 64 << 10;
-/// What a follower lacks and has not accepted may go beside the entries of others if it is no more than this, bytes.
+/// Largest backlog, in bytes, that may use the priority connection.
 const LITTLE_BYTES: u64 = 32 << 10;
-/// Payload that goes along with a probe: a new leader's first entry, or little more.
+/// Maximum payload sent with a probe, enough for a new leader's first entry.
 const PROBE_BYTES: usize = 1 << 10;
-/// A leader stops when it could not read entries that wait for a majority so many times, once for each beat: a few seconds.
+/// A leader stops after this many failed reads of uncommitted entries, one per heartbeat (a few
+/// seconds).
 const FAILED_READS_MAX: u32 = 100;
-/// Bytes of a frame beside its payload.
+/// Overhead per frame in bytes.
 const FRAME_BYTES: u64 = 64;
 
-/// What was sent to one follower that follows, and not accepted yet.
+/// Unacknowledged entries sent to one follower.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// Last index and bytes of messages, oldest first.
+    /// The last index and size in bytes of each in-flight message, oldest first.
     unanswered: VecDeque<(u64, u64)>,
     bytes: u64,
-    /// It went beside the entries of others. Ways differ in time: all that is unanswered goes by one of them.
+    /// Whether the priority connection was used. All in-flight messages share one connection to
+    /// stay ordered.
     beside: bool,
-    /// Beats that it answered since it accepted something.
+    /// Heartbeat responses since the last acknowledgment.
     beats: u32,
-    /// What was sent may be lost: it is asked for its end behind all that is on its way.
+    /// Messages may be lost, so a log-end probe must follow those in flight.
     asks: bool,
-    /// A read of the disk is waited for, or the next beat after one that failed.
+    /// Sending is paused for a disk read, or until the next heartbeat after a failed one.
     held: bool,
-    /// Reads of its next entries that have failed in a row.
+    /// Consecutive failed reads.
     failed_reads: u32,
 }
 
@@ -70,7 +73,7 @@ impl Flow {
         }
     }
 
-    /// It has everything up to there.
+    /// Records an acknowledgment up to `index`.
     fn accepted(&mut self, index: u64) {
         self.beats = 0;
         while let Some(&(last, bytes)) = self.unanswered.front()
@@ -81,12 +84,12 @@ impl Flow {
         }
     }
 
-    /// What was waited for is there.
+    /// Resumes sending.
     pub(super) fn resume(&mut self) {
         self.held = false;
     }
 
-    /// It lives, and has accepted nothing since the last beat. What is slow is asked ever more rarely.
+    /// Records a heartbeat response without progress. Probes back off exponentially.
     fn beat(&mut self) {
         self.resume();
         self.beats += 1;
@@ -94,7 +97,7 @@ impl Flow {
     }
 }
 
-/// How a follower stood before one of its answers was taken in.
+/// A follower's progress before its response is processed.
 #[derive(Clone, Copy)]
 pub(super) struct Stood {
     state: ProgressState,
@@ -104,7 +107,7 @@ pub(super) struct Stood {
 impl<S: LogStore> Group<S> {
     /// Followers to which [`Group::next_entries`] has something to send.
     pub fn lacking(&self) -> impl Iterator<Item = NodeId> {
-        // A message promises the term.
+        // The term must be durable before sending.
         let speaks = self.is_leader() && self.log().durability().hard_version >= self.hard_version;
         let members = speaks.then(|| self.raw.raft.prs().iter());
         let members = members.into_iter().flatten();
@@ -120,7 +123,7 @@ impl<S: LogStore> Group<S> {
         flow.is_some_and(|flow| flow.asks) || has_more && flow.is_none_or(Flow::takes_more)
     }
 
-    /// Whether nothing is sent to a follower before it answers.
+    /// Whether sending is paused until the follower responds.
     pub(super) fn is_held(&self, node: NodeId, progress: &Progress) -> bool {
         match progress.state {
             ProgressState::Replicate => self.flows.get(&node).is_some_and(|f| !f.takes_more()),
@@ -128,8 +131,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// The next entries for a follower: about `max_bytes` at most, at least one. `None`: there is nothing to send now, or `out` says
-    /// what must be done first.
+    /// The follower's next entries: at least one, up to about `max_bytes`. `None` if there is
+    /// nothing to send or work in `out` must run first.
     pub fn next_entries(
         &mut self,
         to: NodeId,
@@ -157,7 +160,8 @@ impl<S: LogStore> Group<S> {
         None
     }
 
-    /// A leader that can't send what is not committed acknowledges nothing, while its beats keep the others from electing another one.
+    /// Handles a failed read. A leader that cannot send entries commits nothing, yet its heartbeats
+    /// prevent an election.
     fn read_failed(&mut self, to: NodeId, next: u64, error: &Error, out: &mut Output) {
         let flow = self.flows.entry(to).or_default();
         flow.failed_reads = flow.failed_reads.saturating_add(1);
@@ -172,7 +176,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// All entries that a follower lacks, if they are so little that they may go beside the entries of others.
+    /// Returns all of a follower's missing entries if they are small enough for the priority
+    /// connection.
     pub fn little_entries(&mut self, to: NodeId) -> Option<Envelope> {
         let (next, unanswered) = self.next_of(to, true)?;
         let frames = self.little_frames(next, unanswered)?;
@@ -181,8 +186,8 @@ impl<S: LogStore> Group<S> {
         envelope
     }
 
-    /// Whether a follower's next entries are to go beside those of others, as soon as it has accepted what went behind them. Who writes
-    /// without a pause would otherwise never change over to the faster way.
+    /// Whether to switch to the priority connection once bulk messages are acknowledged. A
+    /// continuous writer would otherwise never switch.
     pub fn is_to_go_beside(&self, to: NodeId) -> bool {
         let flow = self.flows.get(&to);
         flow.is_some_and(|flow| !flow.unanswered.is_empty())
@@ -191,14 +196,14 @@ impl<S: LogStore> Group<S> {
             })
     }
 
-    /// Asks a follower where its log ends, if what was sent may be lost.
+    /// Probes a follower's log end if messages may have been lost.
     pub fn question(&mut self, to: NodeId) -> Option<Envelope> {
         let asks = self.flows.get(&to).is_some_and(|flow| flow.asks);
         let (next, _) = asks.then(|| self.next_of(to, false)).flatten()?;
         self.entries(to, next, Vec::new())
     }
 
-    /// Everything from `next` on, if it is little together with what is unanswered.
+    /// All entries from `next`, if they and the in-flight bytes fit the priority limit.
     fn little_frames(&self, next: u64, unanswered: u64) -> Option<Vec<Frame>> {
         let last = self.log().last_index();
         if next > last {
@@ -212,7 +217,7 @@ impl<S: LogStore> Group<S> {
         (end == Some(last) && bytes_of(&frames) <= room).then_some(frames)
     }
 
-    /// The next index for a follower, and the bytes that it has to accept yet, if something may go to it this way.
+    /// The follower's next index and in-flight bytes, if the given connection may be used.
     fn next_of(&self, to: NodeId, beside: bool) -> Option<(u64, u64)> {
         let progress = self.raw.raft.prs().get(to)?;
         if !self.is_leader() || !self.is_lacking(to, progress) {
@@ -221,12 +226,12 @@ impl<S: LogStore> Group<S> {
         let Some(flow) = self.flows.get(&to) else {
             return Some((progress.next_idx, 0));
         };
-        // What went beside the others is there before anything behind them, or it is lost.
+        // A priority message arrives before any later bulk message, or is lost.
         let follows = flow.unanswered.is_empty() || flow.beside == beside || flow.asks && !beside;
         follows.then_some((progress.next_idx, flow.bytes))
     }
 
-    /// A message with these entries, from `next` on; without any it asks where the follower's log ends.
+    /// Builds an append starting at `next`. An empty one probes the follower's log end.
     fn entries(&mut self, to: NodeId, next: u64, frames: Vec<Frame>) -> Option<Envelope> {
         let prev_term = self.raw.raft.raft_log.term(next - 1).ok()?;
         let commit = self.certain(self.raw.raft.raft_log.committed);
@@ -254,7 +259,7 @@ impl<S: LogStore> Group<S> {
         })
     }
 
-    /// Has the library look where the follower's log ends, or offer it a snapshot.
+    /// Makes the library probe the follower or offer it a snapshot.
     fn probe(&mut self, to: NodeId) {
         self.flows.remove(&to);
         self.contained("probing", |group| {
@@ -267,7 +272,7 @@ impl<S: LogStore> Group<S> {
         });
     }
 
-    /// A message with which the library probes. What is small goes along.
+    /// Sends the library's probe, including its entries if they are small.
     pub(super) fn post_probe(&mut self, message: &Message, out: &mut Output) {
         let entries = message.get_entries();
         let (first, last) = (message.index + 1, message.index + entries.len() as u64);
@@ -281,7 +286,7 @@ impl<S: LogStore> Group<S> {
             entry.is_some_and(|entry| entry.term == frame.header.term)
         };
         if !frames.iter().all(of_message) {
-            // The log went on under another leader meanwhile; the message is of no use any more.
+            // Another leader has overwritten these entries, so the message is stale.
             return;
         }
         let small = frames.iter().map(|f| f.payload.len()).sum::<usize>() <= PROBE_BYTES;
@@ -299,13 +304,13 @@ impl<S: LogStore> Group<S> {
         });
     }
 
-    /// Before a follower's answer is taken in.
+    /// Runs before a follower's response is processed.
     pub(super) fn before_answer(&mut self, from: NodeId) -> Option<Stood> {
         if !self.is_leader() {
             return None;
         }
         let progress = self.raw.raft.mut_prs().get_mut(from)?;
-        // Whoever follows gets entries from here, not from the library.
+        // This module sends entries, not the library.
         progress.ins.set_cap(0);
         Some(Stood {
             state: progress.state,
@@ -313,7 +318,8 @@ impl<S: LogStore> Group<S> {
         })
     }
 
-    /// After it. `accepted`: the index up to which it accepts everything; `None` for the answer to a beat, or a refusal.
+    /// Runs after a response is processed. `accepted` is the acknowledged index, or `None` for a
+    /// heartbeat response or rejection.
     pub(super) fn after_answer(&mut self, from: NodeId, before: Stood, accepted: Option<u64>) {
         let last = self.raw.raft.raft_log.last_index();
         let sends_again = self.has_bug(Bug::SendAgain);
@@ -333,7 +339,8 @@ impl<S: LogStore> Group<S> {
             }
             self.flows.entry(from).or_default().beat();
         } else if !goes_on {
-            // The library learns nothing from a probe that brought no entries where it knew the end before.
+            // The library ignores an empty probe that confirms the known log end, so resume
+            // replication here.
             let ends = [before.state, progress.state] == [ProgressState::Probe; 2]
                 && progress.next_idx == matched + 1
                 && accepted == Some(matched);

@@ -1,4 +1,4 @@
-//! What only a leader may do: append entries, change the membership, hand over.
+//! Leader operations: appends, membership changes and leadership transfer.
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
@@ -12,16 +12,17 @@ use crate::membership::{Change, ConfigEntry, MEMBERS_MAX, Member, Membership};
 use crate::message::NodeId;
 
 impl<S: LogStore> Group<S> {
-    /// Appends an entry and starts to replicate it. It is committed, or dropped by a later leader, as later turns tell.
+    /// Appends an entry and starts replicating it. It is later committed, or dropped by another
+    /// leader.
     ///
     /// # Errors
-    /// [`Refused`]; nothing is in the log then.
+    /// [`Refused`]; nothing was appended.
     pub fn propose(&mut self, proposal: &Proposal, now_ms: i64) -> Result<Appended, Refused> {
         self.check_leads()?;
         self.wake();
         self.write_deferred(now_ms)?;
         let log = self.log();
-        // A change of the log start has space of its own: it is what frees space.
+        // Log start changes use reserved space, because they free space.
         if !matches!(proposal, Proposal::LogStart(_)) {
             log.reserve(proposal.len() as u64)?;
         }
@@ -30,7 +31,7 @@ impl<S: LogStore> Group<S> {
         Ok(appended)
     }
 
-    /// Whether an entry could be appended now, but for space.
+    /// Checks that an entry could be appended now, ignoring disk space.
     ///
     /// # Errors
     /// [`Refused`].
@@ -46,14 +47,14 @@ impl<S: LogStore> Group<S> {
         if self.is_handing_over() {
             return Err(Refused::HandingOver);
         }
-        // Elected since the last turn: its first entry comes before any other.
+        // A newly elected leader must write its no-op first.
         if self.raw.raft.raft_log.last_index() != self.raw.raft.raft_log.store.end() {
             return Err(Refused::NotLeader { leader: None });
         }
         Ok(())
     }
 
-    /// Tells the library of an entry that the log has.
+    /// Passes an appended entry to the library without its payload.
     fn stub(
         &mut self,
         appended: Appended,
@@ -81,11 +82,12 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Proposes a change of the members. More than one change goes through a joint configuration, which its leader,
-    /// whoever that is by then, ends by itself.
+    /// Proposes a membership change. Multiple changes use a joint configuration, which the current
+    /// leader leaves automatically.
     ///
     /// # Errors
-    /// [`Refused`]: another change is under way, the revision is behind the last one's, or the result is impossible.
+    /// [`Refused`] if another change is in progress, the revision is stale or the result is
+    /// invalid.
     pub fn propose_membership(
         &mut self,
         revision: u64,
@@ -126,7 +128,7 @@ impl<S: LogStore> Group<S> {
             .map_err(|error| Refused::Membership(error.to_string()))?;
         let payload = entry.encode();
         self.write_deferred(now_ms)?;
-        // It has space of its own, as a change of the log start: a replica may leave a full disk.
+        // Configuration entries use reserved space, so that a replica can move off a full disk.
         let appended =
             self.log()
                 .append_internal(self.term(), EntryKind::Config, payload.clone(), now_ms)?;
@@ -136,8 +138,8 @@ impl<S: LogStore> Group<S> {
         Ok(appended.index)
     }
 
-    /// A leader that finds itself in a joint configuration ends it; it may have been begun by one that is gone.
-    /// Returns whether it did.
+    /// Leaves a joint configuration, even one started by an earlier leader. Returns whether this
+    /// was attempted.
     pub(super) fn finish_joint(&mut self) -> bool {
         let raft = &self.raw.raft;
         let due = self.is_leader()
@@ -145,13 +147,15 @@ impl<S: LogStore> Group<S> {
             && raft.pending_conf_index <= raft.raft_log.applied
             && !self.is_handing_over();
         if due {
-            // Refused for want of space, it is tried again at the next tick. The time never goes back in a log.
+            // On a full disk, the next tick retries. Time 0 is safe because log timestamps never
+            // decrease.
             let _ = self.propose_membership(self.revision, Vec::new(), 0);
         }
         due
     }
 
-    /// Hands over to a voter, which stands at once when it has everything. Ends by itself after `transfer_ticks`.
+    /// Transfers leadership to a voter, which campaigns once caught up. Times out after
+    /// `transfer_ticks`.
     pub fn transfer(&mut self, to: NodeId) {
         if self.is_leader() && self.membership.is_voter(to) && to != self.options.node {
             self.wake();
@@ -163,11 +167,12 @@ impl<S: LogStore> Group<S> {
     }
 }
 
-/// The library's form of changes.
+/// Converts membership changes to the Raft library's type.
 pub(super) fn conf_change(changes: &[Change]) -> ConfChangeV2 {
     let mut all = ConfChangeV2::default();
     if changes.len() > 1 {
-        // Left explicitly: `auto_leave` may never come when the leader steps down.
+        // Leave the joint configuration explicitly: `auto_leave` may never happen if the leader
+        // steps down.
         all.set_transition(ConfChangeTransition::Explicit);
     }
     let single = |change: &Change| {

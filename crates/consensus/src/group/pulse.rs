@@ -1,7 +1,6 @@
-//! Beats of a group in which nothing happens, past the library: nearly all that a thousand idle groups say.
+//! Fast path for heartbeats of idle groups, which are nearly all of their traffic.
 //!
-//! What is done here is what the library would do with the same message, and a turn would make of it. Whatever is not that
-//! simple goes the long way, [`Group::step`].
+//! It bypasses the Raft library with the same result. Other messages go through [`Group::step`].
 
 use raft::{ProgressState, StateRole};
 
@@ -10,20 +9,20 @@ use super::quiesce::Quiet;
 use crate::log_store::LogStore;
 use crate::message::{Body, Envelope};
 
-/// What became of a message.
+/// The outcome of the heartbeat fast path.
 #[derive(Debug, PartialEq)]
 pub enum Pulse {
-    /// A beat, and what is to be answered.
+    /// A heartbeat, with the response to send.
     Beat(Envelope),
-    /// The answer to a beat; it is noted.
+    /// A heartbeat response, which was recorded.
     Reply,
-    /// It takes a step and a turn.
+    /// The message needs full processing.
     Other,
 }
 
 impl<S: LogStore> Group<S> {
-    /// Takes in a message that changes nothing but when its sender was heard last. Nothing waits for a turn after that.
-    /// `number` is that of the last tick, `silent_for` the ticks that the sender's shard was not heard for.
+    /// Handles a message that only refreshes its sender's liveness, without an iteration. `number`
+    /// is the last tick, and `silent_for` the ticks since the sender's last shard heartbeat.
     pub fn pulse(&mut self, envelope: &Envelope, number: u64, silent_for: u64) -> Pulse {
         let for_me = envelope.group == self.options.tag
             && envelope.to == self.options.node
@@ -43,7 +42,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// A leader that is known, and that has nothing new.
+    /// Handles a heartbeat from the known leader with no new commit.
     fn beat(&mut self, from: u64, commit: u64, quiet_until: Option<u64>) -> Pulse {
         let raft = &mut self.raw.raft;
         let known = raft.state == StateRole::Follower && raft.leader_id == from;
@@ -54,7 +53,7 @@ impl<S: LogStore> Group<S> {
         let durable = self.log().durability();
         let hard = (self.raw.raft.term, self.raw.raft.vote);
         if hard != self.hard || durable.hard_version < self.hard_version {
-            // The term that it would speak in is not on stable storage.
+            // The current term is not durable yet.
             return Pulse::Other;
         }
         self.raw.raft.election_elapsed = 0;
@@ -72,7 +71,7 @@ impl<S: LogStore> Group<S> {
         })
     }
 
-    /// A follower that lacks nothing.
+    /// Handles a heartbeat response from a caught-up follower.
     fn beat_reply(&mut self, from: u64, commit: u64, quiesced: bool) -> Pulse {
         if !self.is_leader() {
             return Pulse::Other;

@@ -1,14 +1,14 @@
-//! Quiescence: a group in which nothing happens falls silent, and the beats of its members' shards stand for its own.
+//! Quiescence: an idle group stops sending heartbeats and relies on shard heartbeats.
 //!
 //! ```text
-//! leader     No ──ask (a beat)──► Asked ──all say yes──► Leads ──2 s──► Asked …
-//! follower   No ──asked, lacks nothing──► Follows ──leader's shard silent──► its clock runs from when that was heard
+//! leader     No ──request──► Asked ──all agree──► Leads ──2 s──► Asked …
+//! follower   No ──request, caught up──► Follows ──leader's shard times out──► election timer
 //! ```
 //!
-//! Anything that happens wakes a leader; anything that its leader says, or a new reign, wakes a follower. Nothing depends
-//! on both sides seeing it the same way: a follower that is awake beside a silent leader asks for votes in advance, which
-//! wakes that, and one that was forgotten stands after a while whatever the leader's shard says. Safety is the library's,
-//! which no timer touches.
+//! The election timer counts from the shard's last heartbeat. Any activity wakes a leader; a leader
+//! message or leadership change wakes a follower. The two sides need not agree: an awake follower's
+//! pre-vote wakes the leader, and a follower whose quiescence is not renewed eventually campaigns.
+//! Safety does not depend on timers.
 
 use raft::{ProgressState, StateRole};
 
@@ -18,61 +18,62 @@ use crate::log_store::LogStore;
 use crate::membership::Member;
 use crate::message::{Body, Envelope, NodeId};
 
-/// Beats with which a leader asks, before it waits for the next time.
+/// Quiescence requests a leader sends before backing off.
 const ASKED_MAX: u8 = 3;
 
-/// Whether a group is silent.
+/// The quiescence state of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Quiet {
-    /// It is not.
+    /// The group is active.
     No,
-    /// The leader asked so often, and these said yes.
+    /// The leader has sent `times` requests, and the members in `yes` agreed.
     Asked { times: u8, yes: Vec<NodeId> },
-    /// The leader says nothing until then, by the shard's count of ticks.
+    /// The leader is quiescent until this tick.
     Leads { until: u64 },
-    /// The leader was heard of; it asks again before then.
+    /// The follower is quiescent and expects a renewal before this tick.
     Follows { until: u64 },
 }
 
-/// What a tick left to do.
+/// The outcome of a tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tick {
-    /// Nothing.
+    /// No work is due.
     Idle,
-    /// A turn.
+    /// The group must run an iteration.
     Due,
-    /// Nothing before this tick, unless a message or a proposal comes, or a member's shard falls silent.
+    /// No work is due before this tick, unless a message or proposal arrives or a member's shard
+    /// times out.
     Quiet {
-        /// By the caller's count.
+        /// The caller's tick number.
         until: u64,
     },
 }
 
 impl<S: LogStore> Group<S> {
-    /// Whether it needs no ticks until something happens, or until a member's shard falls silent.
+    /// Whether the group is quiescent and needs no ticks.
     pub fn is_quiet(&self) -> bool {
         matches!(self.quiet, Quiet::Leads { .. } | Quiet::Follows { .. })
     }
 
-    /// Something happens.
+    /// Ends quiescence.
     pub(super) fn wake(&mut self) {
         self.quiet = Quiet::No;
     }
 
-    /// Who leads, and this replica's part in it.
+    /// Returns the term, the leader and this replica's role.
     pub(super) fn reign(&self) -> (u64, NodeId, StateRole) {
         let raft = &self.raw.raft;
         (raft.term, raft.leader_id, raft.state)
     }
 
-    /// Wakes if it is not as it was.
+    /// Wakes the group if leadership changed.
     pub(super) fn wake_unless_same(&mut self, reign: (u64, NodeId, StateRole)) {
         if self.reign() != reign {
             self.wake();
         }
     }
 
-    /// What becomes of a tick in a group that is silent or about to be; `None`: it is one like any other.
+    /// Handles a tick for a quiescent or quiescing group. Returns `None` for normal processing.
     pub(super) fn tick_quiet(
         &mut self,
         number: u64,
@@ -89,7 +90,8 @@ impl<S: LogStore> Group<S> {
                 }
                 let silent = self.silence(self.raw.raft.leader_id, silent_for);
                 let raft = &mut self.raw.raft;
-                // Where it can't be said since when it is silent, ranks decide from the timeout on.
+                // If the time of the failure is unknown, treat the timeout as just expired so that
+                // ranks apply.
                 if number >= until || silent >= timing.forget_ticks as u64 {
                     raft.election_elapsed = raft.election_elapsed.max(timing.election_ticks);
                     self.wake();
@@ -121,7 +123,8 @@ impl<S: LogStore> Group<S> {
             Quiet::Asked { times, yes } => {
                 let times = *times;
                 if self.others().all(|node| yes.contains(&node)) {
-                    // All silent leaders of a shard ask at once: their questions travel together, and wake others once.
+                    // All leaders of a shard renew together, so requests are batched and wake peers
+                    // once.
                     let renew = timing.renew_ticks as u64;
                     let until = (number / renew + 1) * renew;
                     self.quiet = Quiet::Leads { until };
@@ -162,7 +165,7 @@ impl<S: LogStore> Group<S> {
         members.filter(move |&id| id != node)
     }
 
-    /// Ticks for which a member's shard was not heard.
+    /// Ticks since the last heartbeat of a member's shard.
     fn silence(&self, node: NodeId, silent_for: impl Fn(Member) -> u64) -> u64 {
         let broker = self.membership.broker_of(node);
         broker.map_or(u64::MAX, |broker| silent_for(Member { node, broker }))
@@ -175,7 +178,7 @@ impl<S: LogStore> Group<S> {
             .collect()
     }
 
-    /// Whether this leader has nothing to say, and all others have everything.
+    /// Whether the leader is idle and all followers are caught up.
     fn may_fall_silent(&self, silent_for: impl Fn(Member) -> u64) -> bool {
         let silent_ticks = self.options.timing.silent_ticks as u64;
         let raft = &self.raw.raft;
@@ -191,11 +194,11 @@ impl<S: LogStore> Group<S> {
                         && self.was_heard(id)
                         && self.silence(id, &silent_for) < silent_ticks
             })
-            // Its beats' answers tell when those who left may go.
+            // Heartbeat responses determine when removed members may leave.
             && self.is_membership_kept()
     }
 
-    /// Whether everything here is committed, durable and said.
+    /// Whether everything is committed, durable and sent.
     fn is_settled(&self) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
@@ -233,7 +236,7 @@ impl<S: LogStore> Group<S> {
         };
     }
 
-    /// A member's answer to a beat.
+    /// Records whether a member agreed to quiesce.
     pub(super) fn note_quiesced(&mut self, from: NodeId, quiesced: bool) {
         match &mut self.quiet {
             Quiet::Asked { yes, .. } if quiesced && !yes.contains(&from) => yes.push(from),
@@ -242,15 +245,15 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Until when this follower may go by its leader's shard, if it may.
+    /// The tick until which this follower may stay quiescent, if it may.
     pub(super) fn may_follow_quietly(&self, number: u64, silent_for: u64) -> Option<u64> {
         let timing = &self.options.timing;
         let may = silent_for < timing.silent_ticks as u64 && self.is_settled();
         may.then(|| number + timing.forget_ticks as u64)
     }
 
-    /// A leader wakes. Members whose shards are silent count as heard when their shards were, and it has an election timeout in
-    /// which to hear of a majority.
+    /// Wakes the leader. Unresponsive members are dated by their last shard heartbeat, and the
+    /// leader has one election timeout to reach a majority.
     fn note_silence(&mut self, silent_for: impl Fn(Member) -> u64) {
         for (node, silent) in self.others_silence(silent_for) {
             if silent < self.options.timing.silent_ticks as u64 {

@@ -1,20 +1,21 @@
-//! Followers that are read from hear of a commit at once, and all followers of a change of the members.
+//! Immediate commit notifications for followers that serve reads, and for all followers after a
+//! membership change.
 //!
-//! Otherwise it is told with the next entries or the next beat, which costs nothing; a reader would wait that long. So a
-//! follower says with its acceptances whether it has readers. To such a one the leader sends a beat as soon as it has everything and
-//! more of that is committed than it was told of. While entries are on their way, the next of them tell.
+//! The commit index normally travels with the next append or heartbeat, which would delay
+//! consumers. Followers therefore report whether they have readers, and the leader sends them a
+//! heartbeat once they are caught up and the commit index has advanced.
 
 use super::{Group, Output};
 use crate::log_store::LogStore;
 use crate::message::{Body, Envelope, NodeId};
 
 impl<S: LogStore> Group<S> {
-    /// Says whether records are read from this replica; true makes its leader tell it of commits at once.
+    /// Sets whether this replica serves reads and so needs immediate commit notifications.
     pub fn set_read(&mut self, read: bool) {
         self.is_read = read;
     }
 
-    /// A member accepted entries, and said whether it has readers.
+    /// Records whether an acknowledging member has readers.
     pub(super) fn note_read(&mut self, node: NodeId, read: bool) {
         if read {
             self.told.entry(node).or_default();
@@ -23,14 +24,14 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Entries up to `last` go to a member, with the commit index.
+    /// Records the commit index sent with entries up to `last`.
     pub(super) fn note_told(&mut self, node: NodeId, commit: u64, last: u64) {
         if let Some(told) = self.told.get_mut(&node) {
             *told = commit.min(last).max(*told);
         }
     }
 
-    /// Tells what is committed to those members who are to hear of it at once.
+    /// Sends the commit index to members that need it immediately.
     pub(super) fn tell(&mut self, out: &mut Output) {
         if !self.is_leader() {
             self.told.clear();
@@ -39,7 +40,7 @@ impl<S: LogStore> Group<S> {
         if self.told.is_empty() && !self.tells_all {
             return;
         }
-        // A beat promises the term.
+        // The term must be durable before sending.
         if self.log().durability().hard_version < self.hard_version {
             return;
         }

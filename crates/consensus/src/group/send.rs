@@ -1,4 +1,4 @@
-//! Messages going out: from the library's form to ours. Entries go their own way, see [`super::flow`].
+//! Converts the library's outgoing messages. Entries are sent by [`super::flow`].
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -10,7 +10,7 @@ use crate::message::{AppendReply, Body, Candidacy, Envelope, Mismatch, VoteReply
 
 impl<S: LogStore> Group<S> {
     pub(super) fn post(&mut self, message: Message, out: &mut Output) {
-        // What a leader counts on when it lets a removed member go.
+        // Report only the durable commit index; the leader relies on it to release removed members.
         let kept = |group: &Self| message.commit.min(group.log().durability().commit);
         let body = match message.get_msg_type() {
             MessageType::MsgAppend => return self.post_probe(&message, out),
@@ -40,7 +40,7 @@ impl<S: LogStore> Group<S> {
             },
             MessageType::MsgTimeoutNow => Body::TimeoutNow,
             MessageType::MsgSnapshot => return self.offer(&message, out),
-            // Forwarded proposals and reads, which nobody here makes.
+            // Forwarded proposals and reads are not used.
             _ => return,
         };
         out.messages.push(self.envelope(&message, body));

@@ -1,9 +1,8 @@
-//! Snapshots: what a leader offers, and how a follower takes one in.
+//! Offering and installing snapshots.
 //!
-//! No data passes here. A leader's offer goes out as a value; segments are shipped and staged beside the group. When
-//! they are whole and on stable storage, [`Group::install`] makes them the log and tells the library, in one step, so
-//! that neither ever sees the other's log. From there on it is like an append: what the answer promises waits until
-//! the log says that it is durable.
+//! Segments are transferred and staged outside the group. Once they are complete and durable,
+//! [`Group::install`] replaces the log and updates the library in one step, so the two never
+//! disagree. As with an append, the response waits until the log is durable.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole};
@@ -15,17 +14,16 @@ use crate::membership::ConfigEntry;
 use crate::message::{NodeId, SnapshotMark};
 use crate::raft_storage;
 
-/// Why a snapshot was not taken.
+/// The reason a snapshot was not installed.
 #[derive(Debug, thiserror::Error)]
 pub enum NotInstalled<T> {
-    /// Its leader was replaced and the new one is not known yet: try again. What it holds is committed, and still of
-    /// use.
+    /// The new leader is not known yet. The snapshot remains valid, so retry later.
     #[error("no leader is known")]
     NoLeader(T),
-    /// What it holds is committed here already, or this replica leads. It is dropped.
+    /// The snapshot's entries are already committed locally, or this replica is the leader.
     #[error("the snapshot is stale")]
     Stale,
-    /// Its membership does not name this replica, or is not one: the library would drop it.
+    /// The snapshot's membership is malformed or omits this replica.
     #[error("its membership does not name this replica")]
     Foreign,
     /// The group has stopped.
@@ -34,7 +32,7 @@ pub enum NotInstalled<T> {
 }
 
 impl<S: LogStore> Group<S> {
-    /// A leader's message becomes an offer.
+    /// Converts the library's snapshot message into an offer.
     pub(super) fn offer(&mut self, message: &Message, out: &mut Output) {
         let metadata = message.get_snapshot().get_metadata();
         let mark = self.log().boundary();
@@ -44,15 +42,15 @@ impl<S: LogStore> Group<S> {
                 term: message.term,
                 mark,
             }),
-            // Another file was sealed in between: the next one will do.
+            // Another segment was sealed meanwhile; the next offer will use it.
             None => self
                 .raw
                 .report_snapshot(message.to, SnapshotStatus::Failure),
         }
     }
 
-    /// A closed file makes a boundary once it is committed to its end. Where that takes the very follower that waits for the
-    /// snapshot, nothing is committed any more: then the snapshot ends at the commit index.
+    /// Ends the snapshot at the commit index if commits have stalled. A closed segment becomes a
+    /// boundary only when fully committed, which may need the waiting follower itself.
     pub(super) fn bound_if_stuck(&mut self) {
         let (now, committed) = (self.awake_ticks, self.committed);
         if committed == self.log().last_index() || self.has_bug(Bug::WaitForSeal) {
@@ -67,8 +65,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Shipping a snapshot to a follower has ended. `ok`: it has it, as installed now or because the receiver calls it
-    /// [`NotInstalled::Stale`]; the leader goes on behind it. Otherwise it failed, and is offered again after a beat.
+    /// Reports the end of a snapshot transfer. If `ok` (installed, or [`NotInstalled::Stale`]),
+    /// replication resumes after the snapshot. Otherwise it is offered again after a heartbeat.
     pub fn snapshot_sent(&mut self, node: NodeId, ok: bool) {
         self.wake();
         self.contained("reporting a snapshot", |group| {
@@ -81,7 +79,8 @@ impl<S: LogStore> Group<S> {
         });
     }
 
-    /// Who has taken in a snapshot says so once. Where that was lost, its answers to beats tell.
+    /// Detects an installed snapshot from a heartbeat response, in case the acknowledgment was
+    /// lost.
     pub(super) fn note_installed(&mut self, from: NodeId, commit: u64) {
         let progress = self.raw.raft.prs().get(from);
         let has_it = progress.is_some_and(|progress| {
@@ -92,9 +91,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Makes a staged snapshot the log, and this replica a follower that has it. `from` and `term` are the leader
-    /// that offered it; if it was replaced meanwhile, the present one is answered. The answer comes with the turn
-    /// after which the log says that it is durable.
+    /// Replaces the log with a staged snapshot offered by leader `from` in `term`. The response
+    /// goes to the current leader once the snapshot is durable.
     ///
     /// # Errors
     /// [`NotInstalled`]; nothing is changed.
@@ -152,10 +150,10 @@ impl<S: LogStore> Group<S> {
         staged: S::Staged,
     ) -> Result<(), String> {
         let before = self.raw.raft.raft_log.committed;
-        // The library first: it compares the snapshot with the log of before.
+        // Step the library first, since it compares the snapshot with the old log.
         self.raw.step(message).map_err(|error| error.to_string())?;
         if self.raw.raft.snap().is_none() {
-            // The log has these entries: the library has raised its commit index, and that is all.
+            // The log already has these entries, so the library has only raised its commit index.
             return match self.raw.raft.raft_log.committed >= mark.index {
                 true => Ok(()),
                 false => Err("the Raft library rejected a validated snapshot".into()),

@@ -1,4 +1,4 @@
-//! Messages coming in: checked here, so that nothing a peer sends can bring the library down.
+//! Validates incoming messages so that no peer can crash the Raft library.
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{INVALID_ID, StateRole};
@@ -10,20 +10,20 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::message::{Append, AppendReply, Body, Candidacy, Envelope, NodeId, VoteReply};
 
-/// What the library puts into a vote request that a leader asked for.
+/// The library's context for a vote request caused by a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
-/// Frames in one message that are accepted.
+/// Maximum frames per message.
 pub const FRAMES_MAX: usize = 4096;
-/// Terms and indexes beyond this are no real ones; sums of them stay in range.
+/// Upper bound on valid terms and indexes, so that sums cannot overflow.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// Why a message was not stepped.
+/// The reason a message was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Dropped {
-    /// It is for another replica, or of another group.
+    /// The message is for another replica or group.
     #[error("the message is addressed to another replica or group")]
     Misaddressed,
-    /// No replica of ours sends such a thing.
+    /// The message is invalid.
     #[error("malformed: {0}")]
     Malformed(&'static str),
     /// There is no space for its entries; the leader sends them again.
@@ -35,8 +35,8 @@ pub enum Dropped {
 }
 
 impl<S: LogStore> Group<S> {
-    /// Takes a message in. Its effects come with the next turn. The offer of a snapshot is one only where its end is
-    /// committed already: then its leader is told so.
+    /// Processes a message; effects appear in the next iteration. A snapshot offer is valid only if
+    /// its end is already committed locally, which is then reported to the leader.
     ///
     /// # Errors
     /// [`Dropped`]: nothing changed.
@@ -122,8 +122,8 @@ impl<S: LogStore> Group<S> {
             && !log.is_up_to_date(candidacy.last_index, candidacy.last_term)
     }
 
-    /// Nobody leads, and one is there who could not: together they may be the majority that was missing. Where that took long, its own
-    /// turn may be seconds away.
+    /// Campaigns when there is no leader and a lagging voter requests votes. The two may form a
+    /// majority, and this replica's election slot may be seconds away.
     fn stand_instead(&mut self) {
         let raft = &self.raw.raft;
         let asks = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
@@ -133,7 +133,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// What planted mistakes make of a message before the library sees it.
+    /// Applies injected bugs to a message.
     fn mistake(&mut self, message: &mut Message) {
         let raft = &self.raw.raft;
         let (last, own, term) = (raft.raft_log.last_index(), raft.id, raft.term);
@@ -165,7 +165,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// The log ends where an old message ends.
+    /// Injected bug: truncates the log at the end of a stale append.
     fn cut_by(&mut self, message: &Message) {
         let log = &self.raw.raft.raft_log;
         let entries = message.get_entries();
@@ -208,7 +208,8 @@ impl<S: LogStore> Group<S> {
             }
             Body::Append(append) => self.append_of(message, append)?,
             Body::AppendReply(reply) => {
-                // One that was late finds a leader that lost its unsynced tail and leads no more: nobody counts it.
+                // A late response may reach a former leader that lost its unsynced tail. It is not
+                // counted.
                 let leads = self.is_leader() && message.term == self.term();
                 let sent = if leads { last } else { NUMBER_MAX };
                 append_reply_of(message, &reply, sent)?;
@@ -216,7 +217,8 @@ impl<S: LogStore> Group<S> {
             }
             Body::Beat { commit, .. } => {
                 message.set_msg_type(MessageType::MsgHeartbeat);
-                // A leader names what this replica acknowledged. What is missing of that was lost here (INV-6).
+                // The leader's commit index covers only entries this replica acknowledged, so
+                // missing ones were lost locally (INV-6).
                 if commit > last {
                     self.lost_end = true;
                     self.stop(format!(
@@ -231,7 +233,8 @@ impl<S: LogStore> Group<S> {
                 message.commit = commit.min(last);
             }
             Body::TimeoutNow => message.set_msg_type(MessageType::MsgTimeoutNow),
-            // Its end is committed here, which the library answers to whatever is older than that.
+            // The snapshot's end is already committed, so the library just responds with its commit
+            // index.
             Body::Snapshot(mark) if mark.index <= self.raw.raft.raft_log.committed => {
                 message.set_msg_type(MessageType::MsgSnapshot);
             }
@@ -254,7 +257,8 @@ impl<S: LogStore> Group<S> {
         if prev_index > NUMBER_MAX || prev_term > message.term || frames.len() > FRAMES_MAX {
             return Err(Dropped::Malformed("append"));
         }
-        // To the library every index outside of the log has term 0: it would find there what the log does not have.
+        // The library reports term 0 for any index outside the log, so this would match a missing
+        // entry.
         if prev_index > 0 && prev_term == 0 {
             return Err(Dropped::Malformed("an entry without a term"));
         }
@@ -284,8 +288,8 @@ impl<S: LogStore> Group<S> {
             }
             entries.push(entry);
         }
-        // An entry can't be given back once the library has it.
-        // With what was stepped before and is not written yet.
+        // Reserve space first, including for unwritten entries: the library cannot take an entry
+        // back.
         let waiting: usize = self.incoming.values().map(|f| f.payload.len()).sum();
         if new_bytes > 0 && self.log().reserve(new_bytes + waiting as u64).is_err() {
             return Err(Dropped::NoSpace);
@@ -302,8 +306,9 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// A refusal tells what is committed, and that stays true whatever its term. The library drops one of a lower term, which a
-    /// replica that was removed may keep for ever: those who don't know that it was ask it again and again.
+    /// Uses the commit index of a vote rejection, which is valid in any term. The library drops
+    /// lower-term rejections, so candidates could otherwise keep requesting a removed replica's
+    /// vote forever.
     fn hear_of_commit(&mut self, term: u64, reply: &VoteReply) {
         let raft = &self.raw.raft;
         let stands = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
@@ -314,14 +319,15 @@ impl<S: LogStore> Group<S> {
         self.contained("processing a commit notification", |group| {
             let raft = &mut group.raw.raft;
             if raft.raft_log.maybe_commit(index, reply.commit_term) {
-                // What is committed may be a membership: it is applied before anybody is asked again.
+                // A committed membership change must be applied before campaigning again.
                 raft.become_follower(raft.term, 0);
             }
             Ok(())
         });
     }
 
-    /// The library may set the next index at or below what is matched while it probes; later versions don't.
+    /// While probing, the library may set the next index at or below the matched index. Later
+    /// library versions do not.
     fn guard_progress(&mut self, from: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(from)
             && progress.next_idx <= progress.matched
@@ -376,7 +382,7 @@ fn append_reply_of(message: &mut Message, reply: &AppendReply, sent: u64) -> Res
     Ok(())
 }
 
-/// Whether a vote request was asked for by the leader.
+/// Whether a vote request is part of a leadership transfer.
 pub(super) fn is_transfer(message: &Message) -> bool {
     message.context.as_ref() == TRANSFER
 }

@@ -1,4 +1,4 @@
-//! A turn: everything that follows from proposals, messages, ticks and finished syncs since the last one.
+//! One iteration of a group: processes proposals, messages, ticks and completed syncs.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 use timberline_storage::{EntryKind, Error, HardState};
@@ -10,12 +10,12 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::raft_storage::conf_state;
 
-/// Entries for which the library keeps room between two turns. A replica that catches up gets thousands at once.
+/// Entry capacity the library retains between iterations. Catching up may need thousands.
 const ENTRIES_KEPT: usize = 32;
 
 impl<S: LogStore> Group<S> {
-    /// Works off what is ready: hard state and entries go to the log, messages and reads to `out`. Returns whether the
-    /// commit index rose.
+    /// Writes ready hard state and entries to the log, and adds messages and reads to `out`.
+    /// Returns whether the commit index advanced.
     pub fn turn(&mut self, now_ms: i64, out: &mut Output) -> bool {
         let before = self.committed;
         self.contained("working", |group| {
@@ -49,7 +49,7 @@ impl<S: LogStore> Group<S> {
         self.committed > before
     }
 
-    /// Lets go what is durable.
+    /// Releases messages whose state is now durable.
     fn settle(&mut self, out: &mut Output) {
         if self.stages.is_empty() && self.term_waits.is_empty() {
             return;
@@ -69,7 +69,7 @@ impl<S: LogStore> Group<S> {
                 free.extend(stage.messages);
             }
         }
-        // The library first: a vote may be answered before this function ends.
+        // Notify the library first, since a vote response may be sent below.
         if number > 0 {
             self.raw.on_persist_ready(number);
         }
@@ -102,7 +102,7 @@ impl<S: LogStore> Group<S> {
             let hard = HardState {
                 term: hard.term,
                 vote: hard.vote,
-                // It rides along; the log knows it better.
+                // The log fills in the commit index.
                 commit: 0,
             };
             self.hard_version = self.log().set_hard_state(hard);
@@ -117,7 +117,7 @@ impl<S: LogStore> Group<S> {
         let store = self.raw.raft.mut_store();
         store.last_index = store.end();
         if last_index.is_some() && store.deferred.is_some() {
-            // There is nothing that a disk would have to keep.
+            // The deferred no-op needs no sync.
             last_index = Some(store.log.last_index());
         }
         let mut messages = ready.take_messages();
@@ -146,7 +146,8 @@ impl<S: LogStore> Group<S> {
             messages: waiting,
         });
         if let Some(last) = committed.last().map(|entry| entry.index) {
-            // Entries of a slow disk may be trimmed before they are applied: the library does not tell of those any more.
+            // On a slow disk, entries may be trimmed before they are applied, and the library then
+            // omits them.
             while let Some(index) = self.next_config(last) {
                 self.apply(index)?;
             }
@@ -156,7 +157,8 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// An acceptance for a leader that was deposed before the turn: what it accepts may be gone again by its end.
+    /// Whether this is an acknowledgment to a deposed leader, whose entries may be truncated in
+    /// this iteration.
     fn is_overtaken(&self, message: &Message) -> bool {
         message.term < self.raw.raft.term
             && message.get_msg_type() == MessageType::MsgAppendResponse
@@ -199,14 +201,15 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// Remembers whether it is worth another try: a write that fails halfway poisons the directory, so here nothing was written.
+    /// Records whether a failure is retriable. Nothing was written, since a partial write poisons
+    /// the directory.
     pub(super) fn note_space<T>(&mut self, written: Result<T, Error>) -> Result<T, Error> {
         let may_pass = |error: &Error| error.is_shortage() || matches!(error, Error::Io { .. });
         self.may_pass = written.as_ref().is_err_and(may_pass);
         written
     }
 
-    /// [`promise`], or a mistake.
+    /// [`promise`], with injected bugs.
     fn promise(&self, message: &Message) -> Promise {
         match message.get_msg_type() {
             MessageType::MsgAppendResponse if self.has_bug(Bug::AcceptEarly) => Promise::Nothing,
@@ -215,7 +218,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Entries behind `index` are gone: nobody waits for them, nobody is told of them.
+    /// Drops pending waits and acknowledgments for truncated entries after `index`.
     pub(super) fn cut(&mut self, index: u64) {
         self.raw.raft.mut_store().configs.split_off(&(index + 1));
         if self.has_bug(Bug::TellCut) {
@@ -234,7 +237,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// The first configuration entry up to there that is not applied yet.
+    /// The first unapplied configuration entry up to `to`.
     pub(super) fn next_config(&self, to: u64) -> Option<u64> {
         let configs = &self.raw.raft.raft_log.store.configs;
         configs.range(..=to).next().map(|(&index, _)| index)
@@ -247,7 +250,7 @@ impl<S: LogStore> Group<S> {
         };
         let entry = ConfigEntry::decode(&payload).map_err(|error| error.to_string())?;
         let applied = if entry.is_set() {
-            // From nobody to the founders, or from a lost majority to one: the library wants them one by one.
+            // Bootstrap or unclean recovery: the library requires these changes one at a time.
             let mut last = Err(raft::Error::ProposalDropped);
             if self.membership.is_joint() {
                 last = self.raw.apply_conf_change(&conf_change(&[]));
@@ -282,8 +285,8 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// A leader without a vote in the applied membership has done its part. Who has most of those that stay becomes a candidate at once:
-    /// others, who have not heard that the membership is committed, might elect another one that leaves.
+    /// Steps down if the leader is no longer a voter. The most up-to-date remaining voter campaigns
+    /// immediately, or members unaware of the commit might elect another departing replica.
     fn resign_if_removed(&mut self) {
         let node = self.options.node;
         if !self.is_leader() || self.membership.is_voter(node) {
@@ -304,8 +307,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// A commit index of the library's, but for a sole voter's first entry before that is on stable storage: the library counts it at
-    /// once, and a power loss would take it back from under a learner that was told.
+    /// Caps the commit index before a sole voter's unsynced no-op. The library counts it
+    /// immediately, but a power loss could undo it after a learner saw it.
     pub(super) fn certain(&self, committed: u64) -> u64 {
         let deferred = self.raw.raft.raft_log.store.deferred.map(|(noop, _)| noop);
         let unsynced = self.noop_waits;
@@ -314,8 +317,8 @@ impl<S: LogStore> Group<S> {
         first.map_or(committed, |noop| committed.min(noop - 1))
     }
 
-    /// The high watermark follows the commit index, which may be ahead of this replica's own sync. Only once the log
-    /// has what the library has: before, other entries may stand there.
+    /// Advances the high watermark to the commit index, which may exceed the local synced index.
+    /// The log must already match the library.
     fn note_commit(&mut self) {
         let mut committed = self.certain(self.raw.raft.raft_log.committed);
         if self.noop_waits.is_some_and(|noop| committed >= noop) {
@@ -331,9 +334,9 @@ impl<S: LogStore> Group<S> {
     }
 }
 
-/// What a message promises, and so must wait for.
+/// The state that must be durable before a message is sent.
 enum Promise {
-    /// Nothing that a crash could take back.
+    /// No durable state is required.
     Nothing,
     /// The term of its sender.
     Term,
@@ -344,7 +347,7 @@ enum Promise {
 fn promise(message: &Message) -> Promise {
     match message.get_msg_type() {
         MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => Promise::Nothing,
-        // A leader that was voted for by others is in a durable term; a sole voter elects itself before.
+        // An elected leader's term is already durable, but a sole voter's may not be.
         MessageType::MsgAppend
         | MessageType::MsgHeartbeat
         | MessageType::MsgTimeoutNow

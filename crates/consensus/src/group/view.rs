@@ -1,4 +1,4 @@
-//! What others may know of a group.
+//! Read-only views of a group.
 
 use raft::{ProgressState, StateRole};
 
@@ -8,14 +8,14 @@ use crate::log_store::LogStore;
 use crate::membership::Membership;
 use crate::message::NodeId;
 
-/// What a replica is in its group.
+/// A replica's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It follows, or waits to hear of a leader.
+    /// A follower, possibly without a known leader.
     Follower,
-    /// It stands for election.
+    /// A candidate or pre-candidate.
     Candidate,
-    /// It leads.
+    /// The leader.
     Leader,
 }
 
@@ -24,28 +24,28 @@ pub enum Role {
 pub struct PeerView {
     /// The member.
     pub node: NodeId,
-    /// Everything up to here is on its stable storage.
+    /// The member's last durable index.
     pub matched: u64,
-    /// It will still know after a restart that everything up to here is committed.
+    /// The member's durable commit index.
     pub committed: u64,
-    /// It was heard of within the election timeout.
+    /// The member responded within the election timeout.
     pub active: bool,
-    /// It waits for a snapshot.
+    /// The member is waiting for a snapshot.
     pub in_snapshot: bool,
-    /// The entry that it is sent next.
+    /// The next index to send.
     pub next: u64,
-    /// Nothing is sent before it answers.
+    /// Sending is paused until the member responds.
     pub paused: bool,
 }
 
 /// A group at one moment.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
     /// Its term.
     pub term: u64,
-    /// Whom it takes for the leader.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Its commit index.
     pub committed: u64,
@@ -53,25 +53,25 @@ pub struct View {
     pub last_index: u64,
     /// The members, as applied.
     pub membership: Membership,
-    /// Revision of the metadata that asked for this membership.
+    /// The metadata revision that requested this membership.
     pub revision: u64,
-    /// Who is no member any more isn't needed again, see [`Group::is_membership_kept`].
+    /// Removed members are no longer needed; see [`Group::is_membership_kept`].
     pub membership_kept: bool,
-    /// As seen by the leader; empty elsewhere.
+    /// The members as the leader sees them. Empty on other replicas.
     pub peers: Vec<PeerView>,
-    /// What the oldest answers that are held back wait for: that this entry, and this version of the hard state, are on stable
-    /// storage.
+    /// The entry index and hard state version that must be durable before the oldest held responses
+    /// are sent.
     pub waits_for: Option<(Option<u64>, u64)>,
-    /// It goes by its leader's shard, or has stopped its beats.
+    /// The group is quiescent.
     pub quiet: bool,
-    /// It leaves the lead to others for now.
+    /// The replica is currently barred from campaigning.
     pub withheld: bool,
-    /// Why it takes no part any more.
+    /// The reason the group stopped.
     pub stopped: Option<String>,
 }
 
 impl<S: LogStore> Group<S> {
-    /// What this replica is.
+    /// This replica's role.
     pub fn role(&self) -> Role {
         match self.raw.raft.state {
             StateRole::Leader => Role::Leader,
@@ -90,7 +90,7 @@ impl<S: LogStore> Group<S> {
         self.raw.raft.term
     }
 
-    /// Whom it takes for the leader.
+    /// The leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         Some(self.raw.raft.leader_id).filter(|&node| node != 0)
     }
@@ -110,8 +110,8 @@ impl<S: LogStore> Group<S> {
         self.committed
     }
 
-    /// Whether a leader has committed an entry of its own term: before that its commit index may be behind what was
-    /// acknowledged (Raft section 8).
+    /// Whether the leader has committed in its term. Until then its commit index may lag
+    /// acknowledged entries (Raft section 8).
     pub fn is_caught_up(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
@@ -121,12 +121,12 @@ impl<S: LogStore> Group<S> {
         &self.membership
     }
 
-    /// Revision of the metadata that asked for this membership.
+    /// The metadata revision that requested this membership.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Why it takes no part any more.
+    /// The reason the group stopped, if it did.
     pub fn stopped(&self) -> Option<&str> {
         self.stopped.as_deref()
     }
@@ -142,7 +142,8 @@ impl<S: LogStore> Group<S> {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Whether a member answered within the election timeout. The library's own mark is wiped each time it is counted.
+    /// Whether a member responded within the election timeout. The library's own flag is reset at
+    /// each quorum check.
     pub(super) fn was_heard(&self, node: NodeId) -> bool {
         let at = self.heard.get(&node);
         at.is_some_and(|at| self.awake_ticks - at <= self.options.timing.election_ticks as u64)
@@ -176,9 +177,9 @@ impl<S: LogStore> Group<S> {
         peers
     }
 
-    /// Whether those who left may go with what they have, as this leader knows it: a majority of the voters, and every
-    /// voter that answers, will still know after a restart that the membership is committed. A voter that does not know
-    /// asks the members before; one that does tells it with its candidacy. False on others than leaders.
+    /// Whether removed members may delete their data: a majority of voters, and every responsive
+    /// voter, durably know that the membership is committed. An unaware voter would request votes
+    /// from former members. Always false on non-leaders.
     pub fn is_membership_kept(&self) -> bool {
         if !self.is_leader() || self.membership.is_joint() {
             return false;
@@ -186,7 +187,7 @@ impl<S: LogStore> Group<S> {
         if self.has_bug(Bug::LeaveEarly) {
             return true;
         }
-        // Those who follow may have applied what this leader's own disk still holds up.
+        // Followers may have applied a change that the leader has not yet synced.
         if !self.raw.raft.raft_log.store.configs.is_empty() {
             return false;
         }
@@ -205,7 +206,7 @@ impl<S: LogStore> Group<S> {
         voters.count() >= majority && !waits.any(|peer| self.membership.is_voter(peer.node))
     }
 
-    /// Everything at once.
+    /// Returns the complete view.
     pub fn view(&self) -> View {
         View {
             role: self.role(),

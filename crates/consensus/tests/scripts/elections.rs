@@ -1,4 +1,4 @@
-//! Who leads, and when it changes.
+//! Elections and leadership transfers.
 
 use timberline_consensus::Role;
 
@@ -36,7 +36,7 @@ fn a_new_groups_preferred_leader_stands_again_until_the_others_are_made() {
     world.pass(3);
     assert_eq!(world.leader(), None);
     world.groups.extend(later.pop());
-    // It stands at ticks 0, 1, 2, 4 and 8; others would after 12.
+    // This replica campaigns at ticks 0, 1, 2, 4 and 8. The others would campaign after 12.
     world.pass(1);
     assert_eq!(world.leader(), Some(1));
 }
@@ -63,7 +63,7 @@ fn a_vote_is_told_only_after_its_sync() {
     world.group(1).campaign();
     world.turn(1);
     world.settle();
-    // Both were asked and have decided; neither may say so yet (INV-5).
+    // Both have voted, but may not respond yet (INV-5).
     assert_eq!(world.group(1).role(), Role::Candidate);
     assert!(world.seen.iter().any(|line| line == "1→2 t2 Vote"));
     assert!(
@@ -103,12 +103,12 @@ fn who_was_alone_for_long_stands_when_one_comes_back_that_has_less() {
     world.cut_off.insert(3);
     world.propose(1, "a").unwrap();
     world.settle();
-    // 2 has it and is alone; its lots are drawn from more and more.
+    // Replica 2 has the entry and is isolated.
     world.groups.remove(&1);
     world.pass(600);
     assert_eq!(world.leader(), None);
     world.cut_off.clear();
-    // Whoever asked just before asks no sooner than after a timeout.
+    // A replica that has just requested votes waits a full timeout before requesting them again.
     world.pass(12);
     world.group(3).campaign();
     world.turn(3);
@@ -122,7 +122,7 @@ fn successors_stand_by_rank_and_the_first_one_wins() {
     world.elect(2);
     world.pass(1);
     world.groups.remove(&2);
-    // The voter behind the leader stands two ticks after the timeout; the next would four later.
+    // The first successor campaigns two ticks after the timeout, the next four ticks later.
     world.pass(12);
     assert_eq!(world.leader(), None);
     world.pass(2);
@@ -144,7 +144,7 @@ fn a_broken_connection_to_the_leader_cuts_the_wait_short() {
 
 #[test]
 fn a_majority_that_is_there_again_elects_a_leader_at_once() {
-    // Wherever the timeouts are that each of them waits for.
+    // Cover every phase of the replicas' election timeouts.
     for away in 200..220 {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
@@ -168,7 +168,7 @@ fn a_leader_that_hears_of_nobody_steps_down() {
     world.cut_off.insert(1);
     world.pass(30);
     assert_eq!(world.group(1).role(), Role::Follower);
-    // The others have a leader of a later term, and the old one finds back without disturbing it.
+    // The others have a leader in a later term, and the old leader rejoins without disrupting it.
     let term = world.groups[&world.leader().unwrap()].term();
     world.cut_off.clear();
     world.pass(30);
@@ -242,7 +242,7 @@ fn a_hand_over_to_one_that_is_gone_is_given_up_soon() {
     world.propose(1, "b").unwrap();
     world.pass(1);
     assert_eq!(world.committed(1), ["b"]);
-    // Told that the successor is gone, it does not wait at all.
+    // When notified that the successor is lost, the leader stops waiting immediately.
     world.group(1).transfer(2);
     world.group(1).lost(|node| node == 2);
     world.propose(1, "c").unwrap();
@@ -253,12 +253,12 @@ fn a_withheld_replica_votes_but_leaves_the_lead_to_others() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(1);
-    // The first successor is withheld: the next one leads, with its vote.
+    // The first successor may not campaign, so the next one is elected with its vote.
     world.group(2).withhold(true);
     world.groups.remove(&1);
     world.pass(40);
     assert_eq!(world.leader(), Some(3));
-    // Nor does it take over when it is asked to.
+    // It does not accept a leadership transfer either.
     world.group(3).transfer(2);
     world.turn(3);
     world.pass(40);
@@ -268,7 +268,7 @@ fn a_withheld_replica_votes_but_leaves_the_lead_to_others() {
     world.turn(3);
     world.settle();
     assert_eq!(world.leader(), Some(2));
-    // A leader goes on.
+    // A replica that is already the leader remains the leader.
     world.group(2).withhold(true);
     world.pass(40);
     assert_eq!(world.leader(), Some(2));

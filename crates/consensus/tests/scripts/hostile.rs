@@ -1,4 +1,4 @@
-//! What peers must not be able to do.
+//! Invalid messages from peers.
 
 use timberline_consensus::{
     Append, AppendReply, Body, Candidacy, Dropped, Envelope, Mismatch, VoteReply,
@@ -49,7 +49,7 @@ fn a_replica_that_lost_what_it_acknowledged_stops_instead_of_voting() {
     world.elect(1);
     world.propose(1, "a").unwrap();
     world.pass(5);
-    // Its disk went back behind what it told the leader.
+    // The disk loses entries that the replica acknowledged.
     world.groups.remove(&2);
     {
         let mut disk = world.logs[&2].disk();
@@ -177,7 +177,7 @@ fn what_lies_behind_the_log_is_not_found_there() {
             assert!(matches!(result, Err(Dropped::Malformed(_))), "{result:?}");
         }
     }
-    // A log begins behind index 0, which has no term.
+    // A log starts after index 0, which has no term.
     let probe = append(0, 0, Vec::new());
     assert_eq!(world.group(2).step(envelope(1, 2, 2, probe)), Ok(()));
     world.propose(1, "b").unwrap();

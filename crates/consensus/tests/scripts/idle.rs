@@ -1,4 +1,4 @@
-//! A sole voter that nobody writes to.
+//! An idle sole voter.
 
 use timberline_consensus::{Change, Role};
 use timberline_storage::EntryKind;
@@ -49,7 +49,7 @@ fn a_new_member_finds_the_no_op_in_the_log() {
     world.settle();
     world.pass(5);
     assert_eq!(world.committed(2), ["a"]);
-    // From here on a start leaves one: others may lack what this one has.
+    // From now on a restart writes a no-op, because other replicas may lack this replica's entries.
     world.restart(1);
     world.restart(2);
     world.elect(1);

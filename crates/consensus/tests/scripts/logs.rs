@@ -1,4 +1,4 @@
-//! What becomes of entries.
+//! Replication, commit and truncation.
 
 use timberline_consensus::{Body, Envelope, Output, Proposal, Refused, Role};
 
@@ -51,7 +51,8 @@ fn the_tail_that_a_dead_leader_kept_to_itself_is_cut_when_it_returns() {
 
 #[test]
 fn a_late_sync_of_a_cut_entry_does_not_count_for_the_one_in_its_place() {
-    // ABA: index 3 is written twice at replica 2; the sync that began for the first must not acknowledge the second.
+    // ABA: index 3 is written twice at replica 2; the sync that began for the first must not
+    // acknowledge the second.
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.settle();
@@ -62,7 +63,8 @@ fn a_late_sync_of_a_cut_entry_does_not_count_for_the_one_in_its_place() {
     assert_eq!(world.written(2), ["old"]);
     world.cut_off.clear();
     world.cut_off.insert(1);
-    // 3 never saw "old"; 2 does not stand, because its sync hangs, but votes once it is asked.
+    // Replica 3 never saw "old". Replica 2 does not campaign because its sync hangs, but votes on
+    // request.
     world.slow.clear();
     world.slow.insert(2);
     for _ in 0..40 {
@@ -70,12 +72,13 @@ fn a_late_sync_of_a_cut_entry_does_not_count_for_the_one_in_its_place() {
         world.turn(3);
         world.settle();
     }
-    // The vote of 2 waits for its disk: it ends now, with what was written by then.
+    // Replica 2's vote waits for its sync, which now completes and covers everything written so
+    // far.
     world.logs[&2].sync();
     world.turn(2);
     world.settle();
     if world.leader() != Some(3) {
-        // "old" makes 2 the more complete one: then it leads, and nothing was cut.
+        // "old" makes replica 2's log more complete, so it leads and nothing was truncated.
         return;
     }
     world.propose(3, "new").unwrap();
@@ -176,7 +179,7 @@ fn a_follower_without_space_drops_entries_and_gets_them_again() {
     world.elect(1);
     world.logs[&3].disk().full = true;
     let index = world.propose(1, "a").unwrap();
-    // The harness expects every step to be taken: this one is dropped.
+    // Deliver manually: the harness expects every message to be accepted, but this one is dropped.
     while let Some(envelope) = world.wire.pop_front() {
         let to = envelope.to;
         let _ = world.group(to).step(envelope);
@@ -234,7 +237,7 @@ impl World {
     }
 }
 
-/// Replica 3 gets no entries, only what is prompt; those that were sent to it.
+/// Holds back and returns the entries sent to replica 3, delivering only priority messages.
 fn hold_entries_to_3(world: &mut World, ticks: usize) -> Vec<Envelope> {
     let mut held = Vec::new();
     for _ in 0..ticks {
@@ -274,7 +277,7 @@ fn entries_on_a_slow_link_are_sent_once_however_long_they_take() {
     }
     let held = hold_entries_to_3(&mut world, 400);
     assert_eq!(indexes(&held), Vec::from_iter(first..first + 10));
-    // Whether they arrived was asked, ever more rarely, behind them.
+    // Probes followed the entries, with backoff.
     assert!(
         (2..9).contains(&(held.len() - 10)),
         "{} messages",

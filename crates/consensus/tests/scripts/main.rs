@@ -1,7 +1,7 @@
-//! Scripts of a few replicas: each reads like a page of the protocol's documentation.
+//! Scripted Raft scenarios with a few replicas.
 //!
-//! `world` has the replicas, their logs in memory, and a network that delivers when it is told to. Nothing here runs by
-//! itself: a script says who ticks, whose sync ends, which messages arrive.
+//! `world` provides replicas, in-memory logs and a network. Each script controls ticks, sync
+//! completion and message delivery.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 mod elections;

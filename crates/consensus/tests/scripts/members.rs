@@ -79,7 +79,8 @@ fn a_joint_configuration_needs_both_majorities() {
         .collect();
     change(&mut world, 1, changes).unwrap();
     world.settle();
-    // Applied, and left at the next tick of the leader; until then two of {1,2,3} and three of {1,4,5,6} are needed.
+    // The joint configuration is applied, and ends at the leader's next tick. Until then a quorum
+    // needs two of {1,2,3} and three of {1,4,5,6}.
     assert!(world.groups[&1].membership().is_joint());
     world.slow.extend([2, 3]);
     world.propose(1, "a").unwrap();
@@ -106,8 +107,8 @@ fn a_joint_configuration_needs_both_majorities() {
 
 #[test]
 fn whatever_step_a_change_is_interrupted_at_the_next_leader_finishes_it() {
-    // The leader dies after so many deliveries; whoever leads next is in the old or the new membership, and a joint one
-    // ends by itself.
+    // The leader crashes after this many deliveries. The next leader has the old or the new
+    // membership, and a joint configuration ends automatically.
     for deliveries in 0..40 {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
@@ -225,7 +226,7 @@ fn the_membership_is_found_again_after_a_restart() {
     }
 }
 
-/// Whether the leader says that members who left may go.
+/// Whether the leader reports that removed members can be deleted.
 fn kept(world: &World, leader: u64) -> bool {
     world.groups[&leader].view().membership_kept
 }
@@ -247,7 +248,8 @@ fn who_leaves_stays_until_those_who_stay_know_it_for_good() {
     }
     assert!(kept(&world, 1));
     assert!(!kept(&world, 2), "only a leader knows");
-    // Power fails everywhere, the leader does not come back, and the one that left is gone: the others need nobody else.
+    // All replicas lose power, and neither the leader nor the removed member returns. The remaining
+    // members recover on their own.
     world.crash(1);
     world.crash(3);
     world.restart(2);
@@ -291,7 +293,8 @@ fn a_member_that_is_away_is_not_waited_for() {
     world.pass(60);
     assert!(!world.groups[&1].membership().is_joint());
     assert!(kept(&world, 1));
-    // It comes back with the old membership; one of the two that know dies; the other tells it.
+    // Replica 2 restarts with the old membership. One of the two replicas with the new membership
+    // crashes, and the other updates replica 2.
     world.crash(3);
     world.restart(2);
     world.crash(1);
@@ -307,7 +310,7 @@ fn a_membership_that_the_leader_itself_has_not_applied_is_not_kept() {
     world.elect(1);
     world.pass(10);
     assert!(world.group(1).is_membership_kept());
-    // Committed by the others, while the leader's own disk still holds it up.
+    // The followers commit the entry while the leader's own sync is still pending.
     world.slow.insert(1);
     world.add_empty(4);
     let index = change(&mut world, 1, vec![Change::AddLearner(member(4))]).unwrap();
@@ -336,7 +339,7 @@ fn a_refusal_of_a_lower_term_still_tells_what_is_committed() {
         world.group(2).commit_index() < index,
         "it has the record, and not the news"
     );
-    // One that was removed stays at the term in which it was: it may be the only one that knows.
+    // A removed replica stays in its last term, and may be the only one that knows of the commit.
     world.group(2).campaign();
     world.turn(2);
     let (term, commit) = (world.group(2).term(), index);

@@ -1,10 +1,10 @@
-//! Groups in which nothing happens, and what wakes them.
+//! Quiescent groups and the events that wake them.
 
 use timberline_consensus::{Role, Timing};
 
 use super::world::World;
 
-/// Three voters led by 1 that have fallen silent.
+/// Three quiescent voters led by replica 1.
 fn quiet() -> World {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
@@ -137,7 +137,7 @@ fn after_a_broken_connection_a_group_falls_silent_again() {
 fn a_leader_that_is_cut_off_while_it_asks_steps_down_as_soon() {
     let timing = Timing::default();
     let mut world = quiet();
-    // It asks again, and nobody hears it.
+    // The renewal request is lost.
     while world.group(1).is_quiet() {
         world.pass(1);
         if world.seen.iter().any(|line| line.starts_with("1→2")) {

@@ -1,4 +1,4 @@
-//! Followers that are read from: what they hear of commits, and when.
+//! Commit notifications for followers that serve reads.
 
 use super::world::World;
 

@@ -1,5 +1,5 @@
-//! The same over the product's log: what a leader offers is read from its segments, staged, installed, and found again
-//! after a power loss.
+//! Snapshots on the real log: read from segments, staged, installed and recovered after a power
+//! loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -139,7 +139,7 @@ fn settle(store: &Store) {
     }
 }
 
-/// Two nodes talk until they are at rest.
+/// Exchanges messages between two nodes until both are idle.
 fn talk(one: &mut Node, two: &mut Node) -> Vec<SnapshotOffer> {
     let mut offers = Vec::new();
     for number in 0..12 {

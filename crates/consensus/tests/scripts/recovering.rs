@@ -1,14 +1,14 @@
-//! A majority is lost for good, and what one replica has goes on as another incarnation.
+//! Unclean recovery from one surviving replica.
 
 use timberline_consensus::{Change, ConfigEntry, LogStore, Member, Role};
 use timberline_storage::{EntryKind, HardState};
 
 use super::world::{World, member};
 
-/// Above all terms that anybody was in.
+/// Higher than any earlier term.
 const TERM: u64 = 1 << 20;
 
-/// Lets the log of `survivor` go on as that of `heir`, alone.
+/// Recovers the log of `survivor` as the sole voter `heir`.
 fn recover(world: &mut World, survivor: u64, heir: u64) {
     world.groups.remove(&survivor);
     let log = world.logs.remove(&survivor).unwrap();
@@ -32,7 +32,7 @@ fn recover(world: &mut World, survivor: u64, heir: u64) {
     world.settle();
 }
 
-/// Adds learners and gives them a vote.
+/// Adds learners and promotes them to voters.
 fn heal(world: &mut World, leader: u64, new: &[u64]) {
     for &node in new {
         world.add_empty(node);
@@ -59,7 +59,7 @@ fn the_survivor_goes_on_alone_and_is_healed() {
     world.elect(1);
     world.propose(1, "a").unwrap();
     world.settle();
-    // What only the survivor has was never committed, and is kept.
+    // Entries that only the survivor has were never committed, but are preserved.
     world.cut_off.extend([2, 3]);
     world.propose(1, "b").unwrap();
     world.settle();
@@ -80,7 +80,8 @@ fn the_survivor_goes_on_alone_and_is_healed() {
         assert_eq!(world.committed(node), ["a", "b", "c"]);
         assert_eq!(voters(&world, node), [9, 10, 11]);
     }
-    // It is a group like any other: it does without the survivor, and a restart knows it.
+    // The recovered group behaves normally: it works without the survivor and persists across a
+    // restart.
     world.crash(9);
     world.pass(100);
     let next = world.leader().unwrap();
@@ -102,7 +103,8 @@ fn an_old_majority_that_comes_back_reaches_nobody_of_the_new_incarnation() {
     heal(&mut world, 9, &[10, 11]);
     world.propose(9, "new").unwrap();
     world.settle();
-    // They believe to be the majority of three, and elect among themselves, in whatever term.
+    // The old replicas consider themselves a majority of three and hold their own elections, in
+    // arbitrary terms.
     world.groups.extend(away);
     for _ in 0..5 {
         for node in [2, 3] {
@@ -142,7 +144,7 @@ fn a_change_that_was_under_way_is_left_behind() {
         world.group(1).propose_membership(6, joint, 0).unwrap();
         world.turn(1);
         if committed {
-            // The joint configuration is in force, and nobody ends it any more.
+            // The joint configuration is in effect, and no leader will end it.
             world.settle();
             assert!(world.groups[&1].membership().is_joint());
         }

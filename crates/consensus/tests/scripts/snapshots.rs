@@ -1,4 +1,4 @@
-//! Followers that lack what no leader has as entries any more.
+//! Snapshots for followers that need trimmed entries.
 
 use timberline_consensus::{Body, Change, Envelope, NotInstalled, Role, SnapshotOffer};
 
@@ -15,7 +15,7 @@ fn propose_all(world: &mut World, leader: u64, range: std::ops::Range<u32>) {
     }
 }
 
-/// The leader seals what it has, and forgets all of it but `keep` entries.
+/// Seals the log and trims all but `keep` entries.
 fn forget(world: &World, node: u64, keep: u64) {
     let mut disk = world.logs[&node].disk();
     disk.close();
@@ -28,7 +28,7 @@ fn last(world: &World, node: u64) -> (u64, u64) {
     (group.view().last_index, group.commit_index())
 }
 
-/// Replica 3 of three was away while 1 led, wrote, and forgot.
+/// Replica 3 was offline while leader 1 wrote and trimmed.
 fn lagging() -> World {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
@@ -62,7 +62,7 @@ fn a_follower_beyond_the_logs_start_gets_a_snapshot_and_the_tail_as_entries() {
     assert!(mark.index < last(&world, 1).0, "the tail came by Raft");
     assert_eq!(last(&world, 3), last(&world, 1));
     assert!(!world.groups[&1].peers()[2].in_snapshot);
-    // And it counts again.
+    // The replica counts toward the quorum again.
     world.cut_off.insert(2);
     propose_all(&mut world, 1, 12..13);
     assert_eq!(world.committed(1).last().unwrap(), "12");
@@ -71,7 +71,8 @@ fn a_follower_beyond_the_logs_start_gets_a_snapshot_and_the_tail_as_entries() {
 #[test]
 fn who_has_the_most_of_a_log_gets_the_rest_as_entries_and_others_get_segments() {
     const MIB: u64 = 1 << 20;
-    // Replica 3 lacks all of the second segment, which is larger than what is always sent as entries.
+    // Replica 3 lacks all of the second segment, which is larger than what is always sent as
+    // entries.
     for (first_bytes, segments) in [(300 * MIB, false), (50 * MIB, true)] {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
@@ -102,7 +103,8 @@ fn a_leader_that_commits_nothing_without_the_follower_offers_what_is_committed()
     world.logs[&1].disk().boundary = None;
     world.wire.clear();
     world.cut_off = [2].into();
-    // The file that it closes has a tail which only 3 can help to commit: it is never sealed.
+    // The segment that the leader closes is never sealed, because committing its tail requires
+    // replica 3.
     world.closes = false;
     world.propose(1, "10").unwrap();
     world.pass(8);
@@ -127,7 +129,8 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
     let learner = vec![Change::AddLearner(member(4))];
     world.group(1).propose_membership(5, learner, 0).unwrap();
     world.turn(1);
-    // The boundary that there is does not name it: nothing is offered from there.
+    // The membership at the existing boundary does not include the new replica, so no snapshot is
+    // offered.
     world.closes = false;
     world.pass(20);
     assert!(world.offers.is_empty());
@@ -146,7 +149,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
         assert!(world.groups[&node].membership().is_voter(4));
         assert_eq!(world.groups[&node].revision(), 6);
     }
-    // It can lead, and be found again.
+    // The new replica can restart and become the leader.
     world.restart(4);
     world.pass(4);
     world.group(1).transfer(4);
@@ -224,7 +227,7 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     world.pass(8);
     assert_eq!(last(&world, 3).1, last(&world, 1).1);
     forget(&world, 3, 1);
-    // The library would look at what is gone.
+    // Campaigning would make the library read deleted entries.
     world.group(3).campaign();
     world.turn(3);
     assert_eq!(world.groups[&3].role(), Role::Follower);
@@ -234,7 +237,7 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     assert_eq!(world.groups[&3].membership().learners, [member(4)]);
 }
 
-/// Replica 3 has installed what it was offered, and its leader did not hear of it.
+/// Replica 3 has installed the offered snapshot, but its leader has not been notified.
 fn unheard() -> (World, SnapshotOffer) {
     let mut world = lagging();
     let (from, offer) = the_offer(&mut world);
@@ -308,13 +311,14 @@ fn the_leader_changes_while_a_snapshot_is_shipped() {
     world.settle();
     assert_eq!(world.leader(), Some(2));
     propose_all(&mut world, 2, 12..13);
-    // What is staged is committed, whoever leads: the new leader is answered.
+    // Staged entries are committed regardless of the leader, so the response goes to the new
+    // leader.
     world.group(3).install(from, offer.term, staged).unwrap();
     world.turn(3);
     assert!(world.wire.iter().any(|e| (e.from, e.to) == (3, 2)));
     world.pass(8);
     assert!(last(&world, 3).1 >= offer.mark.index);
-    // The new one had offered its own, which ends further on.
+    // The new leader had offered its own snapshot, which ends at a later index.
     assert!(
         world
             .offers
@@ -325,7 +329,7 @@ fn the_leader_changes_while_a_snapshot_is_shipped() {
     world.pass(8);
     assert_eq!(last(&world, 3), last(&world, 2));
     assert_eq!(world.groups[&3].leader(), Some(2));
-    // The old one reports to nobody.
+    // The old leader's report has no effect.
     world.group(1).snapshot_sent(3, true);
     world.pass(4);
     assert!(world.offers.is_empty());
@@ -337,7 +341,7 @@ fn without_a_leader_a_snapshot_waits() {
     let (from, offer) = the_offer(&mut world);
     let staged = world.staged(from, &offer);
     world.cut_off.insert(3);
-    // It stands, alone, in a term of its own.
+    // Replica 3 campaigns alone, in its own term.
     world.group(3).campaign();
     world.turn(3);
     world.wire.clear();
@@ -375,10 +379,10 @@ fn the_follower_restarts_at_every_step() {
         world.restart(3);
         let at = world.logs[&3].disk().committed;
         assert_eq!(at == offer.mark.index, synced);
-        // Nobody told the leader anything; its transport has.
+        // The leader received no response, but its transport reports the failure.
         world.group(1).snapshot_sent(3, false);
         world.pass(20);
-        // Offered again; who has it says so.
+        // The snapshot is offered again, and a follower that already has it reports that.
         assert_eq!(world.offers.len(), 1);
         world.ship();
         world.pass(8);

@@ -13,17 +13,17 @@ use timberline_storage::{Appended, Durability, EntryKind, Error, FrameHeader, Ha
 
 pub(crate) const TAG: u64 = 99;
 
-/// What is on one replica's disk, and what only in its cache.
+/// One replica's durable and cached state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
-    /// Entries before the first frame: how many, and what the last of them says.
+    /// The number of entries before the first frame, and the state after the last of them.
     pub(crate) base: Base,
     pub(crate) frames: Vec<Frame>,
     /// Where a snapshot can end.
     pub(crate) boundary: Option<SnapshotMark>,
-    /// Sealed segments: their first entries, and how large they are said to be.
+    /// The first index and simulated size of each sealed segment.
     pub(crate) sealed: Vec<(u64, u64)>,
-    /// What is on disk while an install is not.
+    /// The durable state while a snapshot installation is not yet synced.
     before_install: Option<Box<Disk>>,
     pub(crate) durable: u64,
     pub(crate) hard: HardState,
@@ -34,7 +34,7 @@ pub(crate) struct Disk {
     pub(crate) full: bool,
 }
 
-/// What is known of entries that are gone.
+/// A summary of deleted entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Base {
     pub(crate) index: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Base {
     config: (u64, Bytes),
 }
 
-/// A snapshot beside a log.
+/// A staged snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct MemStaged {
     base: Base,
@@ -98,7 +98,7 @@ impl Disk {
         });
     }
 
-    /// Forgets entries up to the index.
+    /// Deletes entries up to the index.
     pub(crate) fn drop_upto(&mut self, index: u64) {
         assert!(index <= self.committed);
         let last = self.at(index).unwrap().header;
@@ -163,7 +163,7 @@ impl MemLog {
         self.0.lock().unwrap()
     }
 
-    /// The sync that is under way ends.
+    /// Completes the pending sync.
     pub(crate) fn sync(&self) {
         let mut disk = self.disk();
         disk.durable = disk.last();
@@ -319,10 +319,10 @@ impl LogStore for MemLog {
     }
 }
 
-/// Payload of one message, about.
+/// The approximate payload size of one message.
 pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 
-/// What is to go on the wire after a turn: what it said, and entries as long as followers take some.
+/// Collects an iteration's messages and as many entries as followers accept.
 pub(crate) fn said(group: &mut Group<MemLog>, out: &mut Output) -> Vec<Envelope> {
     let mut said = std::mem::take(&mut out.messages);
     for node in group.lacking().collect::<Vec<_>>() {
@@ -333,24 +333,24 @@ pub(crate) fn said(group: &mut Group<MemLog>, out: &mut Output) -> Vec<Envelope>
     said
 }
 
-/// The replicas and what is between them.
+/// The replicas and their network.
 pub(crate) struct World {
     pub(crate) groups: BTreeMap<NodeId, Group<MemLog>>,
     pub(crate) logs: BTreeMap<NodeId, MemLog>,
     pub(crate) wire: VecDeque<Envelope>,
-    /// Nothing reaches or leaves these.
+    /// Isolated replicas, which neither send nor receive messages.
     pub(crate) cut_off: BTreeSet<NodeId>,
-    /// Their syncs do not end.
+    /// Replicas whose syncs never complete.
     pub(crate) slow: BTreeSet<NodeId>,
     /// Snapshots that leaders want shipped.
     pub(crate) offers: Vec<(NodeId, SnapshotOffer)>,
-    /// Leaders that want their active segment closed get it.
+    /// Whether leaders' requests to close the active segment are carried out.
     pub(crate) closes: bool,
-    /// What was delivered, one line each, for scripts that read it.
+    /// One line per delivered message, for tests to inspect.
     pub(crate) seen: Vec<String>,
-    /// Shards beat, so that groups may fall silent.
+    /// Enables shard heartbeats, so that groups may quiesce.
     pub(crate) shards_beat: bool,
-    /// By receiver and sender, the tick at which its shard was heard.
+    /// The tick of the last shard heartbeat, by receiver and sender.
     heard: BTreeMap<(NodeId, NodeId), u64>,
     ticks: u64,
 }
@@ -376,7 +376,7 @@ pub(crate) fn options(node: NodeId) -> GroupOptions {
 }
 
 impl World {
-    /// These voters, founded and idle.
+    /// A bootstrapped, idle group of these voters.
     pub(crate) fn of(nodes: &[NodeId]) -> World {
         let mut world = World {
             groups: BTreeMap::new(),
@@ -442,7 +442,7 @@ impl World {
         self.open(node);
     }
 
-    /// One replica works off what it has; its messages go on the wire.
+    /// Runs one replica's iteration and queues its messages.
     pub(crate) fn turn(&mut self, node: NodeId) {
         let Some(group) = self.groups.get_mut(&node) else {
             return;
@@ -476,12 +476,12 @@ impl World {
         }
     }
 
-    /// What a leader offered arrives whole, beside the log of its receiver.
+    /// Stages an offered snapshot in full at its receiver.
     pub(crate) fn staged(&self, from: NodeId, offer: &SnapshotOffer) -> MemStaged {
         self.logs[&from].disk().stage(&offer.mark)
     }
 
-    /// Ships what is offered, installs it, and says so.
+    /// Transfers and installs the offered snapshots, and reports completion.
     pub(crate) fn ship(&mut self) {
         for (from, offer) in std::mem::take(&mut self.offers) {
             let staged = self.staged(from, &offer);
@@ -533,7 +533,7 @@ impl World {
         panic!("the replicas do not come to rest");
     }
 
-    /// Time passes for one.
+    /// Ticks one replica.
     pub(crate) fn tick(&mut self, node: NodeId) {
         self.ticks += 1;
         let number = self.ticks;
@@ -547,7 +547,7 @@ impl World {
         self.wire.extend(out.messages);
     }
 
-    /// Time passes for everybody, tick by tick.
+    /// Advances time on all replicas, tick by tick.
     pub(crate) fn pass(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.ticks += 1;
