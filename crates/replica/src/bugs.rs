@@ -1,33 +1,33 @@
-//! Deliberate mistakes behind a test-only feature: each must be found by the simulator, or it proves nothing.
+//! Injected bugs, enabled by a test-only feature. The simulator must detect each one.
 
-/// A mistake that an engineer could make.
+/// A realistic bug to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Who waits is answered by the index alone, whoever leads by then and whatever entry stands there.
+    /// Requests are acknowledged by index alone, even if the leader or entry changed.
     AnswerByIndex,
-    /// A batch is proposed without a look at its sequence.
+    /// Sequence numbers are not checked.
     SkipSequences,
-    /// A producer that the partition does not know may begin with any batch, whatever became of those before it.
+    /// An unknown producer may start at any sequence, even if earlier batches are in flight.
     BeginAnywhere,
-    /// What was sent behind a refused batch is told to be out of order.
+    /// Batches sent after a rejected one are reported as out of order.
     JudgeEarly,
-    /// A batch that was there before is answered before its original is committed.
+    /// A duplicate is acknowledged before its original is committed.
     AnswerDuplicateAtOnce,
-    /// Retention goes by the configuration that this broker has, however old it may be.
+    /// Retention uses possibly stale configuration.
     RetainUnconfirmed,
-    /// A transaction is said to have ended before its marker is committed.
+    /// A marker is acknowledged before it is committed.
     TellMarkerEarly,
     /// Entries are sent whether there is room for them or not.
     IgnoreRoom,
-    /// Who sends entries goes on as long as it has some.
+    /// A replica keeps its send slot until it has no entries left.
     KeepTurn,
 }
 
 impl Bug {
-    /// Those that cost nothing but time.
+    /// Bugs that only affect performance.
     pub const SLOW: &[Bug] = &[Bug::IgnoreRoom, Bug::KeepTurn];
 
-    /// Those of transactions.
+    /// Bugs that affect transactions.
     pub const TRANSACTIONS: &[Bug] = &[Bug::TellMarkerEarly];
 
     /// All others.

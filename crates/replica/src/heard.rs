@@ -1,17 +1,17 @@
-//! When the shards of other brokers were heard last, by the clock. `consensus::Alive` knows it in ticks, and judges by that;
-//! this only tells.
+//! Last heartbeat times of remote shards, for reporting only. Failure detection uses ticks
+//! (`ShardLiveness`).
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use timberline_consensus::place;
 
-/// By broker and shard. As many as there are.
+/// Indexed by broker and shard.
 #[derive(Default)]
 pub(crate) struct Heard(BTreeMap<i32, Vec<Option<Instant>>>);
 
 impl Heard {
-    /// A broker with so many shards said that these are alive, not before `at`.
+    /// Records a heartbeat from the `alive` shards of a broker that has `count` shards.
     pub(crate) fn note(
         &mut self,
         broker: i32,
@@ -30,7 +30,7 @@ impl Heard {
         }
     }
 
-    /// When the shard of a broker's replica was heard last.
+    /// The last heartbeat of the shard that hosts a broker's replica.
     pub(crate) fn at(&self, broker: i32, replica: u64) -> Option<Instant> {
         let shards = self.0.get(&broker).filter(|shards| !shards.is_empty())?;
         shards[place(replica, shards.len())]

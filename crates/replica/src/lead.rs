@@ -1,37 +1,37 @@
-//! Who leads a partition, and how far its other replicas are.
+//! Partition leadership and follower progress.
 
-/// Who leads a partition, as the replica here knows it.
+/// A partition's leadership, as known to the local replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lead {
     /// The group's term.
     pub term: u64,
     /// The leader's broker; `None` while none is known.
     pub leader: Option<i32>,
-    /// The replica here leads.
+    /// The local replica is the leader.
     pub here: bool,
-    /// It has committed an entry of its term, so that its high watermark is not behind what was acknowledged.
+    /// The leader has committed in its term, so its high watermark covers all acknowledged records.
     pub settled: bool,
 }
 
-/// How far another replica is.
+/// A follower's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
     /// Its broker.
     pub broker: i32,
-    /// Everything up to this entry is on its stable storage; of a voter that has not answered this leader yet: the last
-    /// entry when that began to lead.
+    /// The follower's last durable index. Until a voter responds, the last index at the leader's
+    /// election.
     pub matched: u64,
-    /// A learner is not one yet.
+    /// False for a learner.
     pub voter: bool,
 }
 
-/// How far the replicas are, as the leader here saw it at one moment.
+/// Replication progress as seen by the local leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The last entry.
     pub last_index: u64,
-    /// Offset behind the last record.
+    /// The log end offset.
     pub end_offset: i64,
-    /// All but the leader.
+    /// All members except the leader.
     pub followers: Vec<Follower>,
 }

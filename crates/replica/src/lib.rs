@@ -1,22 +1,22 @@
-//! What the replicas of one shard do, between the inbox and the log: a client's batch is checked and proposed, answered when it is
-//! committed, told to leave when somebody else leads.
+//! The replicas of one shard. Client batches are validated, proposed and acknowledged on commit, or
+//! rejected if another broker leads.
 //!
 //! ```text
-//! time, messages, proposals, what became durable ─► Replicas ─► Outside: answers, leaders, snapshots to be pulled
-//!                                                      │
-//!                                                      ├─► messages to other brokers, taken by whoever drives it
-//!                                                      └─► entries for them, taken when the way there has room
+//! time, messages, proposals, syncs ─► Replicas ─► Host: responses, leaders, snapshot pulls
+//!                                        ├─► messages to other brokers, taken by the driver
+//!                                        └─► entries, taken when the connection has room
 //! ```
 //!
-//! [`Replicas`] are driven by one thread, in bursts: a broker's shard does it, and so does the simulator, with the same code. What a
-//! burst finds out is told to [`Outside`], which never calls back.
+//! One thread drives [`Replicas`] in bursts, with the same code in a broker and in the simulator.
+//! Results go to [`Outside`], which never calls back.
 //!
-//! - `replicas`: all of a shard, and which of them have to tick. `replica`: one of them. `outside`: whom they tell.
-//! - `turns`: which of them sends entries next.
-//! - `heard`: when other brokers' shards were heard. `lead`, `succession`: who leads, who led before. `refusal`: why something is not done.
+//! - `replicas`: all replicas of a shard. `replica`: one replica. `host`: their environment.
+//! - `send_queue`: fair scheduling of replication.
+//! - `heartbeats`: remote shard heartbeats. `leadership`, `succession`: current and previous
+//!   leaders. `rejection`: request outcomes.
 //!
-//! **Architecture invariant:** no thread, no lock, no clock, no socket. The logs are the only thing with I/O behind it, and that
-//! never waits for a disk.
+//! **Architecture invariant:** no threads, locks, clock or sockets. Only the logs involve I/O, and
+//! they never block on the disk.
 #![forbid(unsafe_code)]
 
 pub mod bugs;
@@ -52,22 +52,22 @@ pub const METADATA_REPLICA: ReplicaId = ReplicaId(0);
 /// One replica of one partition's Raft group, on its log.
 pub type LogGroup = Group<Arc<Log>>;
 
-/// What all replicas of a shard go by.
+/// Settings shared by all replicas of a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// This broker.
     pub me: i32,
     /// Timeouts of the groups, in ticks.
     pub timing: Timing,
-    /// How long a follower has to come for a snapshot, or for its next piece, before it is offered the newest.
+    /// Time a follower has to fetch a snapshot or its next chunk before the newest one is offered.
     pub offered_for: Duration,
-    /// A deliberate mistake.
+    /// An injected bug.
     #[cfg(feature = "planted-bugs")]
     pub bug: Option<bugs::Bug>,
 }
 
 impl Settings {
-    /// Those of a broker.
+    /// The settings that a broker uses.
     pub fn new(me: i32, timing: Timing) -> Settings {
         Settings {
             me,
@@ -78,7 +78,7 @@ impl Settings {
         }
     }
 
-    /// Whether this mistake is planted.
+    /// Whether this bug is injected.
     fn has(&self, bug: bugs::Bug) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.bug == Some(bug);
@@ -93,10 +93,10 @@ impl Settings {
 /// The time of a burst.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// When the first of it came: nothing in it was said before.
+    /// Arrival time of the burst's first message.
     pub began: Instant,
-    /// When it is worked off.
+    /// The time at which the burst is processed.
     pub at: Instant,
-    /// The same, in the unit of every timestamp.
+    /// The same time in milliseconds, the unit of all timestamps.
     pub ms: i64,
 }

@@ -1,4 +1,4 @@
-//! Whom the replicas of a shard tell what they find out.
+//! The interface between a shard's replicas and the broker or simulator that hosts them.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use crate::lead::{Lead, Progress};
 use crate::refusal::{Acked, Refusal};
 use crate::succession::{Election, Reason};
 
-/// A snapshot that a leader offers to a replica here, one at a time. What comes of pulling it is for [`crate::Replicas::staged`].
+/// A snapshot offered to a local replica, one at a time. Pass the download's result to
+/// [`crate::Replicas::staged`].
 #[derive(Debug)]
 pub struct Offered {
-    /// The log it is for.
+    /// The destination log.
     pub log: Arc<Log>,
     /// The leader's broker.
     pub broker: i32,
@@ -20,28 +21,28 @@ pub struct Offered {
     pub from: NodeId,
     /// The leader's term.
     pub term: u64,
-    /// The replica here.
+    /// The local replica.
     pub node: NodeId,
     /// The group's tag.
     pub tag: u64,
-    /// Where it ends.
+    /// The end of the snapshot.
     pub mark: SnapshotMark,
 }
 
-/// What a replica could not do. It is tried again, or it is of no use any more.
+/// A failed replica operation, which is retried or no longer needed.
 #[derive(Debug)]
 pub enum Fault {
-    /// A message of another replica was of no use.
+    /// A peer's message was dropped.
     Message(NodeId, Dropped),
-    /// A message that names a replica of another broker, which is the first.
+    /// A message came from the wrong broker: replica, expected broker, actual sender.
     WrongBroker(NodeId, i32, i32),
     /// Closing the active segment for a snapshot.
     Close(Error),
-    /// A snapshot was pulled in vain.
+    /// A downloaded snapshot was not installed.
     Install(Box<NotInstalled<Install>>),
     /// Rolling by age.
     Roll(Error),
-    /// A group that had no space, or lost its end, could not be opened again.
+    /// A group that ran out of space or lost its log tail could not be reopened.
     Reopen(OpenError),
     /// Retention was not proposed.
     Retain(Refusal),
@@ -49,27 +50,28 @@ pub enum Fault {
     Compact(Refusal),
 }
 
-/// What surrounds the replicas of a shard. Nothing here may block, or call back.
+/// The environment of a shard's replicas. Methods must not block or call back.
 pub trait Outside {
-    /// A partition, as others than its shard see it.
+    /// The partition handle shared outside the shard.
     type Partition;
-    /// Whoever waits for an answer.
+    /// A request that waits for a response.
     type Waiter;
 
-    /// The time of an entry that is appended at `now_ms` behind one of `last_ms`.
+    /// The timestamp of an entry appended at `now_ms` after one stamped `last_ms`.
     fn append_time_ms(&self, now_ms: i64, last_ms: i64) -> i64;
-    /// Whether the directory here is known to be no older copy of itself: a replica may vote then (INV-6).
+    /// Whether the data directory is known not to be an older copy, so that replicas may vote
+    /// (INV-6).
     fn may_vote(&self) -> bool;
-    /// Whether the metadata here are current, so that a replica may take a lead over.
+    /// Whether local metadata is current, so that a replica may become leader.
     fn is_current(&self) -> bool;
-    /// The revision of the metadata here, if they were confirmed so lately that something may be destroyed on them.
+    /// The local metadata revision, if confirmed recently enough to permit deleting data.
     fn confirmed(&self) -> Option<u64>;
-    /// Whether records are read from the replica here, whoever leads.
+    /// Whether the local replica serves reads, regardless of leadership.
     fn is_read_here(&self, partition: &Self::Partition) -> bool;
 
-    /// What this one waits for is in the log.
+    /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}
-    /// Answers.
+    /// Sends the response.
     fn answer(
         &mut self,
         partition: &Self::Partition,
@@ -78,24 +80,24 @@ pub trait Outside {
     );
     /// More can be read, up to this entry, or the log start has moved.
     fn advanced(&mut self, partition: &Self::Partition, readable: u64);
-    /// Retention moves the log start, on metadata of this revision.
+    /// Called when retention advances the log start, based on this metadata revision.
     fn retains(&mut self, _partition: &Self::Partition, _from: i64, _revision: u64) {}
-    /// Somebody else leads, or this replica does.
+    /// Records a leadership change.
     fn set_lead(&mut self, partition: &Self::Partition, lead: Lead);
-    /// Brokers whose replica has what is committed; empty unless the leader is here. Whether that is news.
+    /// Sets the in-sync brokers (empty on non-leaders). Returns whether they changed.
     fn set_in_sync(&mut self, partition: &Self::Partition, brokers: Vec<i32>) -> bool;
-    /// How far the others are; `None` unless the leader is here and has followers.
+    /// Sets follower progress; `None` unless this replica leads and has followers.
     fn set_progress(&mut self, partition: &Self::Partition, progress: Option<Progress>);
-    /// Others are to hear who leads, and who is in sync.
+    /// Announces the leader and in-sync replicas.
     fn tell_lead(&mut self, partition: &Self::Partition, lead: Lead);
-    /// This replica won an election; whether another broker led before.
+    /// Reports a won election, and whether another broker was the previous leader.
     fn won(&mut self, _reason: Reason, _changed: bool) {}
-    /// An election that was won here is over: told once.
+    /// Reports a locally won election once it is complete.
     fn elected(&mut self, _partition: &Self::Partition, _election: Election) {}
-    /// A snapshot is to be pulled.
+    /// Starts downloading a snapshot.
     fn pull(&mut self, offered: Offered);
-    /// A follower's entries have to be read where blocking is allowed; then [`crate::Replicas::cold_done`].
+    /// Runs a blocking read for a follower, followed by [`crate::Replicas::cold_done`].
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead);
-    /// Something failed, and is left at that.
+    /// Reports a failure that needs no further action.
     fn failed(&mut self, partition: &Self::Partition, replica: ReplicaId, fault: Fault);
 }

@@ -1,4 +1,4 @@
-//! What whoever asked for something is answered.
+//! Outcomes of requests to a replica.
 
 use timberline_consensus::Refused;
 use timberline_record::BatchHeader;
@@ -9,7 +9,7 @@ use crate::lead::Lead;
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Acked {
-    /// Its place in the log.
+    /// The entry's log index.
     pub index: u64,
     /// The offset of its first record.
     pub base_offset: i64,
@@ -17,70 +17,71 @@ pub struct Acked {
     pub leader_epoch: i32,
     /// Set when the topic uses log append time.
     pub log_append_time_ms: Option<i64>,
-    /// The batch was there before.
+    /// The batch is a duplicate.
     pub duplicate: bool,
-    /// The first record that is kept.
+    /// The log start offset.
     pub log_start: i64,
 }
 
-/// Why something was not done, or may not have been.
+/// The reason a request failed or has an unknown outcome.
 #[derive(Debug)]
 pub enum Refusal {
-    /// This replica does not lead, or leads no more.
+    /// This replica is not the leader, or has lost leadership.
     NotLeader(Lead),
-    /// The batch does not follow what its producer wrote before. It holds only if a majority still has no later leader: whoever
-    /// tells a client asks first.
+    /// The sequence check failed. Confirm leadership with a majority before reporting this to a
+    /// client.
     Sequence(Box<BatchHeader>, SequenceCheck),
-    /// A batch before it was refused, or is on its way: it is to come again, behind that one.
+    /// An earlier batch was rejected or is in flight. Retry after that batch.
     Early {
-        /// That one was refused here. Otherwise it is at another broker, or on a connection that is gone.
+        /// This broker rejected the earlier batch. Otherwise it went to another broker or a closed
+        /// connection.
         refused_here: bool,
     },
-    /// The batch is not what the producer's transaction here allows.
+    /// The producer's transaction state on this partition does not allow the batch.
     Transaction(Box<BatchHeader>, TransactionFault),
     /// A copied batch does not begin at the end of the log.
     OffsetMismatch {
-        /// Where it begins.
+        /// The batch's base offset.
         base_offset: i64,
-        /// The offset behind the last record, committed or not.
+        /// The log end offset, including uncommitted records.
         end_offset: i64,
     },
-    /// The batch is not what it should be.
+    /// The batch is invalid.
     Record(timberline_record::Error),
-    /// The group did not take it.
+    /// The Raft group rejected the proposal.
     Group(Refused),
-    /// A log start outside of the records.
+    /// The requested log start offset is out of range.
     OutOfRange {
-        /// What was asked for.
+        /// The requested offset.
         target: i64,
-        /// The first record that is kept.
+        /// The log start offset.
         log_start: i64,
-        /// The offset behind the last committed record.
+        /// The last committed offset plus one.
         high_watermark: i64,
     },
-    /// No other replica could take the lead over.
+    /// No other replica can become leader.
     NoSuccessor,
-    /// The replica is no replica of the partition any more.
+    /// The replica was removed from the partition.
     Released,
-    /// Nothing will be durable here before a restart.
+    /// Storage has failed until the broker restarts.
     Poisoned(String),
-    /// The broker stops.
+    /// The broker is shutting down.
     Stopping,
 }
 
-/// Why a batch does not go with a producer's transaction.
+/// The reason a batch conflicts with its producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionFault {
     /// The partition is not part of a transaction of the producer yet, or not any more.
     NotRegistered,
-    /// A transaction of the producer is open here, and the batch belongs to none.
+    /// The producer has an open transaction on this partition, but the batch is not transactional.
     Outside,
-    /// Too many producers are in transactions here.
+    /// Too many producers have open transactions on this partition.
     TooMany,
 }
 
 impl Refusal {
-    /// Whether a client sends the batch again after this.
+    /// Whether clients retry the batch after this rejection.
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             Refusal::NotLeader(_) | Refusal::Early { .. } | Refusal::Group(_) => true,
@@ -95,7 +96,7 @@ impl Refusal {
     }
 }
 
-/// A term, as clients know it.
+/// Converts a Raft term to a leader epoch.
 pub fn epoch_of(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }

@@ -1,4 +1,4 @@
-//! All replicas of one shard, and the ticks that they live by.
+//! All replicas of one shard, and their tick scheduling.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -18,59 +18,59 @@ use crate::ticks::Ticks;
 use crate::turns::Turns;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
-/// Ticks between two looks at who is in sync.
+/// Ticks between in-sync checks.
 const IN_SYNC_TICKS: u64 = 8;
 
-/// Entries in one message, bytes, where there is much room; a larger one goes alone.
+/// Message size in bytes when the window is large. A larger entry is sent alone.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// Where there is little: what is accepted in small pieces keeps its producer going meanwhile.
+/// Message size when the window is small. Frequent acknowledgments keep producers moving.
 const MESSAGE_BYTES_MIN: usize = 16 << 10;
-/// What a message counts for beside them.
+/// Accounted overhead per message.
 const ENVELOPE_BYTES: usize = 64;
 
-/// What the way of entries to a broker takes now.
+/// Available send capacity to a broker.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
-    /// Bytes; one message may overrun.
+    /// Bytes available on the bulk connection; one message may exceed this.
     pub bytes: usize,
-    /// Bytes of those who have little that may go with the messages instead.
+    /// Bytes available on the priority connection.
     pub beside: usize,
 }
 
-/// Runs the same way each time: the ids are the cluster's own.
+/// A deterministic hasher is safe because the cluster assigns the IDs.
 type ById<T> = HashMap<ReplicaId, T, BuildHasherDefault<DefaultHasher>>;
 
 /// The replicas that one shard owns.
 ///
-/// A burst begins with [`Replicas::begin`]. Then comes whatever the shard was asked, [`Replicas::tick`], and a turn for each replica
-/// that has something to do. What is to be sent waits until it is taken.
+/// A burst calls [`Replicas::begin`], handles the shard's requests, calls [`Replicas::tick`], and
+/// runs each scheduled replica. Outgoing messages are buffered until taken.
 pub struct Replicas<O: Outside> {
     settings: Settings,
     now: Now,
     all: ById<Replica<O>>,
-    /// Those that have to take their turn in this burst; each is in it once.
+    /// Replicas scheduled in this burst, without duplicates.
     touched: Vec<ReplicaId>,
     sends: Sends,
-    /// Those that have entries for other brokers.
+    /// Replicas with entries to send.
     turns: Turns,
-    /// When the shards of other brokers were heard last.
+    /// Last heartbeat times of remote shards.
     heard: Heard,
     /// When all groups tick next.
     ticks: Ticks,
-    /// Those that tick; each is in it once.
+    /// Replicas that need ticks, without duplicates.
     ticking: Vec<ReplicaId>,
-    /// Those that are silent, by the tick at which they may have to say something.
+    /// Quiescent replicas by wake-up tick.
     quiet: BTreeMap<u64, Vec<ReplicaId>>,
-    /// The clock of all groups here, and which shards of others it has heard.
+    /// The tick count and remote shard liveness.
     alive: Alive,
-    /// Others are to hear that this shard is alive.
+    /// A shard heartbeat is due.
     beats: bool,
-    /// Nothing is durable here any more: others must not take this shard for alive.
+    /// Storage has failed, so the shard must not send heartbeats.
     poisoned: bool,
 }
 
 impl<O: Outside> Replicas<O> {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new(settings: Settings, now: Now) -> Replicas<O> {
         Replicas {
             settings,
@@ -99,37 +99,37 @@ impl<O: Outside> Replicas<O> {
         self.ticks.next()
     }
 
-    /// One of them.
+    /// Returns a replica.
     pub fn get(&self, replica: ReplicaId) -> Option<&Replica<O>> {
         self.all.get(&replica)
     }
 
-    /// One of them, for mistakes that are made on purpose.
+    /// Returns a replica, for injecting bugs.
     #[cfg(feature = "planted-bugs")]
     pub fn get_mut(&mut self, replica: ReplicaId) -> Option<&mut Replica<O>> {
         self.all.get_mut(&replica)
     }
 
-    /// How its group stands.
+    /// Returns the state of a replica's group.
     pub fn view(&self, replica: ReplicaId) -> Option<View> {
         self.all.get(&replica).map(Replica::view)
     }
 
-    /// Takes a group over.
+    /// Adds a group to this shard.
     pub fn adopt(&mut self, group: LogGroup, partition: O::Partition) {
         let replica = group.log().spec().replica;
         self.all.insert(replica, Replica::new(group, partition));
         self.touch(replica);
     }
 
-    /// Lets a group go, which has no place here any more.
+    /// Removes a replica that this shard no longer hosts.
     pub fn release(&mut self, replica: ReplicaId, outside: &mut O) {
         if let Some(mut replica) = self.all.remove(&replica) {
             replica.end(outside);
         }
     }
 
-    /// The replica takes its turn in this burst: its log says more.
+    /// Schedules the replica in this burst.
     pub fn touch(&mut self, replica: ReplicaId) {
         if let Some(one) = self.all.get_mut(&replica)
             && !std::mem::replace(&mut one.touched, true)
@@ -146,7 +146,7 @@ impl<O: Outside> Replicas<O> {
         }
     }
 
-    /// Shards of another broker said at that time that they are alive, of so many.
+    /// Records a heartbeat from the `alive` shards of a broker that has `count` shards.
     pub fn hear_shards(
         &mut self,
         broker: i32,
@@ -159,7 +159,7 @@ impl<O: Outside> Replicas<O> {
         self.heard.note(broker, count, alive, at);
     }
 
-    /// Has a replica do something, and take its turn.
+    /// Runs `work` on a replica and schedules it.
     fn with<T>(
         &mut self,
         replica: ReplicaId,
@@ -180,10 +180,10 @@ impl<O: Outside> Replicas<O> {
         Some(done)
     }
 
-    /// Writes a client's batch, or answers why not.
+    /// Writes or rejects a client batch.
     ///
     /// # Errors
-    /// Whoever waits, unanswered, if there is no such replica here.
+    /// Returns the waiter if this shard does not host the replica.
     pub fn write(
         &mut self,
         replica: ReplicaId,
@@ -201,8 +201,8 @@ impl<O: Outside> Replicas<O> {
         waits.map_or(Ok(()), Err)
     }
 
-    /// Appends to a state log what was planned on all that is in it, by whoever leads in `term`: in a later one others may have written
-    /// to it. Whoever waits at a replica that is not here is dropped.
+    /// Appends a command only in `term`, since later leaders may have changed the state it was
+    /// planned on. Drops the waiter if the replica is not hosted.
     pub fn command(
         &mut self,
         replica: ReplicaId,
@@ -216,14 +216,15 @@ impl<O: Outside> Replicas<O> {
         });
     }
 
-    /// Proposes what the replica's log has planned while it led in `term`.
+    /// Proposes a compaction decision planned in `term`.
     pub fn compact(&mut self, replica: ReplicaId, term: u64, decision: Decision, outside: &mut O) {
         self.with(replica, outside, |replica, around| {
             replica.compact(term, decision, around)
         });
     }
 
-    /// Moves the log start up to `before`, or to the high watermark. Whoever waits at a replica that is not here is dropped.
+    /// Advances the log start to `before` or the high watermark. Drops the waiter if the replica is
+    /// not hosted.
     pub fn trim(
         &mut self,
         replica: ReplicaId,
@@ -236,7 +237,7 @@ impl<O: Outside> Replicas<O> {
         });
     }
 
-    /// Ends a producer's transaction in the partition. Whoever waits at a replica that is not here is dropped.
+    /// Ends a transaction in the partition. Drops the waiter if the replica is not hosted.
     pub fn end_transaction(
         &mut self,
         replica: ReplicaId,
@@ -249,7 +250,7 @@ impl<O: Outside> Replicas<O> {
         });
     }
 
-    /// Takes messages of another broker's replica in.
+    /// Processes messages from another broker.
     pub fn step(
         &mut self,
         replica: ReplicaId,
@@ -260,7 +261,7 @@ impl<O: Outside> Replicas<O> {
         let Some(one) = self.all.get_mut(&replica) else {
             return;
         };
-        // A successor's question wakes it.
+        // A vote request may end quiescence.
         one.note_heard_shard(&self.heard);
         let mut around = Around {
             settings: &self.settings,
@@ -285,7 +286,7 @@ impl<O: Outside> Replicas<O> {
         self.with(replica, outside, |replica, _| replica.cold_done(node));
     }
 
-    /// A snapshot that the leader `from` of `term` offered was pulled, or was not.
+    /// Handles the result of downloading a snapshot offered by `from` in `term`.
     pub fn staged(
         &mut self,
         replica: ReplicaId,
@@ -299,7 +300,7 @@ impl<O: Outside> Replicas<O> {
         });
     }
 
-    /// A follower pulls a snapshot, and has not given up.
+    /// Records that a follower is still downloading a snapshot.
     pub fn send_goes_on(&mut self, replica: ReplicaId, node: NodeId) {
         let now = self.now.at;
         if let Some(replica) = self.all.get_mut(&replica) {
@@ -312,7 +313,7 @@ impl<O: Outside> Replicas<O> {
         self.with(replica, outside, |replica, _| replica.send_ended(node));
     }
 
-    /// Hands over to the replica on `to`, or to whichever is best; `None`: it is not here.
+    /// Transfers leadership to `to` or the best successor. `None` if the replica is not hosted.
     pub fn transfer(
         &mut self,
         replica: ReplicaId,
@@ -322,7 +323,7 @@ impl<O: Outside> Replicas<O> {
         self.with(replica, outside, |replica, _| replica.transfer(to))
     }
 
-    /// Hands over everything that is led here. Those without a successor go on.
+    /// Transfers all leaderships that have a successor.
     pub fn resign(&mut self) {
         for replica in self.all.values_mut() {
             let _ = replica.transfer(None);
@@ -330,7 +331,7 @@ impl<O: Outside> Replicas<O> {
         self.touch_all();
     }
 
-    /// Changes a group's membership; `None`: it is not here.
+    /// Changes a group's membership. `None` if the replica is not hosted.
     pub fn change_members(
         &mut self,
         replica: ReplicaId,
@@ -343,7 +344,7 @@ impl<O: Outside> Replicas<O> {
         })
     }
 
-    /// Connections to a broker were reset, and nobody listens there.
+    /// Connections to a broker were reset and cannot be reopened.
     pub fn lost(&mut self, broker: i32) {
         for replica in self.all.values_mut() {
             replica.lost(broker, &self.heard);
@@ -372,7 +373,7 @@ impl<O: Outside> Replicas<O> {
         }
     }
 
-    /// Looks at the age of all logs, and at retention where the metadata are confirmed.
+    /// Rolls old segments, and applies retention if the metadata is confirmed.
     pub fn housekeep(&mut self, ages: &Ages, outside: &mut O) {
         let mut around = Around {
             settings: &self.settings,
@@ -386,7 +387,7 @@ impl<O: Outside> Replicas<O> {
         self.touch_all();
     }
 
-    /// Ticks, if it is time. What waited in the inbox comes before: it may be a beat.
+    /// Ticks if due. Drain the inbox first, since it may hold heartbeats.
     pub fn tick(&mut self, at: Instant, outside: &mut O) {
         let Some(passed) = self.ticks.take(at) else {
             return;
@@ -410,7 +411,7 @@ impl<O: Outside> Replicas<O> {
                 return false;
             };
             if !replica.needs_ticks() {
-                // One that has lost its last follower is not looked at again.
+                // This is the final check for a leader that lost its last follower.
                 replica.look_who_is_in_sync(&mut around);
                 replica.ticking = false;
                 return false;
@@ -435,7 +436,7 @@ impl<O: Outside> Replicas<O> {
         self.ticks.sleep(self.ticks_until_needed(number));
     }
 
-    /// Ticks until something can happen by itself: a beat, the end of a silence, a shard of others that is not heard any more.
+    /// Ticks until the next heartbeat, quiescence renewal or remote shard timeout.
     fn ticks_until_needed(&self, number: u64) -> Option<u64> {
         if !self.ticking.is_empty() {
             return Some(1);
@@ -448,14 +449,14 @@ impl<O: Outside> Replicas<O> {
         Some((*due).min(beat).min(silence).saturating_sub(number))
     }
 
-    /// Those tick again that are silent and due, or whose members may be gone.
+    /// Wakes quiescent replicas that are due or whose peers may be down.
     fn wake_quiet(&mut self, number: u64) {
         while let Some(due) = self.quiet.first_entry()
             && *due.key() <= number
         {
             let (at, replicas) = due.remove_entry();
             for id in replicas {
-                // Who woke since then and is silent again has another entry.
+                // A replica that quiesced again has a newer entry.
                 let replica = self.all.get(&id);
                 if replica.is_some_and(|replica| replica.quiet_until == at) {
                     self.keep_ticking(id);
@@ -476,7 +477,7 @@ impl<O: Outside> Replicas<O> {
         }
     }
 
-    /// The replica ticks, if it has to.
+    /// Adds the replica to the tick list if needed.
     fn keep_ticking(&mut self, id: ReplicaId) {
         if let Some(replica) = self.all.get_mut(&id)
             && !replica.ticking
@@ -484,17 +485,17 @@ impl<O: Outside> Replicas<O> {
         {
             replica.ticking = true;
             self.ticking.push(id);
-            // Groups of several replicas live by ticks, a sole voter's from its first other member on.
+            // A sole voter needs ticks once it gains another member.
             self.ticks.wake(self.now.at);
         }
     }
 
-    /// A replica that has something to work off.
+    /// Returns the next replica with pending work.
     pub fn next_turn(&mut self) -> Option<ReplicaId> {
         self.touched.pop()
     }
 
-    /// It works off what came.
+    /// Processes the replica's pending work.
     pub fn turn(&mut self, id: ReplicaId, outside: &mut O) {
         let Some(replica) = self.all.get_mut(&id) else {
             return;
@@ -514,18 +515,18 @@ impl<O: Outside> Replicas<O> {
         }
     }
 
-    /// Brokers that replicas here have entries for.
+    /// Brokers for which local replicas have entries to send.
     pub fn lacking(&self) -> Vec<i32> {
         self.turns.brokers().collect()
     }
 
-    /// Whether replicas here have entries for a broker.
+    /// Whether local replicas have entries to send to a broker.
     pub fn is_lacking(&self, broker: i32) -> bool {
         self.turns.has(broker)
     }
 
-    /// Entries for a broker, in fair turns: as many bytes as the way there takes now, and at most one message more. Those of replicas
-    /// that have little are among the messages to be taken next.
+    /// Takes entries for a broker in fair order, exceeding `room` by at most one message. Small
+    /// backlogs are queued as priority messages instead.
     pub fn take_entries(&mut self, broker: i32, room: Room, outside: &mut O) -> Vec<Envelope> {
         self.send_beside(broker, room.beside);
         let has_way_beside = room.beside > 0;
@@ -580,18 +581,18 @@ impl<O: Outside> Replicas<O> {
         self.sends.messages.values().flatten()
     }
 
-    /// Messages to other brokers, since they were taken last.
+    /// Takes the messages queued for other brokers since the last call.
     pub fn take_messages(&mut self) -> BTreeMap<i32, Vec<Envelope>> {
         std::mem::take(&mut self.sends.messages)
     }
 
-    /// Whether others are to hear that this shard is alive: once for each time.
+    /// Returns and clears the flag that a shard heartbeat is due.
     pub fn take_beat(&mut self) -> bool {
         std::mem::take(&mut self.beats)
     }
 
-    /// The directory is an older copy of itself: no part in any group, before others have made good what its logs lost. The
-    /// metadata's may be as good as new already.
+    /// Stops replicas until repaired, because the directory is an older copy. The metadata replica
+    /// is included only if `of_metadata`.
     pub fn lose_ends(&mut self, why: &str, of_metadata: bool) {
         for (id, replica) in &mut self.all {
             if of_metadata || *id != METADATA_REPLICA {
@@ -601,7 +602,7 @@ impl<O: Outside> Replicas<O> {
         self.touch_all();
     }
 
-    /// Nothing will be durable here any more: no part in any group, until a restart.
+    /// Stops all replicas until a restart, after a storage failure.
     pub fn step_down(&mut self, why: &str, outside: &mut O) {
         self.poisoned = true;
         for replica in self.all.values_mut() {
@@ -610,7 +611,7 @@ impl<O: Outside> Replicas<O> {
         self.refuse_all(|| Refusal::Poisoned(why.to_owned()), outside);
     }
 
-    /// Refuses everybody who waits.
+    /// Fails all pending requests.
     pub fn refuse_all(&mut self, why: impl Fn() -> Refusal, outside: &mut O) {
         for replica in self.all.values_mut() {
             replica.refuse_pending(&why, outside);

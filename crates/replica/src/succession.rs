@@ -1,21 +1,21 @@
-//! Who led a partition before, and since when nobody does: what an election that is won here is told as.
+//! Tracks previous leaders to report the cause and downtime of locally won elections.
 //!
-//! Times are those of this replica: a leader is heard of when it says something while it is known to serve, which is when
-//! an entry of its term is committed here, or, for a group that fell silent, when its shard is heard. So the time that is
-//! told is at least as long as the partition was not served, and longer by what had passed since the leader's last word.
+//! Downtime runs on the local clock from the last message of a leader that had committed in its
+//! term (or its last shard heartbeat, if quiescent). It is therefore an upper bound.
 
 use std::time::{Duration, Instant};
 
-/// Why a replica stood for election, as the one that won it knows.
+/// The cause of an election, as known to its winner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// No leader was known since this process hosts the replica: the partition is new, or its brokers started together.
+    /// No leader was known since this process hosts the replica: the partition is new, or its
+    /// brokers started together.
     Startup,
     /// The leader was silent for the election timeout.
     Timeout,
-    /// Connections to the leader's broker were reset, and nobody listens there.
+    /// Connections to the leader's broker were reset and could not be reopened.
     ConnectionLost,
-    /// The leader handed over.
+    /// Leadership was transferred.
     Transfer,
 }
 
@@ -28,7 +28,7 @@ impl Reason {
         Reason::Transfer,
     ];
 
-    /// As labels and JSON have it.
+    /// The name used in metric labels and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Reason::Startup => "startup",
@@ -39,7 +39,7 @@ impl Reason {
     }
 }
 
-/// An election that a replica here won.
+/// An election that a local replica won.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
     /// This broker.
@@ -48,15 +48,14 @@ pub struct Election {
     pub previous: Option<i32>,
     /// Its term.
     pub term: u64,
-    /// Why it stood.
+    /// The cause of the election.
     pub reason: Reason,
-    /// For how long, at most, nobody could serve: from when the leader before was last heard of to the first entry that
-    /// was committed in the new term. `None` when no leader was known before, or when this one was deposed before it
-    /// committed anything.
+    /// Upper bound on downtime, from the previous leader's last message to the first commit in the
+    /// new term. `None` without a previous leader or a commit.
     pub unavailable: Option<Duration>,
 }
 
-/// What a replica knows of the leaders before it.
+/// A replica's record of previous leaders.
 #[derive(Default)]
 pub(crate) struct Succession {
     /// The last leader that was known.
@@ -65,9 +64,9 @@ pub(crate) struct Succession {
     served_at: Option<Instant>,
     /// The term in which a leader is known to have served last.
     served_term: u64,
-    /// The term of the leader that handed over to this replica.
+    /// The term in which leadership was transferred to this replica.
     handed_over_in: Option<u64>,
-    /// Connections to the leader were reset since it was last heard of.
+    /// Connections to the leader were reset since the last contact with it.
     lost: bool,
     /// This replica won, and has not committed anything in its term.
     won: Option<Won>,
@@ -100,7 +99,8 @@ impl Succession {
         self.lost = false;
     }
 
-    /// The leader of this term said something, not before `at`. `committed_in`: the term of the last entry committed here.
+    /// Records a leader message received no earlier than `at`. `committed_in` returns the term of
+    /// the last locally committed entry.
     pub(crate) fn heard(
         &mut self,
         term: u64,
@@ -117,12 +117,12 @@ impl Succession {
         self.lost = false;
     }
 
-    /// The shard of the leader was heard, which stands for it while the group is silent.
+    /// Records a shard heartbeat of a quiescent group's leader.
     pub(crate) fn heard_shard(&mut self, at: Option<Instant>) {
         self.served_at = self.served_at.max(at);
     }
 
-    /// The leader of this term told this replica to stand.
+    /// Records a leadership transfer request.
     pub(crate) fn handed_over(&mut self, term: u64) {
         self.handed_over_in = Some(term);
     }
@@ -132,12 +132,13 @@ impl Succession {
         self.lost = true;
     }
 
-    /// This replica leads. Why, and whether another broker led before.
+    /// Records a won election. Returns its cause and whether another broker was the previous
+    /// leader.
     pub(crate) fn won(&mut self, term: u64, me: i32) -> (Reason, bool) {
         let handed_over = self.handed_over_in.take();
         let reason = match self.previous {
             None => Reason::Startup,
-            // It stands at once, in the next term.
+            // A transfer target campaigns in the very next term.
             Some(_) if handed_over.is_some_and(|old| old + 1 == term) => Reason::Transfer,
             Some(_) if self.lost => Reason::ConnectionLost,
             Some(_) => Reason::Timeout,
@@ -153,15 +154,15 @@ impl Succession {
         (reason, previous.is_some_and(|other| other != me))
     }
 
-    /// This replica has committed an entry of its term. The election, once.
+    /// Records the first commit of the term and returns the election, once.
     pub(crate) fn settled(&mut self, me: i32, now: Instant) -> Option<Election> {
         let won = self.won.take()?;
         self.served_term = won.term;
         Some(won.told(me, Some(now)))
     }
 
-    /// This replica leads no more. It may not have been able to commit anything for `blind` before. The election, if it
-    /// committed nothing at all.
+    /// Records lost leadership, which may have gone unnoticed for `blind`. Returns the election if
+    /// nothing was committed.
     pub(crate) fn deposed(&mut self, me: i32, now: Instant, blind: Duration) -> Option<Election> {
         if let Some(won) = self.won.take() {
             return Some(won.told(me, None));
@@ -202,7 +203,7 @@ mod tests {
         let start = Instant::now();
         let mut succession = follower(start);
         succession.heard(5, start + ms(100), || panic!("it is known to serve"));
-        // The next one is elected elsewhere and commits nothing.
+        // The next leader is elected on another broker and commits nothing.
         succession.follows(3);
         succession.heard(6, start + ms(300), || Some(5));
         assert_eq!(succession.won(7, ME), (Reason::Timeout, true));
@@ -245,7 +246,7 @@ mod tests {
         let election = succession.settled(ME, start + ms(700)).unwrap();
         assert_eq!(election.previous, Some(ME));
         assert_eq!(election.unavailable, Some(ms(700)));
-        // One that served may have been cut off for a while when it noticed.
+        // A serving leader may have been isolated for some time before it notices.
         assert_eq!(succession.deposed(ME, start + ms(2000), ms(300)), None);
         succession.won(10, ME);
         let election = succession.settled(ME, start + ms(2100)).unwrap();

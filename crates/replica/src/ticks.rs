@@ -1,13 +1,14 @@
-//! When a shard ticks next: a shard whose groups are all silent sleeps over ticks in which nothing can happen.
+//! Tick scheduling. A shard whose groups are all quiescent skips idle ticks.
 
 use std::time::{Duration, Instant};
 
 use crate::TICK;
 
-/// The count of ticks is [`Alive`](timberline_consensus::Alive)'s; this knows how many a sleep takes.
+/// Tracks how many ticks a sleep lasts. [`Alive`](timberline_consensus::Alive) holds the tick
+/// count.
 pub(crate) struct Ticks {
     last: Instant,
-    /// From the last tick to the next; `None` while none is needed.
+    /// The number of ticks to sleep, or `None` while no tick is needed.
     sleep: Option<u32>,
 }
 
@@ -19,12 +20,13 @@ impl Ticks {
         }
     }
 
-    /// When the next is due.
+    /// When the next tick is due.
     pub(crate) fn next(&self) -> Option<Instant> {
         self.sleep.map(|ticks| self.last + TICK * ticks)
     }
 
-    /// Ticks that were slept over until `at`, without the one that ends the sleep.
+    /// The number of ticks skipped while sleeping until `at`, excluding the tick that ends the
+    /// sleep.
     pub(crate) fn slept(&self, at: Instant) -> u64 {
         let passed = at.saturating_duration_since(self.last);
         self.sleep
@@ -32,7 +34,7 @@ impl Ticks {
             .into()
     }
 
-    /// A group needs ticks from now on, one after the other.
+    /// Resumes regular ticks.
     pub(crate) fn wake(&mut self, now: Instant) {
         match self.sleep {
             Some(_) => self.sleep = Some(self.slept(now) as u32 + 1),
@@ -40,14 +42,15 @@ impl Ticks {
         }
     }
 
-    /// How many have passed if one is due. Late ones count once: whoever was late has not heard others meanwhile.
+    /// Returns the elapsed ticks if one is due. Late ticks count once, since a stalled shard could
+    /// not receive heartbeats.
     pub(crate) fn take(&mut self, at: Instant) -> Option<u64> {
         self.next().filter(|due| *due <= at)?;
         self.last = at;
         self.sleep.take().map(u64::from)
     }
 
-    /// After [`Ticks::take`]: the next is due after so many; `None`: none is needed.
+    /// Schedules the next tick after [`Ticks::take`]. `None` disables ticking.
     pub(crate) fn sleep(&mut self, ticks: Option<u64>) {
         self.sleep = ticks.map(|ticks| ticks.clamp(1, u32::MAX.into()) as u32);
     }

@@ -1,7 +1,7 @@
-//! Whose turn it is to send entries to a broker: as many bytes for each, whatever they have.
+//! Start-time fair queueing of replication traffic to each broker.
 //!
-//! A turn costs what was sent in it. Who had the least comes next; who had nothing to send for a while has no more left over than
-//! others, and comes at once. So what is small does not wait behind what is large (start-time fair queueing).
+//! The replica that has sent the fewest bytes goes next. An idle replica accumulates no credit but
+//! is served immediately, so small writes do not wait for large ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -9,24 +9,24 @@ use std::hash::{BuildHasherDefault, DefaultHasher};
 use timberline_consensus::NodeId;
 use timberline_storage::ReplicaId;
 
-/// A leader here, and the follower that it has entries for.
+/// A local leader, and the follower for which it has entries.
 pub(crate) type Pair = (ReplicaId, NodeId);
 
-/// Those that wait, by the follower's broker.
+/// Waiting senders, by destination broker.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(BTreeMap<i32, Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Bytes that whoever is served had before.
+    /// Virtual time: the byte count of the sender being served.
     level: u64,
-    /// Those that wait, by the bytes that they had; who just came is first among equals.
+    /// Waiting senders by bytes sent; new arrivals win ties.
     waiting: BTreeMap<(u64, bool, u64), Pair>,
     /// Counts entries of `waiting`.
     entered: u64,
-    /// Those that wait or had more than `level`.
+    /// Senders that are waiting or have sent more than `level`.
     known: HashMap<Pair, Had, BuildHasherDefault<DefaultHasher>>,
-    /// Those that have something new since it was looked at last.
+    /// Senders with new entries since the last poll.
     fresh: Vec<Pair>,
 }
 
@@ -45,7 +45,7 @@ impl Queue {
 }
 
 impl Turns {
-    /// There is something to send. Who waits keeps its place.
+    /// Enqueues a sender, unless it is already waiting.
     pub(crate) fn wait(&mut self, broker: i32, pair: Pair) {
         let queue = self.0.entry(broker).or_default();
         if queue.fresh.last() != Some(&pair) {
@@ -58,13 +58,13 @@ impl Turns {
         }
     }
 
-    /// Those that have something new since the last time.
+    /// Takes the senders with new entries.
     pub(crate) fn take_fresh(&mut self, broker: i32) -> Vec<Pair> {
         let queue = self.0.get_mut(&broker);
         queue.map_or_else(Vec::new, |queue| std::mem::take(&mut queue.fresh))
     }
 
-    /// Whose turn it is. [`Turns::had`] follows.
+    /// Returns the next sender. Call [`Turns::had`] afterward.
     pub(crate) fn next(&mut self, broker: i32) -> Option<Pair> {
         let queue = self.0.get_mut(&broker)?;
         let ((bytes, ..), pair) = queue.waiting.pop_first()?;
@@ -72,7 +72,7 @@ impl Turns {
         Some(pair)
     }
 
-    /// It had its turn: what it sent, or `None` when there was nothing. Who sent something may have more.
+    /// Records the bytes sent and requeues the sender, unless `sent` is `None`.
     pub(crate) fn had(&mut self, broker: i32, pair: Pair, sent: Option<usize>) {
         let Some(queue) = self.0.get_mut(&broker) else {
             return;
@@ -96,7 +96,7 @@ impl Turns {
         }
     }
 
-    /// Brokers that somebody has entries for.
+    /// Brokers with waiting senders.
     pub(crate) fn brokers(&self) -> impl Iterator<Item = i32> {
         self.0.keys().copied()
     }
@@ -114,7 +114,7 @@ mod tests {
         (ReplicaId(number), number + 100)
     }
 
-    /// Serves turns to broker 1 from what each pair has, by the size of messages. The order in which they go.
+    /// Sends the given message sizes to broker 1 and returns the sender order.
     fn serve(turns: &mut Turns, messages: &mut BTreeMap<u64, Vec<usize>>, most: usize) -> Vec<u64> {
         let mut order = Vec::new();
         while order.len() < most

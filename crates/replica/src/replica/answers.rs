@@ -1,4 +1,4 @@
-//! Answers that wait for a commit, in the order of their entries.
+//! Responses that wait for a commit, in log order.
 
 use std::collections::VecDeque;
 
@@ -6,12 +6,12 @@ use super::Replica;
 use crate::outside::Outside;
 use crate::refusal::{Acked, Refusal, epoch_of};
 
-/// Room for answers that is kept while nothing is under way.
+/// Queue capacity retained while idle.
 const PENDING_KEPT: usize = 64;
 
 pub(super) struct Pending<W> {
     acked: Acked,
-    /// `None`: nobody waits, only the log start moves.
+    /// `None` for a log start change that no request waits for.
     waiter: Option<W>,
 }
 
@@ -27,7 +27,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Keeps the answer in index order; a duplicate may have to wait for an original in the middle.
+    /// Queues the response in index order, since a duplicate may refer to an earlier entry.
     pub(super) fn answer_when_committed(&mut self, acked: Acked, waiter: Option<O::Waiter>) {
         let pending = Pending { acked, waiter };
         let goes_last = |last: &Pending<O::Waiter>| last.acked.index <= acked.index;
@@ -55,7 +55,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Refuses everything that waits: its outcome is not known to be durable.
+    /// Fails all pending requests, whose durability is unknown.
     pub(crate) fn refuse_pending(&mut self, why: impl Fn() -> Refusal, outside: &mut O) {
         for pending in self.pending.drain(..) {
             if let Some(waiter) = pending.waiter {

@@ -1,4 +1,4 @@
-//! What is appended here: clients' batches, after a look at their sequences, commands, and trims.
+//! Appends client batches (after sequence checks), commands and trims.
 
 use bytes::Bytes;
 use timberline_consensus::{Proposal, Refused};
@@ -15,19 +15,18 @@ use crate::refusal::{Acked, Refusal};
 pub struct WriteRules {
     /// The producer's timestamps are replaced.
     pub log_append_time: bool,
-    /// The producer waits for no answer before it sends the next batch, and goes on where the partition has forgotten it: as Kafka's
-    /// clients do.
+    /// The producer pipelines batches and continues after its state expires, as Kafka clients do.
     pub sends_ahead: bool,
-    /// Number of the producer's transaction, whose coordinator knows that the partition is part of it.
+    /// The transaction number under which the coordinator registered this partition.
     pub registered: Option<i32>,
     /// The producer's sequences do not restart with each transaction.
     pub sequences_span_transactions: bool,
-    /// It is a copy, and is written only at the offset that it names.
+    /// The batch is a copy and must be written at its own base offset.
     pub at_its_offset: bool,
 }
 
 impl<O: Outside> Replica<O> {
-    /// Writes a client's batch, or answers why not.
+    /// Writes or rejects a client batch.
     pub(crate) fn write(
         &mut self,
         batch: Batch,
@@ -47,7 +46,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Takes the batch, and notes what comes again.
+    /// Admits the batch and tracks retriable rejections.
     fn admit(
         &mut self,
         batch: Batch,
@@ -66,14 +65,14 @@ impl<O: Outside> Replica<O> {
         admitted
     }
 
-    /// Checks the sequence and proposes. A duplicate is admitted too: with the place of its original.
+    /// Checks the sequence and proposes the batch. A duplicate returns its original's position.
     fn check_and_propose(
         &mut self,
         batch: Batch,
         rules: WriteRules,
         around: &mut Around<'_, O>,
     ) -> Result<Acked, Refusal> {
-        // The sequences of a replica that does not lead are not the partition's.
+        // Only the leader's sequences are authoritative.
         self.group.check_leads().map_err(|why| self.refusal(why))?;
         let log_append_time = rules.log_append_time;
         let header = *batch.header();
@@ -132,7 +131,7 @@ impl<O: Outside> Replica<O> {
         Ok(acked)
     }
 
-    /// Whether the batches that are missing before this one may still come: they were refused here, or by another broker.
+    /// Whether earlier batches may still arrive after being rejected by this or another broker.
     fn may_be_early(
         &self,
         header: &BatchHeader,
@@ -151,7 +150,7 @@ impl<O: Outside> Replica<O> {
         let log = self.log();
         let last = log.last_of_producer(header.producer_id, header.producer_epoch);
         let has_written = last.is_some_and(|index| index > self.led_from);
-        // Nobody else could refuse what is for a partition that was never anywhere else.
+        // If the partition never had another replica, no other broker can have rejected a batch.
         let is_alone = log.membership().0 <= 1 && self.group.membership().members().len() == 1;
         !has_written && !is_alone
     }
@@ -190,7 +189,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Appends to a state log, in no other term.
+    /// Appends to a state log, only in `term`.
     pub(crate) fn command(
         &mut self,
         term: u64,
@@ -205,7 +204,8 @@ impl<O: Outside> Replica<O> {
         self.answer_proposed(proposed, waiter, around.outside);
     }
 
-    /// Proposes a decision to compact, in no other term than it was planned in. One that is refused is planned again.
+    /// Proposes a compaction decision, only in the term it was planned in. A rejected one is
+    /// planned again.
     pub(crate) fn compact(&mut self, term: u64, decision: Decision, around: &mut Around<'_, O>) {
         if self.group.term() != term || self.group.check_leads().is_err() {
             return;

@@ -1,4 +1,4 @@
-//! Who leads: told to all that want to know, with what it means for those who wait.
+//! Announces leadership changes and fails the pending requests of a deposed leader.
 
 use super::{Around, Replica};
 use crate::TICK;
@@ -25,7 +25,7 @@ impl<O: Outside> Replica<O> {
             self.leads_no_more(around.outside);
         }
         self.note_succession(before, lead, around);
-        // A candidate was in this term before.
+        // The term alone is not enough: the replica already had it as a candidate.
         if lead.here && !(before.here && before.term == lead.term) {
             self.led_from = self.log().last_index();
             self.missing.begin_leading(around.now.at);
@@ -48,12 +48,12 @@ impl<O: Outside> Replica<O> {
         outside.set_progress(&self.partition, None);
     }
 
-    /// Counts and tells the elections that are won here.
+    /// Counts and reports locally won elections.
     fn note_succession(&mut self, before: Lead, lead: Lead, around: &mut Around<'_, O>) {
         let (me, now) = (around.settings.me, around.now.at);
         let goes_on = before.here && before.term == lead.term;
         if before.here && !(lead.here && goes_on) {
-            // It steps down at the second look that finds no majority.
+            // A leader may need two quorum checks to notice a lost majority.
             let blind = TICK * 2 * around.settings.timing.election_ticks as u32;
             if let Some(election) = self.succession.deposed(me, now, blind) {
                 around.outside.elected(&self.partition, election);
@@ -75,7 +75,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Takes no part any more; nobody is led from here.
+    /// Stops the replica and gives up leadership.
     pub(crate) fn stop(&mut self, why: &str, outside: &mut O) {
         self.group.stop(why.to_owned());
         let lead = self.current_lead();
@@ -87,7 +87,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Ends what this replica does here: those who read or wait look who leads now, if the topic is still there.
+    /// Releases the replica, so that readers and pending requests look up the new leader.
     pub(crate) fn end(&mut self, outside: &mut O) {
         let lead = Lead {
             term: self.lead.term,

@@ -1,4 +1,4 @@
-//! The other replicas: who is in sync, who is lost, who could take over.
+//! Tracks peer replicas: in-sync state, reachability and leadership successors.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ use crate::lead::{Follower, Progress};
 use crate::outside::Outside;
 use crate::refusal::Refusal;
 
-/// A lead is left because of the disk so often at most, within [`LEAVES_WITHIN`]. More than once: a replica that has just left it is in
-/// sync, and the controller may hand it back.
+/// Maximum transfers caused by disk errors within [`LEAVES_WITHIN`]. Several are allowed because
+/// the controller may move leadership back.
 const LEAVES_MAX: u8 = 3;
 const LEAVES_WITHIN: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Connections to a broker were reset and nobody listens there.
+    /// Connections to a broker were reset and cannot be reopened.
     pub(crate) fn lost(&mut self, broker: i32, heard: &Heard) {
         self.note_heard_shard(heard);
         if self.lead.leader == Some(broker) {
@@ -67,7 +67,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Hands over to the replica on a broker, or to the voter that has most.
+    /// Transfers leadership to a broker, or to the most up-to-date voter.
     pub(crate) fn transfer(&mut self, to: Option<i32>) -> Result<(), Refusal> {
         if !self.group.is_leader() {
             return Err(self.not_leader());
@@ -77,7 +77,7 @@ impl<O: Outside> Replica<O> {
         Ok(())
     }
 
-    /// The voter that has most, on any broker or on `to`.
+    /// The most up-to-date voter, restricted to `to` if given.
     fn successor(&self, to: Option<i32>) -> Option<NodeId> {
         let node = self.group.node();
         let membership = self.group.membership();
@@ -90,7 +90,7 @@ impl<O: Outside> Replica<O> {
         best.map(|peer| peer.node)
     }
 
-    /// The disk here does not take what is to be written: one elsewhere may. Now and then only, since all disks may be full.
+    /// Transfers leadership after a failed append. Rate-limited, since all disks may be full.
     pub(super) fn leave_for_disk(&mut self, error: &timberline_storage::Error, now: Instant) {
         let lately = |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < LEAVES_WITHIN;
         let (since, times) = self.left_for_disk.filter(lately).unwrap_or((now, 0));
@@ -115,8 +115,8 @@ impl<O: Outside> Replica<O> {
             .map_err(|why| self.refusal(why))
     }
 
-    /// A leader looks who has what was committed at the look before: under load somebody always lacks the latest. The others
-    /// hear of it if it changed. Returns whether a turn has something to do.
+    /// Updates and announces the in-sync set. Uses the previous check's commit index, since under
+    /// load some follower always lacks the latest. Returns whether an iteration is needed.
     pub(crate) fn look_who_is_in_sync(&mut self, around: &mut Around<'_, O>) -> bool {
         if !self.group.is_leader() {
             return false;
@@ -167,7 +167,7 @@ impl<O: Outside> Replica<O> {
         gives_up
     }
 
-    /// Offers that nobody came for: the message may be lost, or the follower has pulled it in vain.
+    /// Expires snapshot offers that were lost or whose download failed.
     fn give_up_offers(&mut self, around: &Around<'_, O>) {
         let (now, patience) = (around.now.at, around.settings.offered_for);
         let late = |(_, at): &&(NodeId, Instant)| now.saturating_duration_since(*at) > patience;

@@ -1,43 +1,44 @@
-//! Batches that a leader waits for: one that was refused comes again, and what its producer sent behind it must not be written, nor
-//! judged, before that.
+//! Tracks rejected batches, so that a producer's later batches are not written or reported as out
+//! of order before the retry.
 //!
-//! Kafka's clients have five batches of a partition under way and wait for none of them. When a leadership moves, the first may be
-//! refused and the second find a leader: here, when the hand-over was given up, or at another broker, which knows nothing of the first.
-//! The second is then refused as the first was. Clients send both again, in order, once all that is under way has its answer.
+//! Kafka clients keep five batches in flight per partition. During a leadership change the first
+//! may be rejected while the second reaches a leader. The second is then rejected too, and the
+//! client resends both in order.
 //!
-//! Only for a time: a producer that nobody remembers goes on in the middle of its sequences and will never send those before.
+//! The wait is bounded: a producer whose state expired continues mid-sequence and never sends the
+//! earlier batches.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use timberline_record::BatchHeader;
 
-/// How long the batch before one is waited for. Then it is judged by what the log has.
+/// Time to wait for an earlier batch before checking against the log alone.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// What was refused longer ago is not waited for.
+/// Age at which a rejection expires.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-/// Producers for which something is missing; the one that waits for longest is forgotten first.
+/// Maximum tracked producers; the oldest is evicted first.
 const PRODUCERS_MAX: usize = 1_000;
 
-/// What was refused of a producer, and not written since.
+/// A producer's rejected batches that are still unwritten.
 struct Refused {
     epoch: i16,
-    /// The first sequence among it.
+    /// The lowest rejected sequence.
     first: i32,
     since: Instant,
 }
 
-/// By producer.
+/// Rejected batches by producer ID.
 #[derive(Default)]
 pub(super) struct Missing(BTreeMap<i64, Refused>);
 
-/// Whether one sequence is before another: they start over, so half of them count as behind.
+/// Whether one sequence precedes another, allowing for wraparound.
 fn is_before(one: i32, other: i32) -> bool {
     (i64::from(other) - i64::from(one)).rem_euclid(1 << 31) < 1 << 30 && one != other
 }
 
 impl Missing {
-    /// The batch was refused, and comes again.
+    /// Records a retriable rejection.
     pub(super) fn refused(&mut self, batch: &BatchHeader, now: Instant) {
         let (id, epoch, first) = (batch.producer_id, batch.producer_epoch, batch.base_sequence);
         let refused = Refused {
@@ -72,20 +73,20 @@ impl Missing {
         }
     }
 
-    /// A leadership begins here. What was refused a while ago may have been written by another leader, and would never come.
+    /// Drops old rejections on election, since another leader may have written those batches.
     pub(super) fn begin_leading(&mut self, now: Instant) {
         self.0
             .retain(|_, refused| now.duration_since(refused.since) < PATIENCE);
     }
 
-    /// A batch of the producer was written: what was missing came before it.
+    /// Clears the producer's entry after a successful write.
     pub(super) fn written(&mut self, id: i64) {
         if !self.0.is_empty() {
             self.0.remove(&id);
         }
     }
 
-    /// Whether a batch before this one was refused here.
+    /// Whether this replica rejected an earlier batch.
     pub(super) fn is_behind_refused(&self, batch: &BatchHeader) -> bool {
         let refused = self.0.get(&batch.producer_id);
         refused.is_some_and(|refused| {
@@ -93,13 +94,13 @@ impl Missing {
         })
     }
 
-    /// Whether something before the batch may still come. `None`: nothing of its producer was refused here.
+    /// Whether an earlier batch may still arrive. `None` if no rejection is recorded.
     pub(super) fn may_come(&self, batch: &BatchHeader, now: Instant) -> Option<bool> {
         let refused = self.0.get(&batch.producer_id)?;
         if refused.epoch != batch.producer_epoch || refused.is_over(now) {
             return None;
         }
-        // Its client has sent it again, and nothing before it.
+        // The client retried this batch without any earlier one.
         let is_first = refused.first == batch.base_sequence;
         Some(!is_first || now.duration_since(refused.since) < PATIENCE)
     }
@@ -142,7 +143,7 @@ mod tests {
         assert_eq!(missing.may_come(&batch(7, 0, 6), later), Some(true));
         let behind = |sequence| missing.is_behind_refused(&batch(7, 0, sequence));
         assert!(!behind(5) && behind(6));
-        // An epoch begins anew, and an older one does not bring its batches back.
+        // A new epoch resets the state, and an older epoch does not restore its batches.
         assert_eq!(missing.may_come(&batch(7, 1, 6), now), None);
         missing.refused(&batch(7, 1, 1), now);
         missing.refused(&batch(7, 0, 9), now);

@@ -1,11 +1,11 @@
-//! One replica of one partition: sequences checked, entries proposed, answers given when they commit.
+//! One partition replica: checks sequences, proposes entries and responds when they commit.
 //!
-//! An answer is given in the term in which its entry was proposed, or not at all: a deposed leader acknowledges nothing
-//! (INV-7), and whoever waits is told where to go.
+//! An entry is acknowledged only in the term it was proposed in. A deposed leader acknowledges
+//! nothing (INV-7) and redirects waiting requests.
 //!
-//! - here: turns, ticks, messages, and housekeeping: rolling, retention, a group that had no space. `append`: what is
-//!   proposed. `missing`: batches that come again. `answers`: what waits for a commit. `lead`: who leads. `members`: the other replicas. `snapshots`: what goes as
-//!   sealed segments. `transactions`: which batches go with them, and how they end.
+//! This module handles iterations, ticks, messages, rolling, retention and recovery from a full
+//! disk. Submodules: `append` (proposals), `missing` (expected retries), `responses`, `leadership`,
+//! `members`, `snapshots` and `transactions`.
 
 mod answers;
 mod append;
@@ -35,12 +35,12 @@ use crate::outside::{Fault, Outside};
 use crate::succession::Succession;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
-/// Space that a group which stopped for want of it must find.
+/// Free space required to restart a group that stopped on a full disk.
 const REVIVED_WITH_BYTES: u64 = 1 << 20;
-/// Senders remembered beside the membership: leaders that a new replica does not know as members yet.
+/// Maximum tracked non-member senders, such as leaders that a new replica does not know yet.
 const SENDERS_MAX: usize = 16;
 
-/// What a burst collects for its end.
+/// Output collected during a burst.
 #[derive(Default)]
 pub(crate) struct Sends {
     pub(crate) output: Output,
@@ -48,7 +48,7 @@ pub(crate) struct Sends {
     pub(crate) messages: BTreeMap<i32, Vec<Envelope>>,
 }
 
-/// What a replica is given while it works.
+/// The context passed to a replica during a burst.
 pub(crate) struct Around<'a, O> {
     pub(crate) settings: &'a Settings,
     pub(crate) now: Now,
@@ -56,38 +56,38 @@ pub(crate) struct Around<'a, O> {
     pub(crate) sends: &'a mut Sends,
 }
 
-/// One partition's replica. Small while nothing is under way: there may be ten thousand.
+/// A replica of a partition. Uses little memory while idle, because a broker may host ten thousand.
 pub struct Replica<O: Outside> {
     group: LogGroup,
-    /// It is among those that take their turn in this burst.
+    /// The replica is scheduled in this burst.
     pub(crate) touched: bool,
-    /// It is among those that tick.
+    /// The replica is in the tick list.
     pub(crate) ticking: bool,
-    /// The tick at which it ticks again, if it is silent by then.
+    /// The tick at which a quiescent replica wakes.
     pub(crate) quiet_until: u64,
-    /// The leader as everybody was told.
+    /// The last announced leadership.
     lead: Lead,
     succession: Succession,
-    /// Replicas that wrote and the brokers they wrote from, the latest last.
+    /// Non-member senders and their brokers, most recent last.
     senders: Vec<(NodeId, i32)>,
     partition: O::Partition,
-    /// Answers that wait for a commit, by index. Bounded by the bytes that whoever hands them in admits.
+    /// Responses awaiting a commit, by index. Bounded by the caller's admission control.
     pending: VecDeque<Pending<O::Waiter>>,
-    /// Batches that were refused and come again.
+    /// Rejected batches whose retry is expected.
     missing: Missing,
-    /// A log-start entry is under way; another would only repeat it.
+    /// The offset of a log-start entry in flight, to avoid proposing a duplicate.
     trimming_to: Option<i64>,
     /// A snapshot is being pulled.
     pulling: bool,
-    /// The log was told that its last entries are lost.
+    /// The log's tail has been marked as lost.
     end_is_lost: bool,
-    /// Term and commit index at the last look at who is in sync.
+    /// Term and commit index at the last in-sync check.
     looked: (u64, u64),
-    /// The last entry when this replica began to lead. What others had by then is not known before they answer.
+    /// The last index at election, used for followers that have not responded yet.
     led_from: u64,
-    /// Since when, and how often, the lead was left to another replica because the disk here took no entry.
+    /// Window start and count of leadership transfers caused by failed appends.
     left_for_disk: Option<(Instant, u8)>,
-    /// Followers that were offered a snapshot, and when: one that does not come for it is offered it again.
+    /// Pending snapshot offers and their times. Unused offers are repeated.
     offered: Vec<(NodeId, Instant)>,
 }
 
@@ -114,23 +114,23 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Its part in the group.
+    /// The Raft group.
     pub fn group(&self) -> &LogGroup {
         &self.group
     }
 
-    /// What it was adopted with.
+    /// The partition handle.
     pub fn partition(&self) -> &O::Partition {
         &self.partition
     }
 
-    /// Its part in the group, for mistakes that are made on purpose.
+    /// The Raft group, for injecting bugs.
     #[cfg(feature = "planted-bugs")]
     pub fn group_mut(&mut self) -> &mut LogGroup {
         &mut self.group
     }
 
-    /// Whether somebody waits for an answer.
+    /// Whether any request awaits a response.
     pub fn has_waiters(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -147,8 +147,8 @@ impl<O: Outside> Replica<O> {
         outside.failed(&self.partition, self.id(), fault);
     }
 
-    /// A replica that lost what it had acknowledged, because its directory is an older copy, has its end made good by the
-    /// others. Then it takes part again.
+    /// Has acknowledged entries that an older directory copy lacks repaired from peers, then
+    /// rejoins the group.
     fn make_end_good(&mut self, outside: &mut O) {
         let Some(why) = self.group.lost_end() else {
             return;
@@ -162,12 +162,12 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Its log is an older copy.
+    /// Marks the log as an older copy.
     pub(crate) fn lose_end(&mut self, why: &str) {
         self.group.lose_end(why.to_owned());
     }
 
-    /// Works off what came: tells who leads, answers what is committed, passes messages on.
+    /// Announces leadership changes, acknowledges committed entries and queues messages.
     pub(crate) fn turn(&mut self, around: &mut Around<'_, O>) {
         self.make_end_good(around.outside);
         let is_read = around.outside.is_read_here(&self.partition);
@@ -184,7 +184,7 @@ impl<O: Outside> Replica<O> {
             if self.trimming_to.is_some_and(|to| to <= started) {
                 self.trimming_to = None;
             }
-            // What can be read: a no-op that is not written yet does not count.
+            // A deferred no-op is not readable.
             let readable = self.log().commit_index();
             around.outside.advanced(&self.partition, readable);
         }
@@ -193,7 +193,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// The leader says something, not before `at`.
+    /// Records a message from the leader, received no earlier than `at`.
     fn note_heard(&mut self, envelope: &Envelope, at: Instant) {
         if self.group.leader() != Some(envelope.from) || envelope.term != self.group.term() {
             return;
@@ -206,7 +206,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// While a group is silent its leader's shard speaks for the leader.
+    /// In a quiescent group, shard heartbeats count as leader heartbeats.
     pub(crate) fn note_heard_shard(&mut self, heard: &Heard) {
         if !self.group.is_quiet() || self.group.is_leader() {
             return;
@@ -219,7 +219,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Addresses the messages of a turn.
+    /// Groups outgoing messages by destination broker.
     fn post(&mut self, sends: &mut Sends) {
         for envelope in sends.output.messages.drain(..) {
             if let Some(broker) = self.broker_of(envelope.to) {
@@ -228,8 +228,8 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Takes a message of another broker in, if it may speak for the replica that it names. Returns whether a turn has something
-    /// to do.
+    /// Processes a message if its broker hosts the sending replica. Returns whether an iteration is
+    /// needed.
     pub(crate) fn step(
         &mut self,
         from: i32,
@@ -279,17 +279,17 @@ impl<O: Outside> Replica<O> {
         true
     }
 
-    /// Whether it is to tick, or is silent and to tick later.
+    /// Whether the replica needs ticks, now or after quiescence.
     pub(crate) fn needs_ticks(&self) -> bool {
         self.group.needs_ticks()
     }
 
-    /// Whether it needs no tick for a while.
+    /// Whether the replica is quiescent.
     pub(crate) fn is_quiet(&self) -> bool {
         self.group.is_quiet()
     }
 
-    /// It may take a lead over only on current metadata; the metadata's own group makes them current.
+    /// Ticks the group. Except in the metadata group, campaigning requires current metadata.
     pub(crate) fn tick(
         &mut self,
         alive: &Alive,
@@ -311,13 +311,13 @@ impl<O: Outside> Replica<O> {
         self.id() == METADATA_REPLICA
     }
 
-    /// Followers that it has entries for, and their brokers.
+    /// Followers with pending entries, and their brokers.
     pub(crate) fn lacking(&self) -> impl Iterator<Item = (i32, NodeId)> {
         let nodes = self.group.lacking();
         nodes.filter_map(|node| Some((self.broker_of(node)?, node)))
     }
 
-    /// The next entries for one of them.
+    /// The next entries for a follower.
     pub(crate) fn next_entries(
         &mut self,
         node: NodeId,
@@ -327,17 +327,17 @@ impl<O: Outside> Replica<O> {
         self.group.next_entries(node, max_bytes, output)
     }
 
-    /// All that one of them lacks, if that is little.
+    /// A follower's missing entries, if small enough for the priority connection.
     pub(crate) fn little_entries(&mut self, node: NodeId) -> Option<Envelope> {
         self.group.little_entries(node)
     }
 
-    /// Whether one of them is to get them so, once it has accepted what is on its way.
+    /// Whether a follower should switch to the priority connection.
     pub(crate) fn is_to_go_beside(&self, node: NodeId) -> bool {
         self.group.is_to_go_beside(node)
     }
 
-    /// A message for one of them that only asks, if that is due.
+    /// A log-end probe for a follower, if due.
     pub(crate) fn question(&mut self, node: NodeId) -> Option<Envelope> {
         self.group.question(node)
     }
@@ -350,7 +350,7 @@ impl<O: Outside> Replica<O> {
         self.group.view()
     }
 
-    /// A group that stopped because nothing could be written goes on when something can.
+    /// Restarts a group that stopped on a write failure, once writes are possible.
     fn revive(&mut self, outside: &mut O) {
         if !self.group.stopped_for_now() {
             return;
@@ -360,7 +360,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Whether all that the log has is on stable storage: a group takes what it is shown for synced.
+    /// Whether the whole log is durable, which opening a group assumes.
     fn is_durable(&self) -> bool {
         let log = self.log();
         log.durability().index >= log.last_index() && log.is_hard_state_durable()
@@ -376,7 +376,8 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// Rolls by age and, on a topic's configuration that was just confirmed, proposes retention.
+    /// Rolls the segment by age, and proposes retention if the topic's configuration was recently
+    /// confirmed.
     pub(crate) fn housekeep(&mut self, ages: &Ages, around: &mut Around<'_, O>) {
         self.revive(around.outside);
         let log = self.log();
@@ -412,7 +413,7 @@ impl<O: Outside> Replica<O> {
     }
 }
 
-/// The replica behind a member's number: all of the metadata group have the same.
+/// Maps a Raft node ID to a replica ID. All metadata replicas share one.
 fn replica_of(node: NodeId, of_metadata: bool) -> u64 {
     match of_metadata {
         true => METADATA_REPLICA.0,

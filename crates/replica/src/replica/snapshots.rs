@@ -1,4 +1,5 @@
-//! Sealed segments for a follower that lacks them: offered by the leader, pulled by the follower's broker.
+//! Sealed segments for a follower that lacks them: offered by the leader, pulled by the follower's
+//! broker.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +11,7 @@ use super::{Around, Replica};
 use crate::outside::{Fault, Offered, Outside};
 
 impl<O: Outside> Replica<O> {
-    /// What followers lack of the log's tail goes to them as sealed segments: they are told, and come for it.
+    /// Offers snapshots to lagging followers, which then pull the sealed segments.
     pub(super) fn offer(&mut self, around: &mut Around<'_, O>) {
         let output = &mut around.sends.output;
         if let Some(index) = output.close_after.take()
@@ -32,7 +33,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// A leader offers a snapshot. One at a time; an offer that is not taken up comes again.
+    /// Starts downloading an offered snapshot, one at a time. The leader repeats ignored offers.
     pub(super) fn pull(
         &mut self,
         broker: i32,
@@ -55,7 +56,7 @@ impl<O: Outside> Replica<O> {
         });
     }
 
-    /// A pull has ended.
+    /// Installs the result of a download.
     pub(crate) fn staged(
         &mut self,
         from: NodeId,
@@ -70,7 +71,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    /// A follower pulls what it was offered: it is not offered anything else meanwhile.
+    /// Extends the offer while the follower is downloading.
     pub(crate) fn send_goes_on(&mut self, node: NodeId, now: Instant) {
         if let Some((_, at)) = self.offered.iter_mut().find(|(other, _)| *other == node) {
             *at = now;

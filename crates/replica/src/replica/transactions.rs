@@ -1,5 +1,5 @@
-//! Transactions in a partition: a producer's first batch in one needs its number, by which the coordinator knows of the partition. The marker
-//! that ends it carries the same number, and counts once.
+//! Transactions in a partition. The first batch needs the transaction number under which the
+//! coordinator registered the partition. The end marker carries the same number and is idempotent.
 
 use timberline_consensus::Proposal;
 use timberline_record::BatchHeader;
@@ -11,7 +11,8 @@ use crate::outside::Outside;
 use crate::refusal::{Refusal, TransactionFault};
 
 impl<O: Outside> Replica<O> {
-    /// Whether the batch goes with what its producer has open here. `registered`: the number of the transaction that it begins.
+    /// Checks the batch against its producer's open transaction. `registered` is the number of the
+    /// transaction it starts.
     pub(super) fn check_transaction(
         &self,
         header: &BatchHeader,
@@ -25,7 +26,7 @@ impl<O: Outside> Replica<O> {
             (false, None) => return Ok(()),
             (false, Some(_)) => TransactionFault::Outside,
             (true, Some(epoch)) if epoch == header.producer_epoch => return Ok(()),
-            // One that has ended meanwhile begins nothing.
+            // A transaction that has ended cannot be reopened.
             (true, _) if registered.is_none_or(|number| number <= known.ended) => {
                 TransactionFault::NotRegistered
             }
@@ -35,7 +36,7 @@ impl<O: Outside> Replica<O> {
         Err(Refusal::Transaction(Box::new(*header), fault))
     }
 
-    /// Ends a transaction here. Whoever waits hears when that is committed, also if it was done before.
+    /// Ends a transaction and responds once the marker is committed, even for a duplicate.
     pub(crate) fn end_transaction(
         &mut self,
         marker: Marker,
