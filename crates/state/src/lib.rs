@@ -1,16 +1,18 @@
-//! What a cluster agrees on, and the rules by which it changes: commands and inputs in, a new state or a typed refusal out.
+//! The cluster's replicated state machines. Commands and inputs produce a new state or a typed
+//! rejection.
 //!
-//! - [`metadata`]: topics, brokers, replicas and operations; where replicas go and who should lead.
-//! - [`groups`]: consumer groups: members, assignments, committed offsets.
-//! - [`transactions`]: which transactions are open, and how they end.
-//! - [`access`]: users, and what they may do.
-//! - [`machine`]: what rules need whose state is in the log of a partition, as that of groups is.
-//! - [`topic`]: what a topic may be called and how it may be configured.
+//! - [`metadata`]: topics, brokers, replicas, operations, placement and leader balancing.
+//! - [`groups`]: consumer group members, assignments and committed offsets.
+//! - [`transactions`]: open transactions and their outcomes.
+//! - [`access`]: users and permissions.
+//! - [`machine`]: the interface for state machines stored in a partition's log.
+//! - [`topic`]: topic names and configuration.
 //!
-//! **Invariants.** The same inputs give the same state on every broker. Whatever time it is comes in as an argument.
+//! **Invariants.** The same inputs give the same state on every broker. Time is passed as an
+//! argument.
 //!
-//! What it is not: it has no thread, no socket, no disk, no clock and no configuration file, and it does not know Raft. The
-//! `node` crate writes what is decided here to logs, and carries it out.
+//! This crate has no threads, I/O, clock or knowledge of Raft. The `node` crate persists and
+//! executes its decisions.
 #![forbid(unsafe_code)]
 #![allow(
     missing_docs,

@@ -1,4 +1,4 @@
-//! One rule.
+//! A single ACL.
 
 use std::net::IpAddr;
 
@@ -7,14 +7,14 @@ use timberline_proto::v1;
 
 pub use timberline_proto::v1::{AclOperation, AclPattern, AclResource};
 
-/// Every name, user or address.
+/// The wildcard that matches any name, user or address.
 const ANY: &str = "*";
-/// Longest name, user and address.
+/// Maximum length of a name, user or address.
 const TEXT_BYTES_MAX: usize = 249;
-/// What the cluster itself is called in rules.
+/// The cluster's resource name in ACLs.
 pub const CLUSTER: &str = "kafka-cluster";
 
-/// Allows or denies a user an operation on what has a name, or a name that begins so.
+/// Allows or denies a user an operation on resources matched by name or prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Acl {
     pub resource: AclResource,
@@ -26,7 +26,7 @@ pub struct Acl {
     pub deny: bool,
 }
 
-/// The CN of a subject such as `CN=alice,OU=billing`, by which Kafka calls who shows a certificate.
+/// Extracts the CN from a subject such as `CN=alice,OU=billing`, which Kafka uses as the principal.
 fn common_name(subject: &str) -> Option<&str> {
     let mut parts = subject.split(',').map(str::trim);
     parts.find_map(|part| part.strip_prefix("CN="))
@@ -47,10 +47,10 @@ fn check_text(field: &str, text: &str) -> Result<(), ApiError> {
 }
 
 impl Acl {
-    /// Checks the user of a new rule; those that are there may have been made before this was asked.
+    /// Validates the user of a new ACL. Existing ACLs may predate this check.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: nobody is called so, and the rule would do nothing.
+    /// `INVALID_ARGUMENT` if no user can have this name.
     pub fn check_user(&self) -> Result<(), ApiError> {
         let Some(name) = common_name(&self.user) else {
             return Ok(());
@@ -99,7 +99,7 @@ impl Acl {
         Ok(acl)
     }
 
-    /// As the API and the metadata log have it.
+    /// Converts to the form used by the API and the metadata log.
     pub fn tell(&self) -> v1::Acl {
         v1::Acl {
             resource: self.resource.into(),
@@ -112,7 +112,8 @@ impl Acl {
         }
     }
 
-    /// Whether it speaks of this operation from this address. What allows to change something allows to look at it.
+    /// Whether the ACL applies to this operation and host. Permission to read or modify implies
+    /// permission to describe.
     pub(super) fn covers(&self, operation: AclOperation, host: &str) -> bool {
         use AclOperation::{
             All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,

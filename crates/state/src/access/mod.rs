@@ -1,9 +1,8 @@
-//! Who may do what: users, and rules of access (ACLs) with the meaning that Kafka gives them.
+//! Users, quotas and ACLs with Kafka's semantics.
 //!
-//! - `acl`: one rule. `rights`: all of them, arranged for questions, and what follows from them. `user`: names, and what their passwords
-//!   are checked with. `quota`: how much.
+//! - `acl`: one ACL. `permissions`: authorization. `user`: names and credentials. `quota`: quotas.
 //!
-//! **Invariants.** What no rule allows is refused. A rule that denies wins over all that allow.
+//! **Invariants.** Access is denied by default. A deny ACL overrides all allow ACLs.
 
 mod acl;
 mod quota;
@@ -19,19 +18,19 @@ pub use quota::{Entity, Flow, Limits, limit, read_quota, tell_quota};
 pub use rights::{Decision, Question, Rights};
 pub use user::{User, check_credential, check_name};
 
-/// Rules that there may be.
+/// Maximum number of ACLs.
 pub const ACLS_MAX: usize = 50_000;
-/// Limits that there may be.
+/// Maximum number of quotas.
 pub const QUOTAS_MAX: usize = 10_000;
-/// Users that there may be.
+/// Maximum number of users.
 pub const USERS_MAX: usize = 50_000;
 
-/// What the metadata say of access.
+/// Access control state in the metadata.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Access {
     pub users: BTreeMap<String, User>,
     pub acls: BTreeSet<Acl>,
     pub quotas: BTreeMap<Entity, Limits>,
-    /// Nobody outside of the cluster knows it. Empty until there was a user, a rule or a limit.
+    /// A cluster-internal secret. Empty until the first user, ACL or quota is created.
     pub secret: Bytes,
 }

@@ -1,23 +1,23 @@
-//! How much somebody may take of each broker in a second.
+//! Per-broker rate quotas for users and clients.
 
 use std::collections::BTreeMap;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
-/// Each that has no limit of its own.
+/// The default entity, used by any name without its own quota.
 const EACH: &str = "*";
 /// Longest name.
 const NAME_BYTES_MAX: usize = 249;
 
-/// Who is limited: a user, a client by what it calls itself, or a user with such a client. `*` is each.
+/// The subject of a quota: a user, a client ID, or both. `*` is the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Entity {
     pub user: Option<String>,
     pub client: Option<String>,
 }
 
-/// Bytes, and microseconds of a thread, in each second at each broker.
+/// Quota rates per second and broker, in bytes or thread microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     pub produce: Option<u64>,
@@ -25,7 +25,7 @@ pub struct Limits {
     pub requests: Option<u64>,
 }
 
-/// What is taken.
+/// The resource that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Flow {
     /// Bytes of records that are written.
@@ -82,7 +82,7 @@ pub fn read_quota(told: &v1::Quota) -> Result<(Entity, Limits), ApiError> {
     Ok((entity, limits))
 }
 
-/// As the API and the metadata log have it.
+/// Converts to the form used by the API and the metadata log.
 pub fn tell_quota(entity: &Entity, limits: Limits) -> v1::Quota {
     v1::Quota {
         user: entity.user.clone(),
@@ -93,14 +93,14 @@ pub fn tell_quota(entity: &Entity, limits: Limits) -> v1::Quota {
     }
 }
 
-/// The limit that holds for somebody, and who shares it: the first that is set, from a user with its client to each client.
+/// Returns the most specific quota that applies, and the entity that shares it.
 pub fn limit(
     quotas: &BTreeMap<Entity, Limits>,
     user: &str,
     client: &str,
     flow: Flow,
 ) -> Option<(Entity, u64)> {
-    // Who has no name is not one of each.
+    // Defaults do not apply to empty names.
     let ways = |name| match name {
         "" => vec![None],
         name => vec![Some(name), Some(EACH), None],

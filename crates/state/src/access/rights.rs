@@ -1,4 +1,4 @@
-//! All rules, arranged so that a question looks at few of them.
+//! ACLs indexed so that an authorization check examines only a few.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::{Access, Acl, AclOperation, AclPattern, AclResource, CLUSTER};
 
 const ANY: &str = "*";
 
-/// Whether somebody may do something.
+/// An authorization request.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
     pub user: &'a str,
@@ -30,7 +30,7 @@ impl std::fmt::Display for Question<'_> {
     }
 }
 
-/// What follows from the rules, and the one that it follows from; none: no rule speaks of it.
+/// An authorization result with the deciding ACL, if any matched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision<'a> {
     Allowed(&'a Acl),
@@ -45,16 +45,16 @@ impl Decision<'_> {
 
 type ByUser = HashMap<String, Vec<Acl>>;
 
-/// Rules about one kind of resource.
+/// ACLs for one resource type.
 #[derive(Debug, Default)]
 struct Named {
     literal: HashMap<String, ByUser>,
     prefixed: HashMap<String, ByUser>,
-    /// Lengths that prefixes have.
+    /// The distinct prefix lengths.
     lengths: BTreeSet<usize>,
 }
 
-/// See the module.
+/// An index of all ACLs.
 #[derive(Debug, Default)]
 pub struct Rights {
     access: Arc<Access>,
@@ -85,12 +85,12 @@ impl Rights {
         }
     }
 
-    /// What they were made of.
+    /// The state the index was built from.
     pub fn access(&self) -> &Arc<Access> {
         &self.access
     }
 
-    /// Who may create in the cluster may create every topic.
+    /// Authorizes a request. Create permission on the cluster covers every topic.
     pub fn decide(&self, question: &Question<'_>) -> Decision<'_> {
         let decision = self.decide_alone(question);
         let is_new_topic =
@@ -109,7 +109,7 @@ impl Rights {
         }
     }
 
-    /// By the rules about just this resource.
+    /// Authorizes using only this resource's ACLs.
     fn decide_alone(&self, question: &Question<'_>) -> Decision<'_> {
         let Some(kind) = self.named.get(&question.resource) else {
             return Decision::Denied(None);
@@ -136,7 +136,7 @@ impl Rights {
         allowed.map_or(Decision::Denied(None), Decision::Allowed)
     }
 
-    /// Whether there is something of this kind that the user may do this to, going by the rules that allow.
+    /// Whether the user may perform the operation on at least one resource of this type.
     pub fn may_some(
         &self,
         user: &str,
@@ -150,7 +150,7 @@ impl Rights {
         of_kind
             .filter(|acl| acl.covers(operation, host))
             .any(|acl| {
-                // One that forbids all of it.
+                // A deny ACL may cancel this one entirely.
                 let denied = self.decide(&Question {
                     user,
                     host,
@@ -164,7 +164,8 @@ impl Rights {
 }
 
 impl Rights {
-    /// Whether the user may do this to everything whose name begins so, also to what is not there yet.
+    /// Whether the user may perform the operation on every current and future resource with this
+    /// prefix.
     pub fn may_all(
         &self,
         user: &str,
@@ -324,7 +325,7 @@ mod tests {
     }
 
     proptest! {
-        /// The same as looking at each rule in turn.
+        /// The index agrees with a linear scan of the ACLs.
         #[test]
         fn the_arrangement_changes_nothing(
             acls in prop::collection::btree_set(("[ab*]", any::<bool>(), 0..3_usize, "[ab]{1,3}|\\*", any::<bool>()), 0..12),

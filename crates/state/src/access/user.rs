@@ -5,24 +5,25 @@ use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
 /// Longest name.
 const NAME_BYTES_MAX: usize = 249;
-/// How often a password is hashed, at least and at most (RFC 7677 names the least).
+/// Allowed SCRAM iteration counts. The minimum is from RFC 7677.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=16_384;
 const SALT_BYTES: std::ops::RangeInclusive<usize> = 1..=128;
 
-/// What is kept of a user's password, by mechanism.
+/// A user's SCRAM credentials, by mechanism.
 #[derive(Clone, Default, PartialEq)]
 pub struct User {
     pub credentials: Vec<ScramCredential>,
 }
 
 impl std::fmt::Debug for User {
-    /// Without the credentials: they could be guessed by.
+    /// Omits the credentials, which would allow password guessing.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "User({})", self.credentials.len())
     }
 }
 
-/// Names are ASCII: two that look alike are not two users.
+/// Validates a user name. Names must be ASCII, so that different users cannot have names that look
+/// the same.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`.
@@ -44,7 +45,8 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
 }
 
 /// # Errors
-/// `INVALID_ARGUMENT` for what no password can be checked with, or would take too long.
+/// `INVALID_ARGUMENT` if the credential cannot verify a password, or verification would take too
+/// long.
 pub fn check_credential(credential: &ScramCredential) -> Result<(), ApiError> {
     let key_bytes = match credential.mechanism() {
         ScramMechanism::Sha256 => 32,

@@ -1,17 +1,17 @@
-//! Deliberate mistakes for the simulations of groups: each must be found, or they prove nothing.
+//! Injected bugs that the group simulations must detect.
 
-/// A mistake that an engineer could make.
+/// A realistic bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// Whoever changes a group first writes its record, if it thinks of that.
+    /// The group record is not written automatically before the first change.
     ForgetHeader,
-    /// A classic round that is under way is written into images as if it were the group's.
+    /// An incomplete classic generation is written into snapshots.
     ImageOfOpenRound,
-    /// A round that others can't read any more is not taken back when the broker begins to assign.
+    /// A stale classic generation stays in the log when the broker starts assigning.
     KeepStaleRound,
-    /// A member that is assigned to may have the id of a classic one.
+    /// A broker-assigned member may reuse a classic member's ID.
     SameIdTwice,
-    /// What one change of a group writes may be cut anywhere.
+    /// The records of one change are not written atomically.
     CutChanges,
 }
 

@@ -1,10 +1,10 @@
-//! Why the core refuses something. What clients are told of it is made of this at the edge.
+//! Group errors. The protocol layer maps them to client errors.
 
 use thiserror::Error;
 
 use super::parts::TopicId;
 
-/// A refusal; nothing was changed.
+/// A rejected request. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
     #[error("no group named `{0}`")]
@@ -52,7 +52,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// An argument that is wrong.
+    /// An invalid argument.
     pub fn invalid(field: &'static str, why: impl Into<String>) -> Error {
         let why = why.into();
         Error::Invalid { field, why }

@@ -1,81 +1,82 @@
-//! Bounds, by name (INV-12).
+//! Named limits for consumer groups (INV-12).
 
 use super::bugs::Bug;
 
-/// Longest id of a group, a member or an instance, in bytes.
+/// Maximum length of a group, member or instance ID, in bytes.
 pub const ID_LEN_MAX: usize = 249;
-/// Whether it can be the id of a group, a member or an instance: no character that a terminal should not get.
+/// Whether this is a valid group, member or instance ID.
 pub fn is_id(id: &str) -> bool {
     !id.is_empty() && id.len() <= ID_LEN_MAX && !id.chars().any(char::is_control)
 }
 
-/// Longest free text of a member: client id, address, rack.
+/// Maximum length of a member's client ID, address or rack.
 pub const TEXT_LEN_MAX: usize = 249;
 /// Longest pattern of a subscription, in bytes.
 pub const PATTERN_LEN_MAX: usize = 1024;
-/// Bytes that a compiled pattern may take, and each of its caches.
+/// Maximum size in bytes of a compiled pattern, and of each of its caches.
 pub const PATTERN_SIZE_MAX: usize = 256 << 10;
 /// How deep a pattern may nest.
 pub const PATTERN_NEST_MAX: u32 = 32;
-/// Different patterns that a group's members may have.
+/// Maximum number of distinct patterns in a group.
 pub const PATTERNS_MAX: usize = 64;
-/// Topics that a subscription may name.
+/// Maximum number of topics named in a subscription.
 pub const TOPICS_NAMED_MAX: usize = 10_000;
 /// Longest metadata of a commit, in bytes.
 pub const METADATA_LEN_MAX: usize = 4096;
-/// Items of one commit, fetch, reset or deletion of offsets.
+/// Maximum number of items in an offset commit, fetch, reset or deletion.
 pub const ITEMS_MAX: usize = 100_000;
-/// Committed offsets of one group.
+/// Maximum number of committed offsets per group.
 pub const OFFSETS_MAX: usize = 200_000;
-/// Highest number of a partition that a record or an answer may carry, and one more.
+/// Exclusive upper bound on partition numbers in records and responses.
 pub const PARTITIONS_MAX: u32 = 1 << 20;
 
-/// Bytes of what the members of a classic group said and were given: the round has to fit one record of the groups' topic.
+/// Maximum bytes of a classic group's metadata and assignments, which must fit in one record.
 pub const ROUND_BYTES_MAX: usize = 12 << 20;
-/// Ways to share partitions out that a member of a classic group may know.
+/// Maximum protocols per classic member.
 pub const PROTOCOLS_MAX: usize = 64;
 /// Session timeouts that a member may ask for, ms.
 pub const SESSION_MS: std::ops::RangeInclusive<i64> = 500..=1_800_000;
-/// Rebalance timeouts that a member may ask for, ms. Kafka's clients send their `max.poll.interval.ms`, which may be days.
+/// Rebalance timeouts that a member may ask for, ms. Kafka's clients send their
+/// `max.poll.interval.ms`, which may be days.
 pub const REBALANCE_MS: std::ops::RangeInclusive<i64> = 1_000..=i32::MAX as i64;
 /// Maximum poll intervals that a member may ask for, ms.
 pub const POLL_MS: std::ops::RangeInclusive<i64> = 1_000..=86_400_000;
 
-/// Least time between two targets of one group, ms; large groups wait longer.
+/// Minimum interval between a group's target assignments, in ms. Large groups wait longer.
 pub const RETARGET_MS: u64 = 20;
-/// Members and partitions whose assignment may be worked out for each further ms of that time.
+/// That interval grows by 1 ms per this many members and partitions.
 pub const RETARGET_PER_MS: usize = 100;
-/// How often groups and offsets are looked at for their age, ms.
+/// Interval between expiry scans, in ms.
 pub const EXPIRY_EVERY_MS: u64 = 60_000;
-/// Groups that are looked at without a break.
+/// Groups examined per step of a scan.
 pub const EXPIRY_GROUPS: usize = 1_000;
-/// No timer is set further ahead, ms: what is gone is remembered by a timer no longer.
+/// Maximum timer delay in ms, which bounds how long stale entries remain.
 pub const TIMER_MS_MAX: u64 = 60_000;
-/// Epochs begin at 0, and count no further than this.
+/// The maximum epoch. Epochs start at 0.
 pub const EPOCH_MAX: i64 = 1 << 53;
-/// Bytes of records that can't be read which are kept of a group.
+/// Maximum bytes of unreadable records retained per group.
 pub const UNREAD_BYTES_MAX: usize = 64 << 10;
 
-/// What a broker's configuration says about groups.
+/// The broker's group settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Members of one group.
+    /// Maximum number of members per group.
     pub members_max: usize,
-    /// Groups of one coordinator.
+    /// Maximum number of groups per coordinator.
     pub groups_max: usize,
     /// How long offsets are kept after their group has become empty, ms.
     pub offsets_retention_ms: i64,
-    /// Of members that do not ask for another, ms.
+    /// Default session timeout in ms.
     pub session_timeout_ms: i64,
     pub rebalance_timeout_ms: i64,
     pub max_poll_interval_ms: i64,
-    /// How long the first round of a classic group waits for further members, from the last that came, ms.
+    /// How long a classic group's first rebalance waits after the latest join, in ms.
     pub first_round_ms: i64,
     #[cfg(test)]
     pub(crate) bug: Option<Bug>,
 }
 
-/// Whether the settings ask for this mistake.
+/// Whether this bug is injected.
 pub(crate) fn planted(settings: &Settings, bug: Bug) -> bool {
     #[cfg(test)]
     return settings.bug == Some(bug);
@@ -87,7 +88,7 @@ pub(crate) fn planted(settings: &Settings, bug: Bug) -> bool {
 }
 
 impl Default for Settings {
-    /// Those of a broker whose configuration says nothing.
+    /// The broker's defaults.
     fn default() -> Settings {
         Settings {
             members_max: 10_000,

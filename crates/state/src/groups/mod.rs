@@ -1,9 +1,11 @@
-//! Consumer groups: who reads which partitions, and up to where. `docs/groups.md` has the whole picture.
+//! Consumer groups: partition assignments and committed offsets. See `docs/groups.md`.
 //!
-//! - `core`: the state machine. `assign`: who should hold what. `subscription`: which topics that is about. `record`: what is
-//!   kept. `topic`: where. `parts`, `topics`, `limits`, `error`: what they are made of. `bugs`: mistakes for tests.
+//! - `core`: the state machine. `assign`: assignors. `subscription`: topic subscriptions.
+//! - `record`: persisted records. `topic`: the topic that stores them.
+//! - `parts`, `topics`, `limits`, `error`: supporting types. `bugs`: injected bugs.
 //!
-//! It knows no wire format. What members of Kafka's classic protocol assign to each other is kept as they sent it (`core::classic`).
+//! The module is independent of wire formats. Classic-protocol assignments are stored as sent
+//! (`core::classic`).
 
 pub mod assign;
 mod bugs;

@@ -1,8 +1,8 @@
-//! Sets of partitions, grouped by topic: what a member holds, what it should hold, what moves.
+//! Sets of partitions, grouped by topic.
 
 use std::collections::BTreeMap;
 
-/// A topic's id: the 16 bytes of its UUID as a number.
+/// A topic's ID: the 16 bytes of its UUID as a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicId(pub u128);
 
@@ -13,7 +13,8 @@ pub struct Tp {
     pub partition: u32,
 }
 
-/// A set of partitions. Numbers are kept in order, four bytes each; a topic without any is not in it.
+/// A set of partitions. Partition numbers are sorted and take four bytes each. Topics without
+/// partitions are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parts(BTreeMap<TopicId, Vec<u32>>);
 
@@ -31,7 +32,7 @@ impl Parts {
         numbers.is_some_and(|numbers| numbers.binary_search(&tp.partition).is_ok())
     }
 
-    /// Whether it was new. Cheap in ascending order.
+    /// Returns whether the partition was new. Fastest in ascending order.
     pub fn insert(&mut self, tp: Tp) -> bool {
         let numbers = self.0.entry(tp.topic).or_default();
         if numbers.last().is_none_or(|last| *last < tp.partition) {
@@ -62,17 +63,17 @@ impl Parts {
         self.0.iter().map(|(topic, all)| (*topic, all.as_slice()))
     }
 
-    /// Those that `keep` says yes to.
+    /// The partitions for which `keep` returns true.
     pub fn filter(&self, mut keep: impl FnMut(Tp) -> bool) -> Parts {
         self.iter().filter(|tp| keep(*tp)).collect()
     }
 
-    /// Those that are not in `other`.
+    /// The partitions that are not in `other`.
     pub fn minus(&self, other: &Parts) -> Parts {
         self.filter(|tp| !other.contains(tp))
     }
 
-    /// Those that are in both.
+    /// The partitions that are in both sets.
     pub fn and(&self, other: &Parts) -> Parts {
         self.filter(|tp| other.contains(tp))
     }
@@ -89,7 +90,7 @@ impl Parts {
         }
     }
 
-    /// Takes out what it has of a topic.
+    /// Removes all partitions of a topic.
     pub fn remove_topic(&mut self, topic: TopicId) -> bool {
         self.0.remove(&topic).is_some()
     }

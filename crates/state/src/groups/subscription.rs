@@ -1,7 +1,7 @@
-//! What members want to read, and which topics that is now.
+//! Subscriptions and the topics they currently match.
 //!
-//! A pattern is compiled within bounds of length, nesting and size, matched against all names in time linear in them (the
-//! `regex` crate never backtracks), and dropped: what it matched is kept.
+//! A pattern is compiled with limits on length, nesting and size, and matched in linear time
+//! (`regex` never backtracks). Only the matches are retained.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use super::topics::Topics;
 /// Topics by name, a pattern, or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Subscription {
-    /// In order, each once.
+    /// Sorted and without duplicates.
     pub topics: Vec<Arc<str>>,
     pub pattern: Option<Arc<str>>,
 }
 
 impl Subscription {
     /// # Errors
-    /// An empty or too long subscription, and a pattern that is none or would cost too much.
+    /// The subscription is empty or too large, or its pattern is invalid or too expensive.
     pub fn new(topics: Vec<String>, pattern: Option<String>) -> Result<Subscription, Error> {
         let pattern = pattern.filter(|pattern| !pattern.is_empty());
         if topics.is_empty() && pattern.is_none() {
@@ -45,7 +45,7 @@ impl Subscription {
         Ok(Subscription::trusted(topics, pattern))
     }
 
-    /// One that was checked before it was written.
+    /// Builds a subscription that was validated before it was stored.
     pub fn trusted(topics: Vec<String>, pattern: Option<String>) -> Subscription {
         let mut topics: Vec<Arc<str>> = topics.into_iter().map(Arc::from).collect();
         topics.sort_unstable();
@@ -73,7 +73,7 @@ fn compile(pattern: &str) -> Result<Regex, Error> {
                 Error::InvalidPattern(why)
             })
     };
-    // By itself first: parentheses that are not closed must not close those around it.
+    // Compile it alone first, so that unbalanced parentheses cannot escape the wrapper.
     build(pattern)?;
     build(&format!(r"\A(?:{pattern})\z"))
 }
@@ -83,15 +83,15 @@ fn compile(pattern: &str) -> Result<Regex, Error> {
 pub struct Patterns {
     /// Bounded by [`limits::PATTERNS_MAX`].
     matched: HashMap<Arc<str>, Arc<[TopicId]>>,
-    /// Revision that the matches are of.
+    /// The metadata revision at which the matches were computed.
     revision: Option<u64>,
 }
 
 impl Patterns {
-    /// Whether one more member may come with this pattern.
+    /// Checks that another member can join with this pattern.
     ///
     /// # Errors
-    /// Too many different ones.
+    /// The group has too many distinct patterns.
     pub fn admit(&self, subscription: &Subscription) -> Result<(), Error> {
         let Some(pattern) = &subscription.pattern else {
             return Ok(());
@@ -105,7 +105,7 @@ impl Patterns {
         Ok(())
     }
 
-    /// Matches what is not matched yet at this revision, and forgets what nobody has any more.
+    /// Matches new patterns at this revision and drops unused ones.
     pub fn refresh<'a>(
         &mut self,
         topics: &Topics,
@@ -128,7 +128,7 @@ impl Patterns {
         }
     }
 
-    /// Topics of a subscription, in order, each once; those that do not exist are left out.
+    /// Returns a subscription's existing topics, sorted and without duplicates.
     pub fn resolve(&self, subscription: &Subscription, topics: &Topics) -> Vec<TopicId> {
         let named = subscription.topics.iter();
         let named = named.filter_map(|name| topics.named(name));
@@ -145,7 +145,7 @@ impl Patterns {
 }
 
 fn matching(pattern: &str, topics: &Topics) -> Arc<[TopicId]> {
-    // It was accepted when its member came; bounds that have shrunk since make it match nothing.
+    // A stored pattern that exceeds lowered limits matches nothing.
     let Ok(regex) = compile(pattern) else {
         return Arc::default();
     };

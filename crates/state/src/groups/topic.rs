@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 /// The internal topic of groups.
 pub const TOPIC: &str = "__groups";
-/// Its partitions, for ever: a group's place is a hash modulo their number.
+/// The partition count. It never changes, because groups are hashed to partitions.
 pub const PARTITIONS: i32 = 16;
-/// The smallest segments there are: what is behind an image goes with whole ones, and a start reads the newest one through.
+/// The minimum segment size: trimming deletes whole segments, and startup scans the newest one.
 const SEGMENT_BYTES: &str = "1048576";
 
 /// How the topic is configured.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::parts::TopicId;
 
-/// Racks, as numbers that a view gives them.
+/// The number that a view assigns to a rack.
 pub type Rack = u16;
 
 /// One topic.
@@ -13,9 +13,10 @@ pub type Rack = u16;
 pub struct TopicView {
     pub id: TopicId,
     pub name: Arc<str>,
-    /// The broker keeps it for itself: nobody subscribes to it.
+    /// Internal topics cannot be subscribed to.
     pub internal: bool,
-    /// For each partition the racks of its replicas, the preferred leader's first. A broker without a rack has none.
+    /// For each partition the racks of its replicas, the preferred leader's first. A broker without
+    /// a rack has none.
     pub racks: Vec<Box<[Rack]>>,
 }
 
@@ -28,7 +29,7 @@ impl TopicView {
 /// All topics at one revision.
 #[derive(Clone, Debug, Default)]
 pub struct Topics {
-    /// Of the metadata.
+    /// The metadata revision.
     pub revision: u64,
     by_id: HashMap<TopicId, TopicView>,
     by_name: HashMap<Arc<str>, TopicId>,
@@ -63,7 +64,7 @@ impl Topics {
         self.by_id.insert(topic.id, topic);
     }
 
-    /// Whether groups would see a difference.
+    /// Whether the two views are equivalent for groups.
     pub fn same(&self, other: &Topics) -> bool {
         self.racks == other.racks
             && self.by_id.len() == other.by_id.len()
@@ -81,7 +82,7 @@ impl Topics {
         self.by_id.get(self.by_name.get(name)?)
     }
 
-    /// In no order.
+    /// All topics, in arbitrary order.
     pub fn all(&self) -> impl Iterator<Item = &TopicView> {
         self.by_id.values()
     }

@@ -1,62 +1,61 @@
-//! State machines on the log of a partition, and what all of them need around their rules.
+//! Support for state machines stored in a partition's log.
 //!
-//! A [`Machine`] takes inputs and the time, and gives records and effects. A [`Runner`] puts the records into batches, holds each effect back
-//! until all records before it are committed, and has the state written anew when the log has grown. Whoever leads the partition drives the
-//! runner: it appends the batches, says when they are committed, and throws the runner away when they are not.
+//! A [`Machine`] turns inputs and time into records and effects. A [`Runner`] batches the records,
+//! holds effects until they commit, and writes a snapshot when the log has grown. The partition
+//! leader appends the batches, reports commits, and discards the runner on failure. This module has
+//! no log, thread, clock or knowledge of leadership.
 //!
-//! What it is not: it has no log, no thread and no clock, and it does not know who leads.
-//!
-//! **Invariant.** No effect leaves before the records that came out before it and with it are committed.
+//! **Invariant.** No effect is released until the records produced before or with it are committed.
 
 mod runner;
 
 pub use runner::Runner;
 use timberline_record::Ages;
 
-/// The time, as the inputs of a machine bring it.
+/// The current time, passed with each input.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
-    /// Never goes back; for timeouts. ms since any moment.
+    /// Monotonic time in ms, for timeouts.
     pub mono_ms: u64,
-    /// For what is kept: ms since the epoch.
+    /// Unix time in ms, for persisted timestamps.
     pub wall_ms: i64,
-    /// By which it is told how old something is.
+    /// The reference for computing ages.
     pub ages: Ages,
 }
 
-/// Rules without I/O, whose state is in a partition's log.
+/// A sans-I/O state machine stored in a partition's log.
 pub trait Machine {
-    /// Something happens.
+    /// An input event.
     type Input;
-    /// Something that is to be said or done outside.
+    /// An action for the driver to perform.
     type Effect;
 
     /// Applies one input.
     fn input(&mut self, now: Now, input: Self::Input);
 
-    /// Does what is due: after every burst of inputs, and at [`Machine::deadline_ms`].
+    /// Runs due work. Called after every burst of inputs, and at [`Machine::deadline_ms`].
     fn tick(&mut self, now: Now);
 
     /// When [`Machine::tick`] has something to do next, if nothing else happens.
     fn deadline_ms(&self) -> u64;
 
-    /// The process stood still for a while, and what was said meanwhile waits unheard: nobody is to blame for having been silent.
+    /// Restarts timeouts after a process stall, since clients' messages may be waiting unread.
     fn forgive(&mut self, now: Now);
 
-    /// What has come out since the last time.
+    /// Takes the output produced since the last call.
     fn take_output(&mut self) -> Output<Self::Effect>;
 
-    /// The records that make up the state, encoded, its first and its last one included.
+    /// Emits the encoded snapshot, including its start and end records.
     fn image(&self, emit: &mut dyn FnMut(Vec<u8>));
 }
 
-/// What came out of a machine.
+/// The output of a state machine.
 #[derive(Debug)]
 pub struct Output<E> {
-    /// Encoded, in order, and whether each belongs to the one before: neither counts without the other.
+    /// Encoded records in order, each flagged if it must be atomic with the previous one.
     pub records: Vec<(Vec<u8>, bool)>,
-    /// In order; all of them after the records.
+    /// The effects, in order. All of them follow the records.
     pub effects: Vec<E>,
-    /// The log is to be written anew, and the effects have to wait for that.
+    /// A snapshot must be written before the effects are released.
     pub renews: bool,
 }

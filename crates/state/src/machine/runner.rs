@@ -1,4 +1,4 @@
-//! What came out of a machine and is not committed yet: records that wait for the next batch, and effects that wait for records.
+//! Buffers a state machine's uncommitted records and the effects that wait for them.
 
 use std::collections::VecDeque;
 
@@ -6,54 +6,54 @@ use super::{Machine, Now, Output};
 
 /// Bytes of records in one batch; a record may be larger.
 const BATCH_BYTES: usize = 256 << 10;
-/// As many bytes of one change are kept in one batch, so that it is written as a whole or not at all.
+/// Maximum size of a change that is kept in one batch for atomicity.
 const CHANGE_BYTES_MAX: usize = 8 << 20;
 /// No more inputs are taken while this many bytes of records wait.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// No more inputs are taken while this many effects are held back.
 const EFFECTS_MAX: usize = 65_536;
-/// Bytes since the last image before a new one is due, at least. Few, because each start may begin a file, and files are deleted only
-/// behind an image.
+/// Minimum bytes between snapshots. Small, because each start may create a segment and only a
+/// snapshot allows deleting segments.
 const IMAGE_AFTER_BYTES: u64 = 128 << 10;
-/// And at least this many times the size of the last image.
+/// The log must also have grown by this multiple of the last snapshot's size.
 const IMAGE_FACTOR: u64 = 4;
 
-/// A machine, and what it waits for.
+/// A state machine and its uncommitted output.
 #[derive(Debug)]
 pub struct Runner<M: Machine> {
     machine: M,
-    /// Encoded, in order, and whether each belongs to the one before.
+    /// Encoded records in order, each flagged if it must be atomic with the previous one.
     queue: VecDeque<(Vec<u8>, bool)>,
     queue_bytes: usize,
-    /// Records that ever came out, and those of them that are committed.
+    /// Counts of records produced and committed.
     appended: u64,
     committed: u64,
-    /// Records in the batch that is on its way.
+    /// Records in the in-flight batch.
     flying: u64,
     /// Effects, and how many records must be committed before each.
     held: VecDeque<(u64, M::Effect)>,
-    /// Bytes in the log behind the last image.
+    /// Bytes written after the last snapshot.
     since_image: u64,
     image_bytes: u64,
     image: Option<Image>,
-    /// A new image is wanted, however short the log is.
+    /// Forces a snapshot regardless of log size.
     renews: bool,
-    /// Effects that wait for it.
+    /// Effects that wait for the forced snapshot.
     until_renewed: Vec<M::Effect>,
 }
 
-/// An image that is not committed as a whole.
+/// A snapshot that is not fully committed.
 #[derive(Debug)]
 struct Image {
-    /// Numbers of its first record and of its last.
+    /// The numbers of the snapshot's first and last records.
     begin: u64,
     end: u64,
-    /// Offset of the batch that begins with it.
+    /// The offset of the batch that starts the snapshot.
     offset: Option<i64>,
 }
 
 impl<M: Machine> Runner<M> {
-    /// For a log with so many bytes of records behind an image of so many.
+    /// Creates a runner, given the bytes after the last snapshot and that snapshot's size.
     pub fn new(machine: M, since_image: u64, image_bytes: u64) -> Runner<M> {
         Runner {
             machine,
@@ -71,17 +71,17 @@ impl<M: Machine> Runner<M> {
         }
     }
 
-    /// The machine, to look at it and to tell it what is no input.
+    /// Direct access to the state machine.
     pub fn machine(&mut self) -> &mut M {
         &mut self.machine
     }
 
-    /// Applies one input. What comes of it comes with the next [`Runner::tick`].
+    /// Applies an input. Its output is collected by the next [`Runner::tick`].
     pub fn input(&mut self, now: Now, input: M::Input) {
         self.machine.input(now, input);
     }
 
-    /// Does what is due, takes in what came out, and has the state written anew if that is due.
+    /// Ticks the state machine, collects its output and queues a snapshot if due.
     pub fn tick(&mut self, now: Now) {
         self.machine.tick(now);
         let output = self.machine.take_output();
@@ -99,18 +99,18 @@ impl<M: Machine> Runner<M> {
         self.machine.forgive(now);
     }
 
-    /// Whether so much waits that no more inputs are to be taken.
+    /// Whether the backlog is too large to accept more inputs.
     pub fn is_full(&self) -> bool {
         let held = self.held.len() + self.until_renewed.len();
         self.queue_bytes >= QUEUED_BYTES_MAX || held >= EFFECTS_MAX
     }
 
-    /// The log is to be written anew: something in it is wrong.
+    /// Forces a snapshot to replace inconsistent records.
     pub fn renew(&mut self) {
         self.renews = true;
     }
 
-    /// Takes an output in. Effects are held back until everything before them is committed.
+    /// Queues an output. Effects are held back until all earlier records are committed.
     fn take(&mut self, output: Output<M::Effect>) {
         for (record, belongs) in output.records {
             self.push(record, belongs);
@@ -136,7 +136,7 @@ impl<M: Machine> Runner<M> {
         self.appended += 1;
     }
 
-    /// Queues an image, if one is due.
+    /// Queues a snapshot if one is due.
     fn image_if_due(&mut self) {
         let due = IMAGE_AFTER_BYTES.max(self.image_bytes * IMAGE_FACTOR);
         if self.image.is_some() || self.since_image < due && !self.renews {
@@ -161,7 +161,7 @@ impl<M: Machine> Runner<M> {
         self.hold(waited);
     }
 
-    /// The next batch, if there is something and none is on its way. An image begins a batch of its own.
+    /// The next batch, unless one is in flight. A snapshot starts a new batch.
     pub fn next_batch(&mut self) -> Option<Vec<Vec<u8>>> {
         if self.flying > 0 || self.queue.is_empty() {
             return None;
@@ -188,7 +188,8 @@ impl<M: Machine> Runner<M> {
         Some(batch)
     }
 
-    /// The batch on its way is committed, at this offset. Returns where the log may begin now, if an image is whole.
+    /// Records the in-flight batch's commit. Returns the new log start offset if a snapshot is
+    /// complete.
     pub fn batch_committed(&mut self, base_offset: i64) -> Option<i64> {
         let first = self.committed + 1;
         self.committed += std::mem::take(&mut self.flying);
@@ -202,7 +203,7 @@ impl<M: Machine> Runner<M> {
         self.image.take()?.offset
     }
 
-    /// Effects that may leave now, in order.
+    /// Takes the effects whose records are committed, in order.
     pub fn released(&mut self) -> impl Iterator<Item = M::Effect> + '_ {
         let committed = self.committed;
         let free = self.held.partition_point(|(after, _)| *after <= committed);
@@ -214,7 +215,7 @@ impl<M: Machine> Runner<M> {
 mod tests {
     use super::*;
 
-    /// Gives out what it is told to. Its state is one record.
+    /// A state machine that echoes its input. Its state is one record.
     #[derive(Default)]
     struct Parrot(Vec<Output<u32>>);
 
@@ -315,7 +316,7 @@ mod tests {
         };
         put(&mut runner, renewing);
         put(&mut runner, output(0, 2));
-        // The image that was under way does not have it.
+        // The snapshot already in progress does not include the change.
         let mut images = 0;
         while effects(&mut runner).is_empty() {
             runner.tick(Now::default());
@@ -330,7 +331,7 @@ mod tests {
         let mut runner = runner(IMAGE_AFTER_BYTES - 1);
         put(&mut runner, output(1, 1));
         runner.tick(Now::default());
-        // What came before it is in a batch of its own.
+        // The records before the snapshot are in a separate batch.
         assert_eq!(runner.next_batch().unwrap().len(), 1);
         assert_eq!(runner.batch_committed(7), None);
         let image = runner.next_batch().unwrap();

@@ -1,8 +1,8 @@
-//! What the controller should do now: repairs, moves of open operations, operations that have come to their end, and
-//! leaderships to hand over. Pure: a table and soft state in, actions out.
+//! Computes the controller's next actions from the table and soft state: repairs, moves, completed
+//! operations and leadership transfers.
 //!
-//! An action is planned anew against the table it is proposed on, because one before it may have changed that; it is idle
-//! then, and the next round finds what is left. Nothing is remembered between rounds.
+//! Each action is planned again when proposed, and skipped if an earlier one made it obsolete. No
+//! state is kept between reconciliation passes.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -25,10 +25,10 @@ pub struct Soft<'a> {
     pub voters: &'a BTreeSet<i32>,
 }
 
-/// Something to propose.
+/// An action for the controller to propose.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Turn a change of replicas back that can't end.
+    /// Roll back a reassignment that cannot complete.
     TurnBack { topic: Uuid, partition: i32 },
     /// Replace a replica, as part of an operation if it belongs to one.
     Replace {
@@ -37,14 +37,14 @@ pub enum Action {
     },
     /// Give a partition of an internal topic further replicas.
     Grow(Growth),
-    /// A group has left its joint configuration with these voters, by replica id: its leader says so, no round does.
+    /// A group left its joint configuration with these voters, as reported by its leader.
     Finish {
         topic: Uuid,
         partition: i32,
         voters: Vec<u64>,
         revision: u64,
     },
-    /// Give a partition another preferred leader; its replicas, by id.
+    /// Give a partition another preferred leader; its replicas, by ID.
     Prefer {
         topic: Uuid,
         partition: i32,
@@ -55,7 +55,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The command for this table; `None` when there is nothing to do any more.
+    /// The command for this table, or `None` if the action is obsolete.
     pub fn plan(&self, table: &Table, now_ms: i64) -> Option<Command> {
         match self {
             Action::TurnBack { topic, partition } => {
@@ -79,8 +79,8 @@ impl Action {
     }
 }
 
-/// What is to be proposed now, in this order. Bounded by what may be in flight, by the operations that may be open, and,
-/// for preferred leaders, by the partitions of the cluster.
+/// The actions to propose, in order. Bounded by the reassignment and operation limits and, for
+/// preferred leaders, by the partition count.
 pub fn actions(table: &Table, soft: &Soft<'_>, now_ms: i64) -> Vec<Action> {
     let stuck = moves::stuck(table, soft.view).into_iter();
     let mut actions: Vec<Action> = stuck
@@ -120,7 +120,7 @@ pub fn actions(table: &Table, soft: &Soft<'_>, now_ms: i64) -> Vec<Action> {
     actions
 }
 
-/// Leaderships to hand over now.
+/// Leadership transfers to start now.
 pub fn transfers(table: &Table, soft: &Soft<'_>) -> Vec<LeaderMove> {
     leaders::leader_moves(table, soft.leaders, soft.in_sync, soft.view.live)
 }

@@ -1,24 +1,24 @@
-//! Which producer epochs were granted, so that no two callers get the same one.
+//! Tracks granted producer epochs so that none is granted twice.
 //!
-//! Only ids whose epoch was ever raised have an entry. At most [`EPOCHS_REMEMBERED`] are remembered; of an id that may
-//! have been forgotten nothing is granted any more, its owner gets a new id instead, which is always right.
+//! Only IDs whose epoch was raised have an entry, up to [`EPOCHS_REMEMBERED`]. A producer whose
+//! entry may have been evicted gets a new ID instead, which is always safe.
 
 use std::collections::{HashMap, VecDeque};
 
-/// Producer ids whose raised epoch is remembered; the id raised first is forgotten first.
+/// Maximum tracked producer IDs; the oldest is evicted first.
 pub(crate) const EPOCHS_REMEMBERED: usize = 16_384;
 
 /// The highest epochs granted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Epochs {
     highest: HashMap<i64, i32>,
-    /// Ids in the order in which they were raised first.
+    /// Producer IDs, in the order of their first epoch bump.
     order: VecDeque<i64>,
     forgotten_below: i64,
 }
 
 impl Epochs {
-    /// None granted; those of ids below `forgotten_below` are not known.
+    /// Creates an empty set in which the epochs of IDs below `forgotten_below` are unknown.
     pub fn new(forgotten_below: i64) -> Epochs {
         Epochs {
             forgotten_below,
@@ -26,7 +26,7 @@ impl Epochs {
         }
     }
 
-    /// The highest epoch granted to an id; `None` when that is not known any more.
+    /// The highest epoch granted to an ID; `None` when that is not known any more.
     pub fn highest(&self, id: i64) -> Option<i32> {
         match self.highest.get(&id) {
             Some(&epoch) => Some(epoch),
@@ -34,19 +34,19 @@ impl Epochs {
         }
     }
 
-    /// First id of which surely no grant was forgotten.
+    /// The lowest ID from which no grant has been evicted.
     pub fn forgotten_below(&self) -> i64 {
         self.forgotten_below
     }
 
-    /// Ids with their highest epoch, in the order in which they are forgotten.
+    /// IDs and their highest epochs, in eviction order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, i32)> {
         self.order
             .iter()
             .filter_map(|id| self.highest.get(id).map(|&epoch| (*id, epoch)))
     }
 
-    /// Notes a grant; false, and nothing noted, unless it is above every earlier one.
+    /// Records a grant. Returns false unless the epoch exceeds all earlier ones.
     pub fn grant(&mut self, id: i64, epoch: i32) -> bool {
         if let Some(highest) = self.highest.get_mut(&id) {
             let above = epoch > *highest;

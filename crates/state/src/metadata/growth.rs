@@ -1,6 +1,5 @@
-//! Partitions that are to have more replicas: internal topics grow with the cluster, made on one broker they get their three
-//! when there are three; and what went on with one replica, because its majority was lost for good, gets those of its topic
-//! back. Pure.
+//! Plans additional replicas. Internal topics grow to three once there are three brokers, and
+//! partitions regain their replication factor after an unclean recovery.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +10,10 @@ use super::placement::Placement;
 use super::table::{Broker, Table, Topic};
 use crate::topic::name::is_internal;
 
-/// Replicas that a partition of an internal topic is to have. Two would be no safer than one when either goes.
+/// Target replica count for internal topics. Two replicas would not survive a failure.
 const REPLICAS: usize = 3;
 
-/// A partition that is to have replicas on further brokers.
+/// A partition that needs replicas on additional brokers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Growth {
     pub topic: Uuid,
@@ -22,7 +21,8 @@ pub struct Growth {
     pub brokers: Vec<i32>,
 }
 
-/// What may begin now: as many as may be in flight beside the changes that are, and only where all replicas live.
+/// Returns the additions that fit the reassignment limit, for partitions whose replicas are all
+/// online.
 pub(crate) fn growth(table: &Table, live: &BTreeSet<i32>) -> Vec<Growth> {
     let open = |id, broker: &Broker| broker.is_active() && live.contains(&id);
     let mut placement = Placement::of(table, open);
@@ -60,7 +60,7 @@ pub(crate) fn growth(table: &Table, live: &BTreeSet<i32>) -> Vec<Growth> {
     growth
 }
 
-/// Replicas that each partition of the topic is to have.
+/// The target number of replicas for each partition of the topic.
 fn wanted(topic: &Topic) -> usize {
     match is_internal(&topic.name) {
         true => REPLICAS,

@@ -1,7 +1,7 @@
-//! Who should lead what, and what a broker's or a rack's end would cost. Pure.
+//! Pure functions for leader balancing and for the impact of losing a broker or rack.
 //!
-//! Leadership is soft state: it comes in as a view and goes out as transfers, never through the metadata log. Only which
-//! replica is *preferred* stands in the table.
+//! Leadership is soft state and never enters the metadata log. The table stores only the
+//! *preferred* leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -10,10 +10,10 @@ use uuid::Uuid;
 use super::placement::{Placement, majority};
 use super::table::{Broker, Partition, Replica, Table, Topic};
 
-/// Transfers of one round; what is left is found by the next.
+/// Maximum transfers per reconciliation pass.
 pub const LEADER_MOVES_MAX: usize = 256;
 
-/// A leadership to be handed over.
+/// A planned leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderMove {
     pub topic: Uuid,
@@ -22,8 +22,9 @@ pub struct LeaderMove {
     pub to: i32,
 }
 
-/// Leaderships that should move: off brokers that drain or leave to an in-sync replica whose broker leads least, and back
-/// to preferred leaders that are in sync. Partitions whose replicas are being changed keep their leader unless it drains.
+/// Plans transfers from draining or decommissioning brokers to the least loaded in-sync replica,
+/// then back to in-sync preferred leaders. A partition being reassigned keeps its leader unless
+/// that broker is draining.
 pub fn leader_moves(
     table: &Table,
     leaders: &HashMap<(Uuid, i32), i32>,
@@ -79,8 +80,8 @@ pub fn leader_moves(
     off
 }
 
-/// New orders of replicas that level the preferred leaders over active brokers, those of each topic first: partition, and its replicas with
-/// the one that is to be preferred first. Nothing but the order changes.
+/// Returns replica orders that balance preferred leaders across active brokers, per topic first.
+/// Only the order changes.
 pub fn level_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
     let mut placement = Placement::of(table, |_, broker| broker.is_active());
     let active: BTreeSet<i32> = placement.open_brokers().collect();
@@ -106,7 +107,7 @@ pub fn level_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
             let rest = replicas.iter().enumerate().skip(1);
             let rest = rest.filter(|(_, replica)| {
                 let fits = !replica.lost && active.contains(&replica.broker);
-                // What levels all must not undo what levels the topic.
+                // Cluster-wide balancing must not unbalance the topic.
                 let of_topic = placement.leaders_of(topic.id, replica.broker);
                 fits && of_topic < placement.leaders_of(topic.id, first.broker)
             });
@@ -142,7 +143,8 @@ pub struct AtRisk {
     pub needed: usize,
 }
 
-/// Partitions with a replica on the broker that would have no majority in sync if it stopped now. Empty: it can stop.
+/// Partitions with a replica on the broker that would have no majority in sync if it stopped now.
+/// Empty: it can stop.
 pub fn can_stop(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Vec<i32>,
@@ -164,8 +166,8 @@ pub fn can_stop(
     at_risk.collect()
 }
 
-/// The same of a group that is no topic's, say the metadata's: its voters, twice while they change. `None`: the broker can
-/// stop, or has no vote.
+/// The same check for a non-topic group such as the metadata group, with two voter sets during a
+/// change. `None` if the broker can stop.
 pub fn group_at_risk(voters: &[Vec<i32>], in_sync: &[i32], broker: i32) -> Option<(usize, usize)> {
     let with_it = voters.iter().filter(|group| group.contains(&broker));
     let mut at_risk = with_it.filter_map(|group| {
@@ -179,8 +181,9 @@ pub fn group_at_risk(voters: &[Vec<i32>], in_sync: &[i32], broker: i32) -> Optio
     at_risk.next()
 }
 
-/// In-sync voters left without some brokers, and how many a majority needs, if they are too few. While a new replica is in
-/// sync the group may stand in a joint configuration, and then needs a majority of what it becomes as well.
+/// Returns the remaining and required in-sync voters if losing these brokers would break the
+/// majority. Once new replicas are in sync, the group may be in a joint configuration, so the
+/// target is checked too.
 fn left_without(
     partition: &Partition,
     in_sync: &[i32],
@@ -207,14 +210,14 @@ fn left_without(
 pub struct Fragile {
     /// The rack; empty for a broker without one.
     pub rack: String,
-    /// A broker of it.
+    /// One broker in the domain.
     pub broker: i32,
     /// Partitions that would be without a majority.
     pub partitions: usize,
 }
 
-/// Whether the loss of any one rack leaves every partition a majority: the racks of which that is not true. Empty: it is.
-/// A broker without a rack counts as one.
+/// Returns the racks whose loss would leave a partition without a majority. A broker without a rack
+/// counts as its own.
 pub fn rack_loss_survivable(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Vec<i32>,

@@ -1,4 +1,4 @@
-//! Who leads, who is in sync, who lives: soft state, as calls and the planner see it. It is never in the metadata log.
+//! Soft state: leaders, in-sync replicas and live brokers. Never stored in the metadata log.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,10 +8,12 @@ use super::table::Table;
 
 /// What this broker knows of leaders and brokers.
 pub trait Leadership: Send + Sync {
-    /// Term and broker of the leader that is known with the highest term; `None` when none is known now.
+    /// Term and broker of the leader that is known with the highest term; `None` when none is known
+    /// now.
     fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)>;
 
-    /// Brokers whose replica is in sync, the leader's included; only the leader until it has said more, empty without one.
+    /// The in-sync brokers, including the leader. Only the leader until it reports; empty without a
+    /// leader.
     fn in_sync(&self, topic: Uuid, partition: i32) -> Vec<i32>;
 
     /// Brokers that are connected, this one included.

@@ -1,10 +1,11 @@
-//! The cluster's metadata, as the commands of the metadata log make them.
+//! Cluster metadata, built from the commands of the metadata log.
 //!
-//! - `table`: command in, new state out. `epochs` is its part that says which producer epochs were granted.
-//! - `plan`: a caller's wish and a table in, a command or a typed error out.
-//! - `placement`: where replicas go: racks, levels, preferred leaders. `moves`: which should be elsewhere. `growth`: which
-//!   should be more. `leaders`: who should lead, and what stopping a broker would cost.
-//! - `control` sums up what is due; `leadership` is what is known beside the log: who leads, is in sync, lives.
+//! - `table`: applies commands. `epochs`: granted producer epochs.
+//! - `plan`: turns a request into a command or a typed error.
+//! - `placement`: replica placement. `moves`: replica moves. `growth`: added replicas. `leaders`:
+//!   leader balancing and availability checks.
+//! - `control`: the controller's next actions. `leadership`: soft state (leaders, in-sync replicas,
+//!   liveness).
 
 pub mod control;
 mod epochs;

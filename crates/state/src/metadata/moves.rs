@@ -1,11 +1,9 @@
-//! Which replicas should be elsewhere: what is lost, what is on brokers that are gone or leave, what is spread badly, and,
-//! when asked, what would level the brokers. Pure: a table and a view of who lives in, moves out.
+//! Plans moves for replicas that are lost, on offline or decommissioning brokers, or poorly spread,
+//! and for rebalancing on request.
 //!
-//! A move replaces one replica of a partition by a new one; a partition has one change in flight at a time. Every plan is
-//! complete and in order of urgency; [`admit`] cuts it to what may be in flight at once, so that a plan is made anew when
-//! something ends and nothing has to be remembered between.
-//!
-//! Not here: whether the new replica has caught up, and the steps of the configuration, which are the group's.
+//! A move replaces one replica, and a partition has one reassignment at a time. Plans are complete
+//! and sorted by urgency. [`admit`] applies the concurrency limits, so planning is stateless.
+//! Catch-up and membership changes are the Raft group's job.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -14,34 +12,34 @@ use uuid::Uuid;
 use super::placement::{Domain, Overfull, Placement, majority};
 use super::table::{Broker, BrokerState, OperationResult, Partition, Replica, Table, Topic};
 
-/// Changes of replicas in flight in the cluster.
+/// Maximum concurrent reassignments in the cluster.
 pub const MOVES_MAX: usize = 8;
-/// Changes in flight that bring a broker a replica.
+/// Maximum concurrent incoming replicas per broker.
 pub const MOVES_PER_BROKER_MAX: usize = 2;
-/// Moves of one plan to level brokers; what is left is found by the next.
+/// Maximum moves per balancing plan.
 pub const BALANCE_MOVES_MAX: usize = 1000;
-/// Brokers whose numbers of replicas differ by no more are level.
+/// Largest difference in replica counts that still counts as balanced.
 const LEVEL_WITHIN: usize = 1;
 
-/// Who lives, as far as this broker knows.
+/// Broker liveness, as known locally.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
     /// Brokers that are connected.
     pub live: &'a BTreeSet<i32>,
-    /// Brokers that have not been for so long that their replicas are to be rebuilt elsewhere.
+    /// Brokers offline for so long that their replicas must be rebuilt elsewhere.
     pub gone: &'a BTreeSet<i32>,
 }
 
 /// Why a replica should move; the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Why {
-    /// Its broker came back without it.
+    /// The broker restarted without the replica's data.
     Lost,
-    /// Its broker is gone for too long.
+    /// The replica's broker has been offline for too long.
     Gone,
     /// Its broker is being decommissioned.
     Decommission,
-    /// Its domain has more replicas of the partition than it must.
+    /// The failure domain holds more of the partition's replicas than necessary.
     Spread,
     /// Its broker has more replicas than others.
     Balance,
@@ -52,7 +50,7 @@ pub enum Why {
 pub struct Move {
     pub topic: Uuid,
     pub partition: i32,
-    /// Id of the replica that goes.
+    /// The ID of the replica to remove.
     pub replica: u64,
     pub from: i32,
     /// The same as `from` when only the disk was lost.
@@ -65,14 +63,15 @@ pub struct Move {
 pub struct Violation {
     pub topic: Uuid,
     pub partition: i32,
-    /// The rack that has more of its replicas than it must.
+    /// The rack that holds more replicas than necessary.
     pub rack: String,
     pub replicas: usize,
-    /// Whether it has a majority of them, so that the rack's loss stops the partition (INV-10).
+    /// Whether the rack has a majority of the replicas, so that losing it stops the partition
+    /// (INV-10).
     pub majority: bool,
 }
 
-/// Partitions whose spread could be better with the brokers that are active, whether or not they live.
+/// Partitions that could be spread better across active brokers, including offline ones.
 pub fn violations(table: &Table) -> Vec<Violation> {
     let placement = Placement::new(table.brokers(), |_, broker| broker.is_active());
     let all = table.partitions().filter_map(|(topic, number, partition)| {
@@ -93,8 +92,8 @@ fn brokers_of(replicas: &[Replica]) -> Vec<i32> {
     replicas.iter().map(|replica| replica.broker).collect()
 }
 
-/// A rack of several brokers of which none lives: then it is the rack that has to come back, and rebuilding its replicas
-/// elsewhere would only load those that are left. A rack of one broker is not told apart from its broker.
+/// Whether a multi-broker rack is entirely offline. Rebuilding its replicas would only load the
+/// remaining brokers.
 fn rack_is_gone(table: &Table, view: View<'_>) -> bool {
     let mut racks: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for (id, broker) in table.brokers() {
@@ -108,8 +107,8 @@ fn rack_is_gone(table: &Table, view: View<'_>) -> bool {
     racks.any(|(brokers, lives)| *brokers > 1 && !lives)
 }
 
-/// Changes in flight that can't end, because a broker they add a replica to is gone, is leaving or has lost it, and those whose operation was
-/// cancelled: to be turned back.
+/// Reassignments to roll back: cancelled, or with a target broker that is gone, leaving or has lost
+/// the replica.
 pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
     let bad = |replica: &Replica| {
         replica.lost
@@ -132,8 +131,8 @@ pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
     stuck.map(|(topic, number, _)| (topic.id, number)).collect()
 }
 
-/// Moves that repair: the most urgent first, at most one of a partition, none of one whose replicas are being changed or
-/// that has no majority to change them.
+/// Repair moves by urgency, at most one per partition. Skips partitions being reassigned or without
+/// a majority.
 pub fn healing(table: &Table, view: View<'_>) -> Vec<Move> {
     let open = |id, broker: &Broker| broker.is_active() && view.live.contains(&id);
     let mut healing = Healing {
@@ -162,7 +161,7 @@ struct Healing<'a> {
     placement: Placement,
     /// Nothing is rebuilt elsewhere while a whole rack is gone.
     paused: bool,
-    /// Domains that there are or will be again.
+    /// The number of failure domains, including offline ones.
     domains: usize,
     moves: Vec<Move>,
 }
@@ -203,14 +202,14 @@ impl Healing<'_> {
         self.view.live.contains(&broker)
     }
 
-    /// Whether a majority lives, so that a change can be agreed on.
+    /// Whether a majority is online to commit a change.
     fn can_change(&self, partition: &Partition) -> bool {
         let replicas = partition.replicas.iter();
         let usable = replicas.filter(|replica| !replica.lost && self.lives(replica.broker));
         usable.count() >= majority(partition.replicas.len())
     }
 
-    /// A lost replica is made anew where it was. A draining broker gets nothing new; it waits.
+    /// Recreates a lost replica on the same broker, once that broker is active.
     fn lost(&self, replicas: &[Replica]) -> Option<(usize, i32)> {
         let may = |replica: &Replica| {
             let broker = self.table.brokers().get(&replica.broker);
@@ -220,7 +219,7 @@ impl Healing<'_> {
         Some((rank, replicas[rank].broker))
     }
 
-    /// Replicas of a gone broker go elsewhere, but no rack gets a majority of a partition for it where there are three.
+    /// Moves a replica off a dead broker. With three or more racks, no rack may gain a majority.
     fn gone(&self, topic: &Topic, replicas: &[Replica]) -> Option<(usize, i32)> {
         if self.paused {
             return None;
@@ -245,7 +244,7 @@ impl Healing<'_> {
         self.choose(topic, replicas, rank, |_| true)
     }
 
-    /// One replica out of the fullest domain, the preferred leader last.
+    /// Picks a replica to move out of the fullest domain, choosing the preferred leader last.
     fn spread(&self, topic: &Topic, replicas: &[Replica]) -> Option<(usize, i32)> {
         let brokers = brokers_of(replicas);
         let Overfull {
@@ -260,7 +259,7 @@ impl Healing<'_> {
         self.choose(topic, replicas, rank, |to| spread[to] + 1 < most)
     }
 
-    /// A place for the replica of this rank that no other replica of the partition is on.
+    /// Chooses a new broker for the replica at `rank`.
     fn choose(
         &self,
         topic: &Topic,
@@ -287,7 +286,7 @@ impl Move {
     }
 }
 
-/// What of a plan may begin now.
+/// Returns the moves that fit the concurrency limits.
 pub fn admit(table: &Table, plan: &[Move]) -> Vec<Move> {
     let mut in_flight = 0;
     let mut receiving: BTreeMap<i32, usize> = BTreeMap::new();
@@ -312,8 +311,8 @@ pub fn admit(table: &Table, plan: &[Move]) -> Vec<Move> {
     admitted
 }
 
-/// Moves that level the replicas over active, living brokers without spreading any partition worse: only as many as are
-/// needed, at most [`BALANCE_MOVES_MAX`]. Partitions with a change in flight, or not all of whose brokers live, stay.
+/// Plans up to [`BALANCE_MOVES_MAX`] moves that balance active, live brokers without worsening rack
+/// spread. Skips partitions being reassigned or with an offline replica.
 pub fn balance(table: &Table, live: &BTreeSet<i32>) -> Vec<Move> {
     let open = |id, broker: &Broker| broker.is_active() && live.contains(&id);
     let mut balance = Balance {
@@ -363,7 +362,7 @@ struct Movable<'a> {
 }
 
 impl<'a> Balance<'a> {
-    /// The next move, from a broker with many to one with few.
+    /// The next move, from a broker with many replicas to a broker with few.
     fn next(&mut self) -> Option<Move> {
         let mut brokers: Vec<i32> = self.placement.open_brokers().collect();
         brokers.sort_by_key(|&broker| (self.placement.replicas(broker), broker));
@@ -380,7 +379,7 @@ impl<'a> Balance<'a> {
         None
     }
 
-    /// The replica whose topic gains most by moving, one that is no preferred leader before one that is.
+    /// The replica whose move best balances its topic, avoiding preferred leaders on ties.
     fn best(&self, from: i32, to: i32) -> Option<Movable<'a>> {
         let movable = self.movable.get(&from)?.iter();
         let fits = movable.filter(|one| self.fits(one, to));

@@ -1,11 +1,11 @@
-//! Where replicas go. Pure and deterministic: the same brokers, loads and wishes give the same places.
+//! Deterministic replica placement.
 //!
-//! - A failure domain is a rack; a broker without a rack is a domain of its own.
-//! - A partition's replicas are spread over domains as evenly as their brokers allow: distinct ones while there are enough,
-//!   and so no domain holds a majority where three exist and have brokers enough (INV-10).
-//! - Among equal domains and brokers the less loaded gets the replica: first by the topic at hand, so that a new broker does
-//!   not get the whole of a new topic, then by all topics. A domain's load is taken per broker.
-//! - The preferred leader is the replica whose broker leads least, then the one whose domain does.
+//! - A failure domain is a rack, or a broker without one.
+//! - Replicas are spread across domains as evenly as possible, so no domain holds a majority if
+//!   three have enough brokers (INV-10).
+//! - Ties go to the less loaded domain (per broker) and broker: first for the topic, so that a new
+//!   broker does not get all of it, then overall.
+//! - The preferred leader is the replica whose broker, then domain, leads the fewest partitions.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -17,14 +17,14 @@ use super::table::{Broker, Table};
 /// Number of a failure domain, from 0.
 pub type Domain = usize;
 
-/// The brokers with what is placed on them.
+/// Brokers and their replica load.
 #[derive(Clone, Debug)]
 pub struct Placement {
-    /// Every registered broker, by id.
+    /// Every registered broker, by ID.
     seats: Vec<Seat>,
     /// The rack of each domain; empty for a broker without one.
     racks: Vec<String>,
-    /// Open brokers in each domain.
+    /// The number of brokers in each domain that can receive new replicas.
     sizes: Vec<usize>,
     all: Load,
     topics: HashMap<Uuid, Load>,
@@ -38,7 +38,7 @@ struct Seat {
     open: bool,
 }
 
-/// Counts of replicas and preferred leaders; brokers by their seat.
+/// Counts of replicas and preferred leaders, by broker index and by domain.
 #[derive(Clone, Debug)]
 struct Load {
     replicas: Vec<usize>,
@@ -74,7 +74,7 @@ fn ratio(a: usize, of_a: usize, b: usize, of_b: usize) -> Ordering {
 }
 
 impl Placement {
-    /// Brokers of which those that `open` picks may get new replicas. Nothing is placed.
+    /// Creates an empty placement. `open` selects the brokers that may receive replicas.
     pub fn new(brokers: &BTreeMap<i32, Broker>, open: impl Fn(i32, &Broker) -> bool) -> Placement {
         let mut racks: Vec<String> = Vec::new();
         let mut sizes = Vec::new();
@@ -108,7 +108,8 @@ impl Placement {
         }
     }
 
-    /// As [`Placement::new`], with everything that the table has, as it will be when the changes in flight are finished.
+    /// Like [`Placement::new`], but counts all replicas in the table as if ongoing reassignments
+    /// had completed.
     pub fn of(table: &Table, open: impl Fn(i32, &Broker) -> bool) -> Placement {
         let mut placement = Placement::new(table.brokers(), open);
         for (topic, _, partition) in table.partitions() {
@@ -138,7 +139,7 @@ impl Placement {
         self.sizes.iter().filter(|size| **size > 0).count()
     }
 
-    /// Brokers that may get new replicas, in the order of their ids.
+    /// Brokers that may get new replicas, in the order of their IDs.
     pub fn open_brokers(&self) -> impl Iterator<Item = i32> + '_ {
         let open = self.seats.iter().filter(|seat| seat.open);
         open.map(|seat| seat.broker)
@@ -161,7 +162,7 @@ impl Placement {
         self.seat(broker).map_or(0, |seat| self.all.leaders[seat])
     }
 
-    /// The same, of one topic.
+    /// The broker's preferred leader count for one topic.
     pub fn leaders_of(&self, topic: Uuid, broker: i32) -> usize {
         let load = self.topics.get(&topic).zip(self.seat(broker));
         load.map_or(0, |(load, seat)| load.leaders[seat])
@@ -186,7 +187,8 @@ impl Placement {
         }
     }
 
-    /// Counts a replica at another broker; `leads` says whether it is its partition's preferred leader.
+    /// Counts a replica at another broker; `leads` says whether it is its partition's preferred
+    /// leader.
     pub fn shift(&mut self, topic: Uuid, from: i32, to: i32, leads: bool) {
         self.count(topic, from, leads, -1);
         self.count(topic, to, leads, 1);
@@ -213,8 +215,7 @@ impl Placement {
         spread
     }
 
-    /// The domain that has more replicas than it must, if there is one, and how many it would have with one of them moved
-    /// to where there are fewest.
+    /// The domain that holds more of the replicas than necessary, if any.
     pub fn overfull(&self, brokers: &[i32]) -> Option<Overfull> {
         let spread = self.spread(brokers);
         let free = |seat: &&Seat| seat.open && !brokers.contains(&seat.broker);
@@ -229,8 +230,8 @@ impl Placement {
         })
     }
 
-    /// The best broker for one more replica of a partition that has replicas at `held`; never one of `held` or one that
-    /// `allow` refuses.
+    /// The best broker for one more replica of a partition that has replicas at `held`; never one
+    /// of `held` or one that `allow` refuses.
     pub fn choose(
         &self,
         topic: Uuid,
@@ -258,8 +259,8 @@ impl Placement {
         best.map(|(_, seat)| seat.broker)
     }
 
-    /// Places one new partition and counts it: brokers, the preferred leader first. Fewer than `factor` when there are not
-    /// as many open brokers.
+    /// Places one new partition and counts it: brokers, the preferred leader first. Fewer than
+    /// `factor` when there are not as many open brokers.
     pub fn place(&mut self, topic: Uuid, factor: usize) -> Vec<i32> {
         let mut brokers = Vec::with_capacity(factor.min(self.seats.len()));
         while brokers.len() < factor {
@@ -271,7 +272,7 @@ impl Placement {
         if let Some(leader) = self.choose_leader(topic, &brokers) {
             let turn = self.leaders(brokers[leader]);
             let leader = brokers.remove(leader);
-            // Who stands next when the leader dies takes turns, too.
+            // Rotate the leader's successors too.
             brokers.sort_unstable();
             if !brokers.is_empty() {
                 let turn = turn % brokers.len();
@@ -305,12 +306,12 @@ impl Placement {
     }
 }
 
-/// A domain with more of a partition's replicas than it must have.
+/// A domain with more of a partition's replicas than necessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Overfull {
     pub domain: Domain,
     pub replicas: usize,
-    /// What the emptiest domain with a free broker has.
+    /// The replica count of the emptiest domain that has a free broker.
     pub fewest: usize,
 }
 

@@ -1,4 +1,4 @@
-//! A topic's configuration: Kafka's keys, checked, over the broker's defaults.
+//! Topic configuration: validated Kafka keys that override the broker's defaults.
 
 use std::collections::BTreeMap;
 
@@ -17,22 +17,23 @@ const COMPACT: &str = "compact";
 const DIRTY_RATIO: f64 = 0.5;
 const TOMBSTONE_MS: u64 = 86_400_000;
 
-/// Whether this is a value that older brokers would not keep to: they delete by age all the same.
+/// Whether this is `cleanup.policy=compact`, which older brokers would ignore by deleting old
+/// records.
 pub fn keeps_all(name: &str, value: &str) -> bool {
     name == "cleanup.policy" && value == COMPACT
 }
 
-/// What is set on a topic itself.
+/// Values set explicitly on a topic.
 pub type Explicit = BTreeMap<String, String>;
 
-/// What a topic lives by: explicit values over defaults.
+/// A topic's effective configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
     /// A segment file is closed when it would grow beyond this.
     pub segment_bytes: u64,
-    /// Or when it is older than this.
+    /// Maximum segment age in ms.
     pub segment_ms: u64,
-    /// `None`: unlimited, as the next one.
+    /// `None` means unlimited, as for `retention_ms`.
     pub retention_bytes: Option<u64>,
     pub retention_ms: Option<u64>,
     /// Largest batch in bytes, as sent.
@@ -41,7 +42,7 @@ pub struct TopicConfig {
     pub log_append_time: bool,
     /// `segment.reuse`: deleted segments may become new ones.
     pub reuses_segments: bool,
-    /// Of a topic whose `cleanup.policy` has `compact`.
+    /// Set if `cleanup.policy` includes `compact`.
     pub compaction: Option<CompactionSettings>,
 }
 
@@ -56,7 +57,7 @@ pub struct CompactionSettings {
     pub tombstone_ms: u64,
 }
 
-/// The values of keys that no topic set, and the bounds that the broker puts on them.
+/// The broker's default values and limits for topic configuration keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Defaults {
     pub retention_ms: Option<u64>,
@@ -69,7 +70,7 @@ pub struct Defaults {
 }
 
 impl Default for Defaults {
-    /// Those of a broker whose configuration says nothing.
+    /// The broker's defaults.
     fn default() -> Defaults {
         Defaults {
             retention_ms: Some(7 * 86_400_000),
@@ -82,7 +83,7 @@ impl Default for Defaults {
     }
 }
 
-/// One key that is served.
+/// A supported key.
 pub struct Key {
     pub name: &'static str,
     pub documentation: &'static str,
@@ -91,19 +92,19 @@ pub struct Key {
 }
 
 impl Key {
-    /// The value without a topic's own.
+    /// The value used when the topic does not set the key.
     pub fn default_value(&self, defaults: &Defaults) -> String {
         (self.default)(defaults)
     }
 
-    /// Whether it says anything about a topic that does not set it.
+    /// Whether the default is worth showing for a topic that does not set the key.
     pub fn tells(&self) -> bool {
-        // A 1 that is shown reads as a promise that is weaker than the real one.
+        // For example, `min.insync.replicas=1` would understate the real guarantee.
         !WITHOUT_EFFECT.contains(&self.name)
     }
 }
 
-/// Keys that are accepted for those who set them everywhere, and change nothing.
+/// Keys accepted only for compatibility.
 const WITHOUT_EFFECT: &[&str] = &[
     "compression.gzip.level",
     "compression.lz4.level",
@@ -129,7 +130,7 @@ const WITHOUT_EFFECT: &[&str] = &[
     "unclean.leader.election.enable",
 ];
 
-/// Longer spans are for ever: programs write the largest number that they have.
+/// Longer durations mean unlimited, since clients pass their largest integer for that.
 const MS_MAX: i64 = 36_500 * 86_400_000;
 
 fn unlimited(value: Option<u64>) -> String {
@@ -168,7 +169,7 @@ fn only_false(text: &str) -> Result<(), String> {
     one_of(&text.to_ascii_lowercase(), &["false"], &["true"])
 }
 
-/// Every key that is served, in the order they are shown.
+/// All supported keys, in display order.
 pub const KEYS: &[Key] = &[
     Key {
         name: "cleanup.policy",
@@ -391,7 +392,7 @@ pub const KEYS: &[Key] = &[
     },
 ];
 
-/// Kafka's keys that are known but not served, so that the answer can say so.
+/// Kafka keys that are recognized only to report them as unsupported.
 const NOT_SERVED: &[&str] = &["message.downconversion.enable", "message.format.version"];
 
 fn refuse(key: &str, message: String) -> ApiError {
@@ -400,7 +401,7 @@ fn refuse(key: &str, message: String) -> ApiError {
         .with_field("config")
 }
 
-/// A key from outside, short enough for a message.
+/// Truncates and escapes a user-supplied key for use in a message.
 fn shown(key: &str) -> String {
     key.chars().take(80).flat_map(char::escape_debug).collect()
 }
@@ -427,10 +428,10 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
     Err(refuse(name, message))
 }
 
-/// Checks what a topic with so many replicas can't promise.
+/// Validates `min.insync.replicas` against the replica count.
 ///
 /// # Errors
-/// `INVALID_CONFIG` for more replicas in sync than a majority.
+/// `INVALID_CONFIG` if it exceeds a majority.
 pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), ApiError> {
     let majority = replicas / 2 + 1;
     let wanted = value.parse().unwrap_or(1);
@@ -465,7 +466,8 @@ pub fn check(name: &str, value: &str, defaults: &Defaults) -> Result<(), ApiErro
 }
 
 impl TopicConfig {
-    /// Explicit values over defaults. A value that no longer passes (written under a wider ceiling) counts as not set.
+    /// Applies explicit values over the defaults. A value that is no longer valid (written under a
+    /// higher limit) is treated as unset.
     pub fn resolve(explicit: &Explicit, defaults: &Defaults) -> TopicConfig {
         let text = |name: &str| {
             explicit

@@ -1,4 +1,4 @@
-//! What a topic may be called and how it may be configured. Pure; nothing here knows brokers or logs.
+//! Validation of topic names and configuration, independent of brokers and logs.
 
 pub mod config;
 pub mod name;

@@ -5,10 +5,10 @@ use timberline_proto::error::{ApiError, Reason};
 /// Longest name, in bytes, as in Kafka.
 pub const NAME_LEN_MAX: usize = 249;
 
-/// Checks a name that somebody wants to give to a topic.
+/// Validates the name of a new topic.
 ///
 /// # Errors
-/// `INVALID_TOPIC_NAME`, which shows the name shortened and escaped.
+/// `INVALID_TOPIC_NAME`, which shows the name truncated and escaped.
 pub fn check(name: &str) -> Result<(), ApiError> {
     let refuse = |why: &str| {
         let shown: String = name.chars().take(40).flat_map(char::escape_debug).collect();
@@ -34,7 +34,8 @@ pub fn check(name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The form in which two names collide: metrics can't tell '.' from '_', so Kafka does not let them differ by that alone.
+/// Normalizes a name to detect collisions. Metrics cannot distinguish '.' from '_', so Kafka
+/// rejects names that differ only in these characters.
 pub fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }
@@ -42,7 +43,7 @@ pub fn collision_key(name: &str) -> String {
 /// The internal topic that is written like any other: its client is in the broker.
 pub const CANARY: &str = "__canary";
 
-/// The broker's own topics, and those that Kafka's tools take for a broker's own.
+/// Internal topics of Timberline, and names that Kafka tools treat as internal.
 const INTERNAL: [&str; 6] = [
     crate::groups::topic::TOPIC,
     CANARY,
@@ -51,10 +52,10 @@ const INTERNAL: [&str; 6] = [
     "__share_group_state",
     "__cluster_metadata",
 ];
-/// What the names of further ones will begin with.
+/// The prefix reserved for future internal topics.
 const INTERNAL_PREFIX: &str = "__timberline";
 
-/// Whether the broker keeps the topic for itself.
+/// Whether the topic is reserved for the broker.
 pub fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name) || name.starts_with(INTERNAL_PREFIX)
 }

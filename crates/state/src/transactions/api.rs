@@ -1,4 +1,4 @@
-//! What goes into the coordinator of transactions, and what comes out.
+//! Inputs and outputs of the transaction coordinator.
 
 use std::sync::Arc;
 
@@ -6,23 +6,23 @@ use uuid::Uuid;
 
 use super::bugs::Bug;
 
-/// A call that waits for its answer.
+/// The ID of a pending request.
 pub type Call = u64;
 
-/// What a coordinator goes by.
+/// Coordinator settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The longest time-out that a producer may ask for.
+    /// The longest transaction timeout a producer may request.
     pub timeout_max_ms: u32,
-    /// An id that nobody has used for so long is forgotten.
+    /// Idle time after which a transactional ID expires.
     pub forget_after_ms: i64,
-    /// A deliberate mistake.
+    /// An injected bug.
     #[cfg(feature = "planted-bugs")]
     pub bug: Option<Bug>,
 }
 
 impl Settings {
-    /// Without mistakes.
+    /// Settings without injected bugs.
     pub fn new(timeout_max_ms: u32, forget_after_ms: i64) -> Settings {
         Settings {
             timeout_max_ms,
@@ -32,7 +32,7 @@ impl Settings {
         }
     }
 
-    /// Whether this mistake is planted.
+    /// Whether this bug is injected.
     pub(super) fn has(&self, bug: Bug) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.bug == Some(bug);
@@ -52,7 +52,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Under the next epoch. The last one is left for what ends a transaction of the one before.
+    /// The next epoch. The highest one is reserved for the final marker.
     pub(super) fn next(self) -> Option<Identity> {
         let epoch = self
             .epoch
@@ -61,7 +61,7 @@ impl Identity {
         Some(Identity { epoch, ..self })
     }
 
-    /// Behind its last epoch: another id comes next.
+    /// Exhausts the epochs, which forces a new producer ID.
     pub(super) fn used_up(self) -> Identity {
         Identity {
             epoch: i16::MAX,
@@ -70,7 +70,7 @@ impl Identity {
     }
 }
 
-/// What a transaction is about.
+/// A participant in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
     /// Records of a partition.
@@ -79,33 +79,33 @@ pub enum Part {
     Offsets(i32),
 }
 
-/// What happens.
+/// An input to the coordinator.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A producer comes. Whoever had the id before has it no more.
+    /// Initializes a producer and fences the previous one.
     Init {
         call: Call,
         name: Arc<str>,
         timeout_ms: u32,
-        /// As whom it was known.
+        /// The producer's previous identity.
         returning: Option<Identity>,
-        /// That was checked before it had to wait.
+        /// The identity was verified before the request was queued.
         is_admitted: bool,
     },
-    /// A client is about to write to these.
+    /// A client adds participants.
     Add {
         call: Call,
         name: Arc<str>,
         producer: Identity,
         parts: Vec<Part>,
     },
-    /// The leader of these has something of the transaction.
+    /// A partition leader registers or verifies participants.
     Register {
         call: Call,
         name: Arc<str>,
         producer: Identity,
         parts: Vec<Part>,
-        /// The transaction may begin with them. Otherwise a client has added them before.
+        /// Whether participants may be added. Otherwise the client must have added them.
         begins: bool,
     },
     /// A client ends its transaction.
@@ -114,20 +114,20 @@ pub enum Input {
         name: Arc<str>,
         producer: Identity,
         commits: bool,
-        /// It goes on under a newer epoch.
+        /// Whether the producer epoch is bumped.
         raises: bool,
-        /// It is answered when all parts have the end. Otherwise the decision is enough.
+        /// Respond after all markers are written, instead of after the decision.
         waits: bool,
     },
-    /// These have committed what ends the transaction.
+    /// These participants have committed the marker.
     Ended {
         name: Arc<str>,
         number: i32,
         parts: Vec<Part>,
     },
-    /// Producer ids that nobody has had; none, if there are none now.
+    /// Newly allocated producer IDs; empty if none are available.
     Ids(Vec<i64>),
-    /// Somebody ends a transaction whose producer does not.
+    /// Forcibly aborts a transaction.
     Abort {
         call: Call,
         name: Arc<str>,
@@ -140,7 +140,7 @@ pub enum Input {
         call: Call,
         name: Arc<str>,
     },
-    /// Which id has this part in a transaction of the producer that is open or ending.
+    /// Finds the ID whose open or ending transaction has this producer and participant.
     Owner {
         call: Call,
         producer: i64,
@@ -149,7 +149,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// The call that waits for an answer; 0 without one.
+    /// The pending request, or 0 if there is none.
     pub fn call(&self) -> Call {
         match self {
             Input::Init { call, .. }
@@ -165,11 +165,11 @@ impl Input {
     }
 }
 
-/// Why something is not done.
+/// The reason a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     UnknownId,
-    /// The transactional id is another producer's.
+    /// The transactional ID is another producer's.
     OtherProducer,
     /// A newer epoch of the producer is known.
     Fenced,
@@ -177,23 +177,23 @@ pub enum Refusal {
     TimedOut,
     /// The transaction does not have the partition.
     NotRegistered,
-    /// There is nothing to end, or it ended the other way.
+    /// No transaction is open, or it ended with the opposite outcome.
     InvalidState,
-    /// The transaction before is still ending.
+    /// The previous transaction is still ending.
     Concurrent,
-    /// The time-out is none that may be.
+    /// The requested timeout is out of range.
     Timeout,
-    /// The transaction would have too many parts.
+    /// The transaction would have too many participants.
     TooManyParts,
-    /// The coordinator has too many ids.
+    /// The coordinator has too many IDs.
     TooManyIds,
-    /// No producer id can be had now.
+    /// No producer ID is currently available.
     NoIds,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Who the client is from here on.
+    /// The producer's new identity.
     Producer(Identity),
     /// The transaction's number.
     Number(i32),
@@ -203,15 +203,15 @@ pub enum Answer {
     Refused(Refusal),
 }
 
-/// Which transactional ids are listed.
+/// Which transactional IDs are listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listed {
     All,
-    /// Those with a transaction that is open or ending: they are few.
+    /// Only the few IDs with an open or ending transaction.
     Busy,
 }
 
-/// A transactional id, for people.
+/// A description of a transactional ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub name: Arc<str>,
@@ -220,7 +220,8 @@ pub struct View {
     /// Whether the producer's last transaction was committed; `None` before its first one ends.
     pub last_committed: Option<bool>,
     pub timeout_ms: u32,
-    /// Of a transaction that is open or ending: when it began, ms since the epoch. Otherwise when the id was used last.
+    /// The start time of the open or ending transaction, or else the ID's last use, in ms since the
+    /// Unix epoch.
     pub since_ms: i64,
     pub parts: Vec<Part>,
 }
@@ -233,30 +234,30 @@ pub enum State {
     Aborting,
 }
 
-/// What ends a transaction in its parts.
+/// The marker to write to a transaction's participants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndOfTransaction {
     pub name: Arc<str>,
-    /// Older epochs are refused from there on.
+    /// Older epochs are rejected after the marker.
     pub producer: Identity,
     pub number: i32,
     pub commits: bool,
     pub parts: Vec<Part>,
 }
 
-/// What is to be said or done, once all records before it are committed.
+/// An action to perform once all preceding records are committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     Answer {
         call: Call,
         answer: Answer,
     },
-    /// To be repeated until every part has it: [`Input::Ended`] tells.
+    /// Write markers, retrying until [`Input::Ended`] has reported every participant.
     End(EndOfTransaction),
-    /// It is decided how a transaction ends. For those who count.
+    /// The outcome was decided. Used for metrics.
     Decided {
         commits: bool,
     },
-    /// So many producer ids are wanted: [`Input::Ids`] brings them.
+    /// Requests producer IDs, which arrive as [`Input::Ids`].
     WantIds(usize),
 }

@@ -1,15 +1,16 @@
-//! Deliberate mistakes behind a test-only feature: each must be found by the simulator, or it proves nothing.
+//! Injected bugs, enabled by a test-only feature. The simulator must detect each one.
 
-/// A mistake that an engineer could make.
+/// A realistic bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A transaction may begin while partitions have not heard how the last one ended.
+    /// A transaction can begin before the partitions have received the previous transaction's
+    /// outcome.
     BeginWhileEnding,
-    /// Two producers of one id have the same epoch.
+    /// Two producers of one ID have the same epoch.
     ShareEpoch,
-    /// Whoever asks how the last transaction ended is told the epoch that comes next.
+    /// A fenced producer's end request returns the next epoch.
     TellAnybody,
-    /// Partitions that come to an open transaction are not written down.
+    /// Participants added to an open transaction are not persisted.
     ForgetParts,
 }
 

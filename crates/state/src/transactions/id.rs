@@ -1,4 +1,4 @@
-//! One transactional id: its producer, and the transaction that is open or ending.
+//! One transactional ID: its producer, and the transaction that is open or ending.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,32 +19,32 @@ pub(super) enum Phase {
 
 #[derive(Clone, Debug)]
 pub(super) struct TransactionalId {
-    /// As the client knows itself.
+    /// The identity known to the client.
     pub(super) producer: Identity,
-    /// Counts the transactions of its producer id: that of the open one, or of the last.
+    /// The number of the open or last transaction of this producer ID.
     pub(super) number: i32,
     pub(super) timeout_ms: u32,
     pub(super) phase: Phase,
-    /// Of the open transaction; those that have not heard of the end of one that is ending.
+    /// Participants of the open transaction, or those still lacking the marker.
     pub(super) parts: BTreeSet<Part>,
     /// The open transaction ends under a newer epoch.
     pub(super) raises_epoch: bool,
-    /// Who partitions know from the end on, and whether it is a commit.
+    /// The marker's producer identity, and whether it commits.
     pub(super) ends_as: (Identity, bool),
-    /// Who ended the last one, and whether that was a commit: it may ask again.
+    /// The producer and outcome of the last transaction, for recognizing retries.
     pub(super) ended_by: Option<(Identity, bool)>,
     /// An older version aborted the transaction without an epoch bump, and the producer has not
     /// acknowledged that with an abort of its own.
     pub(super) is_over: bool,
-    /// As whom the producer asked for the identity that it has: it may ask again.
+    /// The identity in the last init request, for recognizing retries.
     pub(super) asked_as: Option<Identity>,
-    /// ms since the epoch.
+    /// Time of last use, in ms since the Unix epoch.
     pub(super) used_at_ms: i64,
-    /// When the transaction that is open or ending began, likewise; 0: as of `used_at_ms`.
+    /// Start time of the current transaction; 0 falls back to `used_at_ms`.
     pub(super) begun_at_ms: i64,
     /// When an open transaction is aborted.
     pub(super) deadline_ms: u64,
-    /// Calls that wait for an end, and until when.
+    /// Requests waiting for the transaction to end, with their deadlines.
     pub(super) waiting: VecDeque<(u64, Input)>,
 }
 
@@ -68,7 +68,7 @@ impl TransactionalId {
         }
     }
 
-    /// Another producer has the id from here on, or the same one anew.
+    /// Starts a new producer session.
     pub(super) fn begin_producer(
         &mut self,
         producer: Identity,
@@ -82,7 +82,7 @@ impl TransactionalId {
         self.is_over = false;
     }
 
-    /// Nothing is open. Partitions tell the transactions of a producer id apart by their numbers: those of another one begin anew.
+    /// Switches identity while idle. A new producer ID restarts transaction numbering.
     pub(super) fn go_on_as(&mut self, producer: Identity) {
         if producer.id != self.producer.id {
             self.number = 0;
@@ -90,7 +90,7 @@ impl TransactionalId {
         self.producer = producer;
     }
 
-    /// All parts have heard of the end.
+    /// Completes the transaction once all participants have the marker.
     pub(super) fn settle(&mut self) {
         self.phase = Phase::Idle;
         if self.ends_as.0.id != self.producer.id {
@@ -131,7 +131,7 @@ impl TransactionalId {
         (self.ended_by, self.asked_as, self.is_over) = (None, None, false);
     }
 
-    /// The client is `after` from here on.
+    /// Starts ending the transaction. The client continues as `after`.
     pub(super) fn end(&mut self, after: Identity, commits: bool, raises: bool) {
         let before = self.producer;
         let epoch = before.epoch.saturating_add(i16::from(raises));
@@ -157,7 +157,7 @@ impl TransactionalId {
         (self.phase != Phase::Idle).then(|| known.unwrap_or(self.used_at_ms))
     }
 
-    /// When something is due next.
+    /// The next deadline.
     pub(super) fn due(&self, name: &Arc<str>) -> Option<(u64, Arc<str>)> {
         let open = (self.phase == Phase::Open).then_some(self.deadline_ms);
         let waits = self.waiting.front().map(|(until, _)| *until);

@@ -1,17 +1,20 @@
-//! Transactions: who may write under a transactional id, which partitions a transaction has, and that it ends the same way in all of them.
+//! The transaction coordinator: fences producers, tracks participants, and ends each transaction
+//! the same way in all of them.
 //!
 //! ```text
-//!            first partition            EndTxn, time-out, another producer            every part has heard
-//!  Idle ───────────────────────► Open ─────────────────────────────────────► Ending ──────────────────────► Idle
+//!        first partition          EndTxn, timeout, new producer            all markers written
+//!  Idle ─────────────────► Open ───────────────────────────────► Ending ─────────────────────► Idle
 //! ```
 //!
-//! The end is decided by one record. Then each part is told, again and again until it has it: what it is told carries the transaction's
-//! number, and counts once. Whoever wants something of an id whose transaction is ending waits for that.
+//! One record decides the outcome. Markers carry the transaction number, are idempotent, and are
+//! retried until every participant has one. Requests for an ID wait while its transaction is
+//! ending.
 //!
-//! - `api`: what goes in and comes out. `id`: one transactional id. `record`: how it is saved. Here: all of them, as a [`Machine`].
+//! This module implements the [`Machine`]. `api`: inputs and effects. `id`: one transactional ID.
+//! `record`: persistence.
 //!
-//! **Invariants.** A partition takes records of a transaction only while that is open and has the partition. Two producers never have the
-//! same identity.
+//! **Invariants.** A partition accepts a transaction's records only while it is a participant and
+//! the transaction is open. No two producers share an identity.
 
 pub mod api;
 pub mod bugs;
@@ -30,63 +33,63 @@ use self::bugs::Bug;
 use self::id::{Phase, TransactionalId};
 use crate::machine::{Machine, Now, Output};
 
-/// Parts of a transaction.
+/// Maximum participants per transaction.
 pub const PARTS_MAX: usize = 10_000;
-/// Transactional ids of one coordinator.
+/// Maximum transactional IDs per coordinator.
 pub const IDS_MAX: usize = 1_000_000;
-/// Calls that wait for the end of one transaction.
+/// Maximum requests waiting for one transaction to end.
 const WAITING_MAX: usize = 64;
-/// How long a call waits for that: answers on a connection keep their order, and others wait behind it.
+/// Maximum wait per request. Short, because it delays later responses on the connection.
 const WAIT_MS: u64 = 1_000;
-/// Producer ids that are kept ready.
+/// Producer IDs that are kept ready.
 const STOCK: usize = 16;
-/// How long it may take until it is written down that every part has heard of an end. Nobody waits for that: a successor that does not know tells
-/// them again, and they take it once.
+/// Maximum delay before a completed transaction is logged. Nothing waits for this: a new
+/// coordinator simply resends the markers.
 const SETTLED_WITHIN_MS: u64 = 100;
-/// Deadlines that one tick sees to. Its thread also carries beats between brokers.
+/// Maximum deadlines per tick, since the thread also carries broker heartbeats.
 const DUE_MAX: usize = 64;
-/// Between two looks for ids that nobody uses any more.
+/// Interval between scans for unused IDs.
 const SWEEP_EVERY_MS: u64 = 600_000;
 
 /// The internal topic of transactions.
 pub const TOPIC: &str = "__timberline_transactions";
-/// Its partitions, for ever: an id's place is a hash modulo their number.
+/// The partition count. It never changes, because IDs are hashed to partitions.
 pub const PARTITIONS: i32 = 16;
 
 /// How a transaction ends.
 struct End {
     commits: bool,
-    /// Under a newer epoch.
+    /// Whether the producer epoch is bumped.
     raises: bool,
-    /// Who may ask again how it ended.
+    /// The producer that may retry the end request.
     ended_by: Option<Identity>,
 }
 
-/// All transactional ids of one partition of the transactions' topic.
+/// All transactional IDs of one partition of the transactions' topic.
 #[derive(Debug)]
 pub struct Transactions {
     settings: Arc<Settings>,
     all: BTreeMap<Arc<str>, TransactionalId>,
-    /// When something is due, and for whom. An entry may be out of date.
+    /// Deadlines by time and ID. Entries may be stale.
     deadlines: BTreeSet<(u64, Arc<str>)>,
-    /// Those with a transaction that is open or ending, by when it began.
+    /// IDs with an open or ending transaction, by start time.
     busy: BTreeSet<(i64, Arc<str>)>,
     sweep_ms: u64,
-    /// Producer ids that nobody has had.
+    /// Unused producer IDs.
     stock: Vec<i64>,
-    /// More of them were asked for.
+    /// More producer IDs have been requested.
     asked_for_ids: bool,
-    /// Calls that need one.
+    /// Requests waiting for a producer ID.
     without_id: VecDeque<Input>,
     records: Vec<(Vec<u8>, bool)>,
-    /// Ids whose transaction has ended everywhere, which is not written down yet, and when it is to be.
+    /// IDs whose completed transaction is not logged yet.
     settled: BTreeSet<Arc<str>>,
     settled_until_ms: u64,
     effects: Vec<Effect>,
 }
 
 impl Transactions {
-    /// Before anything was read from the log.
+    /// Creates the empty state for replay.
     pub fn new(settings: Arc<Settings>) -> Transactions {
         Transactions {
             settings,
@@ -104,10 +107,10 @@ impl Transactions {
         }
     }
 
-    /// Takes in a record of the log.
+    /// Applies a log record.
     ///
     /// # Errors
-    /// What is wrong with it. It changes nothing then.
+    /// The record is invalid; nothing is changed.
     pub fn replay(&mut self, record: &[u8]) -> Result<(), &'static str> {
         record::apply(&mut self.all, record)
     }
@@ -137,7 +140,7 @@ impl Transactions {
         self.stock_up();
     }
 
-    /// Ids that are known.
+    /// The number of transactional IDs.
     pub fn count(&self) -> usize {
         self.all.len()
     }
@@ -163,7 +166,7 @@ impl Transactions {
         }
     }
 
-    /// The identity behind this one. `None`: its epochs are used up, and there is no new id yet.
+    /// The next identity. `None` if epochs are exhausted and no new ID is available.
     fn next_identity(&mut self, identity: Identity) -> Option<Identity> {
         if self.settings.has(Bug::ShareEpoch) {
             return Some(identity);
@@ -176,7 +179,7 @@ impl Transactions {
         next
     }
 
-    /// Writes what the id is now, and notes when something is due.
+    /// Persists the ID's state and schedules its deadline.
     fn save(&mut self, now: Now, name: &Arc<str>) {
         if let Some(one) = self.all.get_mut(name) {
             one.used_at_ms = now.wall_ms;
@@ -186,7 +189,7 @@ impl Transactions {
         }
     }
 
-    /// Writes down which transactions have ended everywhere.
+    /// Persists completed transactions.
     fn save_settled(&mut self) {
         for name in std::mem::take(&mut self.settled) {
             if let Some(one) = self.all.get(&name) {
@@ -196,7 +199,7 @@ impl Transactions {
         self.settled_until_ms = u64::MAX;
     }
 
-    /// The call waits until the id's transaction has ended, but not for long.
+    /// Queues the request until the transaction ends or the wait times out.
     fn wait(&mut self, now: Now, name: &Arc<str>, input: Input) {
         let Some(one) = self.all.get_mut(name) else {
             return;
@@ -264,12 +267,12 @@ impl Transactions {
                 self.save(now, &name);
                 self.answer(call, Answer::Producer(producer));
             }
-            // What another one still sends must not be taken for what comes next, so that the epoch rises here, too.
+            // Bump the epoch so that the old producer's writes cannot join the next transaction.
             Phase::Open => {
                 let end = End {
                     commits: false,
                     raises: true,
-                    // It asks again if this coordinator dies before it answers.
+                    // The producer retries if this coordinator fails before responding.
                     ended_by: returning,
                 };
                 if !self.decide(now, &name, end) {
@@ -288,7 +291,7 @@ impl Transactions {
         }
     }
 
-    /// Who asks, if it is who it says.
+    /// Looks up the transactional ID and verifies the producer's identity.
     fn known(&self, name: &str, producer: Identity) -> Result<&TransactionalId, Refusal> {
         let one = self.all.get(name).ok_or(Refusal::UnknownId)?;
         match producer.id == one.producer.id {
@@ -301,7 +304,7 @@ impl Transactions {
 
     fn add(&mut self, now: Now, input: Input) {
         let call = input.call();
-        // Whether parts may be added, and whether the client ends under a newer epoch: both go together where leaders add them.
+        // When partition leaders may add participants, the epoch is also bumped at the end.
         let (name, producer, parts, may_add, raises) = match &input {
             Input::Add {
                 name,
@@ -367,7 +370,8 @@ impl Transactions {
         self.answer(call, Answer::Number(number));
     }
 
-    /// Decides how an open transaction ends. False: no epoch is left, and no new id is there yet.
+    /// Decides the outcome of an open transaction. Returns false if the epochs are exhausted and no
+    /// new producer ID is available yet.
     fn decide(&mut self, now: Now, name: &Arc<str>, end: End) -> bool {
         let Some(one) = self.all.get(name) else {
             return false;
@@ -427,7 +431,7 @@ impl Transactions {
                 }
                 match self.all.get(&name) {
                     Some(one) if !waits => self.answer(call, Answer::Producer(one.producer)),
-                    // Its answer comes when what was committed can be read.
+                    // Respond once the committed records are readable.
                     _ => self.wait(now, &name, input),
                 }
             }
@@ -441,7 +445,7 @@ impl Transactions {
                 }
                 self.answer(call, Answer::Producer(current));
             }
-            // Its batches may have come to no partition yet.
+            // The producer's batches may not have reached any partition yet.
             Phase::Idle if is_current && raises && !commits => {
                 let Some(next) = self.next_identity(producer) else {
                     return self.refuse(call, Refusal::Concurrent);
@@ -468,7 +472,7 @@ impl Transactions {
         }
     }
 
-    /// Nobody waits for the producer any longer.
+    /// Aborts an open transaction without its producer.
     fn abort(&mut self, now: Now, name: &Arc<str>) -> bool {
         let Some(one) = self.all.get(name).filter(|one| one.phase == Phase::Open) else {
             return false;
@@ -482,7 +486,7 @@ impl Transactions {
         self.decide(now, name, end)
     }
 
-    /// These parts know of the end.
+    /// Records that these participants have committed the marker.
     fn ended(&mut self, now: Now, name: &Arc<str>, number: i32, parts: &[Part]) {
         let Some(one) = self.all.get_mut(name) else {
             return;
@@ -509,7 +513,8 @@ impl Transactions {
         }
     }
 
-    /// Who has waited too long for the end of a transaction hears so; whoever ended it, that this is decided.
+    /// Times out waiting requests. The request that ended the transaction succeeds, since the
+    /// outcome is decided.
     fn give_up_waiting(&mut self, now: Now, name: &Arc<str>) {
         let Some(one) = self.all.get_mut(name) else {
             return;
@@ -645,14 +650,14 @@ impl Machine for Transactions {
             let is_late =
                 |one: &TransactionalId| one.phase == Phase::Open && one.deadline_ms <= now.mono_ms;
             if self.all.get(&name).is_some_and(is_late) && !self.abort(now, &name) {
-                // It is tried again when there is another id.
+                // Retry once a new producer ID is available.
                 self.deadlines
                     .insert((now.mono_ms + WAIT_MS, Arc::clone(&name)));
             } else if let Some(one) = self.all.get(&name) {
                 self.deadlines.extend(one.due(&name));
             }
         }
-        // What is to be said now does not wait for that.
+        // Do not delay pending effects with this write.
         if now.mono_ms >= self.settled_until_ms && self.effects.is_empty() {
             self.save_settled();
         }
@@ -686,7 +691,7 @@ impl Machine for Transactions {
     }
 
     fn image(&self, emit: &mut dyn FnMut(Vec<u8>)) {
-        // A record tells all of an id, so that those of an image that was cut short do no harm.
+        // Each record holds an ID's full state, so a partial snapshot is harmless.
         for (name, one) in &self.all {
             emit(record::state(name, one));
         }

@@ -1,4 +1,4 @@
-//! Transactional ids as they are in the log.
+//! Transactional IDs as they are in the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn record(name: &str, change: Change) -> Vec<u8> {
     record.encode_to_vec()
 }
 
-/// All of it.
+/// Encodes an ID's full state.
 pub(super) fn state(name: &str, one: &TransactionalId) -> Vec<u8> {
     let (ends_as, commits) = one.ends_as;
     let state = pb::TransactionState {
@@ -46,7 +46,7 @@ pub(super) fn state(name: &str, one: &TransactionalId) -> Vec<u8> {
     record(name, Change::State(state))
 }
 
-/// Parts that came to an open transaction.
+/// Encodes participants added to an open transaction.
 pub(super) fn added(name: &str, parts: &[Part]) -> Vec<u8> {
     record(name, Change::Added(parts_to(parts.iter())))
 }
@@ -55,7 +55,7 @@ pub(super) fn forgotten(name: &str) -> Vec<u8> {
     record(name, Change::Forgotten(pb::TransactionForgotten {}))
 }
 
-/// Takes a record in.
+/// Applies a record.
 pub(super) fn apply(
     all: &mut BTreeMap<Arc<str>, TransactionalId>,
     bytes: &[u8],
@@ -63,7 +63,7 @@ pub(super) fn apply(
     let record = pb::TransactionRecord::decode(bytes).map_err(|_| "undecodable record")?;
     let name = record.transactional_id;
     match record.change {
-        // An image of nothing.
+        // An empty snapshot.
         None if name.is_empty() => {}
         None => return Err("a change that this version does not know"),
         Some(Change::State(state)) => {
@@ -127,7 +127,7 @@ pub fn identity_to(identity: Identity) -> pb::ProducerIdentity {
 }
 
 /// # Errors
-/// It is none that a producer can have.
+/// The producer ID or epoch is out of range.
 pub fn identity_of(told: &pb::ProducerIdentity) -> Result<Identity, &'static str> {
     let epoch = i16::try_from(told.epoch).ok();
     let epoch = epoch.filter(|epoch| *epoch >= 0 && told.id >= 0);
@@ -152,7 +152,7 @@ pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Part>) -> pb::TransactionPar
 }
 
 /// # Errors
-/// One of them is none.
+/// A topic ID is malformed.
 pub fn parts_of(told: &pb::TransactionParts) -> Result<Vec<Part>, &'static str> {
     let part = |part: &pb::TransactionPart| match part.topic_id.is_empty() {
         true => Ok(Part::Offsets(part.partition)),

@@ -1,4 +1,4 @@
-//! A coordinator, partitions that keep to their part, and messages that come late, never or twice.
+//! Transaction coordinator tests with delayed, lost and duplicated messages.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ const NAME: &str = "billing";
 struct World {
     machine: Transactions,
     now: Now,
-    /// What the log would have.
+    /// The simulated log.
     records: Vec<Vec<u8>>,
     answers: BTreeMap<Call, Answer>,
     endings: Vec<EndOfTransaction>,
@@ -34,7 +34,7 @@ impl World {
         world
     }
 
-    /// Another broker coordinates from here on, by what the log has.
+    /// Fails over to a new coordinator, which replays the log.
     fn fail_over(&mut self) {
         self.machine = Transactions::new(settings());
         for record in &self.records {
@@ -90,7 +90,7 @@ impl World {
         self.answers.get(&call).cloned()
     }
 
-    /// All parts of all transactions that are ending have heard.
+    /// Acknowledges all pending markers.
     fn settle(&mut self) {
         for ending in std::mem::take(&mut self.endings) {
             let ended = Input::Ended {
@@ -211,7 +211,7 @@ fn an_end_is_answered_when_all_parts_have_it() {
     );
     let commit = world.begin(|call| end(call, producer, true, false));
     assert_eq!(world.answers.get(&commit), None);
-    // What comes next waits for that.
+    // The next request waits for the transaction to end.
     let next = world.begin(|call| add(call, producer, 0));
     assert_eq!(world.endings[0].parts, [part(0), part(1)]);
     world.settle();
@@ -261,7 +261,7 @@ fn whatever_was_decided_is_finished_by_the_next_coordinator() {
     assert!(world.endings[0].commits && world.endings[0].parts == [part(3)]);
     world.settle();
     assert_eq!(world.state(), State::Empty);
-    // The client did not hear, and asks again; the other wish comes too late.
+    // The client retries; the opposite outcome is rejected.
     assert_eq!(
         world.call(|call| end(call, producer, true, false)),
         Some(Answer::Producer(producer))
@@ -310,7 +310,7 @@ fn another_producer_ends_what_is_open_and_shuts_the_first_one_out() {
     }
 }
 
-/// It has left a transaction open, and the coordinator dies while that is aborted.
+/// The producer left a transaction open, and the coordinator crashes while aborting it.
 #[test]
 fn a_producer_that_returns_is_not_fenced_by_its_own_call() {
     let mut world = World::new();
@@ -321,7 +321,7 @@ fn a_producer_that_returns_is_not_fenced_by_its_own_call() {
     let new = world.init(Some(old));
     assert_eq!(new.id, old.id);
     assert!(new.epoch > old.epoch);
-    // Another one has shut it out by now.
+    // Another producer has fenced it by now.
     world.init(None);
     let refused_again = world.call(|call| init(call, Some(new)));
     assert_eq!(refused_again, refused(Refusal::Fenced));
@@ -367,7 +367,8 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     assert_eq!(world.state(), State::Aborting);
     world.settle();
     world.fail_over();
-    // The successor may not know that all have heard, and tells them again.
+    // The new coordinator may not know that all participants received the markers, and resends
+    // them.
     world.settle();
     assert_eq!(
         world.call(|call| add(call, old, 0)),
@@ -387,7 +388,7 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     );
     world.call(|call| end(call, old, false, false));
     world.settle();
-    // A newer client is shut out by its epoch, and may abort as well.
+    // A newer client is fenced by its epoch, and may also abort.
     let new = world.init(None);
     world.call(|call| register(call, new, 0, true));
     world.pass(10_000);
@@ -461,7 +462,7 @@ fn behind_the_last_epoch_comes_another_id() {
         let Answer::Producer(next) = world.answers[&commit] else {
             panic!("no producer");
         };
-        // Also behind a change of id it may ask again.
+        // A retry also works after the ID changed.
         assert_eq!(
             world.call(|call| end(call, before, true, true)),
             Some(Answer::Producer(next))
@@ -469,7 +470,7 @@ fn behind_the_last_epoch_comes_another_id() {
         producer = next;
     }
     assert_eq!(producer.epoch, 0);
-    // Partitions know the numbers of each id.
+    // Partitions track transaction numbers per producer ID.
     assert_eq!(
         world.call(|call| register(call, producer, 0, true)),
         Some(Answer::Number(1))
@@ -571,7 +572,7 @@ fn records_that_make_no_sense_change_nothing() {
     assert_eq!(machine.count(), 0);
 }
 
-/// What is in logs must be read for ever.
+/// Existing logs must always remain readable.
 #[test]
 fn the_encoding_of_records_stays() {
     let mut one = super::id::TransactionalId::new(

@@ -1,7 +1,8 @@
-//! Assignors: pure functions from who wants what, and who holds what, to who should hold it.
+//! Assignors: deterministic functions from subscriptions and current ownership to a target
+//! assignment.
 //!
-//! Members, topics and partitions are numbers here; the same question gets the same answer everywhere. Partitions of all topics are numbered
-//! through, so that ten thousand of them are one array.
+//! Members, topics and partitions are indexes. Partitions are numbered consecutively across topics
+//! so that they fit one array.
 
 mod rack;
 mod range;
@@ -11,18 +12,18 @@ mod tests;
 
 use super::topics::Rack;
 
-/// Nobody.
+/// No member.
 pub const NONE: u32 = u32::MAX;
 
-/// How partitions are shared.
+/// A partition assignment strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Assignor {
-    /// Level, and with as few moves as that needs.
+    /// Balanced, with as few moves as possible.
     #[default]
     Sticky,
     /// A contiguous range of each topic for each member, in the order of the members.
     Range,
-    /// As sticky, and near to replicas where that does not cost balance.
+    /// Like sticky, but prefers members in a replica's rack if balance is unaffected.
     RackAware,
 }
 
@@ -42,23 +43,23 @@ impl Assignor {
     }
 }
 
-/// A question for an assignor.
+/// The input of an assignor.
 pub struct Demand<'a> {
-    /// In an order that stays: by id.
+    /// Sorted by ID, so the order is stable.
     pub members: Vec<Wish>,
     pub topics: Vec<TopicOf<'a>>,
-    /// For each partition, numbered through, the member that holds it now, or [`NONE`].
+    /// The current owner of each partition, or [`NONE`].
     pub held: Vec<u32>,
 }
 
-/// What one member wants.
+/// One member's subscription and rack.
 pub struct Wish {
-    /// Numbers of topics, in order, each once.
+    /// Topic indexes, sorted and without duplicates.
     pub topics: std::rc::Rc<[u32]>,
     pub rack: Option<Rack>,
 }
 
-/// One topic of a demand.
+/// One topic in an assignor's input.
 pub struct TopicOf<'a> {
     /// Racks of each partition's replicas, the preferred leader's first.
     pub racks: &'a [Box<[Rack]>],
@@ -95,7 +96,8 @@ impl Demand<'_> {
         subscribers
     }
 
-    /// How near a member is to a partition: 2 in the rack of its preferred leader, 1 in that of another replica.
+    /// How near a member is to a partition: 2 in the rack of its preferred leader, 1 in that of
+    /// another replica.
     fn nearness(&self, topic: u32, partition: u32, member: u32) -> u8 {
         let Some(rack) = self.members[member as usize].rack else {
             return 0;
@@ -110,7 +112,7 @@ impl Demand<'_> {
     }
 }
 
-/// The member that should hold each partition; [`NONE`] where nobody wants it.
+/// Returns each partition's target owner, or [`NONE`] if it has no subscriber.
 pub fn assign(assignor: Assignor, demand: &Demand<'_>) -> Vec<u32> {
     match assignor {
         Assignor::Sticky => sticky::assign(demand),

@@ -1,11 +1,11 @@
-//! `rack-aware`: sticky, near to replicas.
+//! `rack-aware`: sticky assignment that prefers members in a replica's rack.
 //!
-//! Partitions that somebody nearer could hold are offered to those, evenly; then all is levelled as `sticky` does, so that balance is the
-//! same. What comes out counts only if it is nearer on the whole than what `sticky` alone would do: without a gain nothing moves.
+//! Partitions are offered evenly to closer members, then balanced as by `sticky`. The result is
+//! used only if it improves overall locality.
 
 use super::{Demand, NONE, sticky};
 
-/// How often the outcome is tried to be made nearer still. Each time it must gain, so it ends by itself much sooner.
+/// Maximum improvement passes. Each must improve locality, so far fewer usually run.
 const ROUNDS_MAX: usize = 16;
 
 pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
@@ -21,7 +21,7 @@ pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
             .map(|(at, owner)| u64::from(demand.nearness(topic_of[at], at as u32, *owner)))
             .sum()
     };
-    // With different subscriptions levelling may end elsewhere: balance comes first.
+    // With different subscriptions the balance may change, and it takes precedence.
     let balance = |owners: &[u32]| -> u64 {
         let mut counts = vec![0_u64; demand.members.len()];
         for owner in owners.iter().filter(|owner| **owner != NONE) {
@@ -41,8 +41,7 @@ pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
     owners
 }
 
-/// For each partition that is not as near to its owner as it could be, who should have it: of the nearest subscribers the
-/// one with least, as long as it has no more than its share.
+/// Picks a closer subscriber, still under its fair share, for each partition that could have one.
 fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
     let subscribers = demand.subscribers();
     // Subscribers of each topic by rack.
@@ -71,7 +70,7 @@ fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
     }
     let assigned = plain.iter().filter(|owner| **owner != NONE).count();
     let share = assigned.div_ceil(demand.members.len().max(1));
-    // Next to look at in each topic's rack: round robin, so that it costs nothing to find one with room.
+    // A cursor per topic and rack makes finding a member with capacity cheap.
     let mut turns = std::collections::HashMap::<(u32, u16), usize>::new();
     for (at, owner) in plain.iter().enumerate() {
         if *owner == NONE || nearness[at] == 2 {
@@ -88,7 +87,7 @@ fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
                 continue;
             };
             let turn = turns.entry((number, *rack)).or_default();
-            // Those that are full stay full: skip them once and for all.
+            // Members that are full stay full, so skip them permanently.
             while *turn < members.len() && counts[members[*turn] as usize] >= share {
                 *turn += 1;
             }

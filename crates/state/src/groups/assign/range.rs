@@ -1,5 +1,5 @@
-//! `range`: each topic by itself is cut into as many ranges as it has subscribers. Partitions with equal numbers of
-//! topics with equal subscribers go to the same member, so that keys meet.
+//! `range`: splits each topic into one range per subscriber. Co-partitioned topics with the same
+//! subscribers are assigned identically, so equal keys reach the same member.
 
 use super::{Demand, NONE};
 

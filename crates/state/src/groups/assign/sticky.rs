@@ -1,20 +1,20 @@
-//! `sticky`: who holds something keeps it, what is free goes to who has least, and then who has most gives to who has
-//! least until that levels nothing any more.
+//! `sticky`: members keep their partitions, free ones go to the least loaded member, and partitions
+//! then move from the most to the least loaded until balanced.
 //!
-//! With equal subscriptions the counts differ by at most one, and no fewer moves lead there. With different ones no single
-//! move would level more; chains of moves are not looked for.
+//! With equal subscriptions, counts differ by at most one and moves are minimal. Otherwise no
+//! single move improves the balance; chains of moves are not considered.
 //!
-//! Cost: partitions and members, each times a logarithm. Topics with the same subscribers share one heap of them, whose
-//! entries may be out of date and are put right when they come up.
+//! The cost is O(n log n) in partitions and members. Topics with the same subscribers share a
+//! lazily updated heap.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
 use super::{Demand, NONE};
 
-/// Where each partition would rather go: the free ones are offered there first.
+/// Preferred owners of partitions.
 pub(super) struct Preference<'a> {
-    /// For each partition, or [`NONE`].
+    /// The preferred member for each partition, or [`NONE`].
     pub(super) wanted: &'a [u32],
 }
 
@@ -22,7 +22,7 @@ pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
     from(demand, &demand.held, None)
 }
 
-/// As [`assign`], beginning with other owners, and with partitions first put where they would rather be.
+/// Like [`assign`], starting from `owners` and applying preferences first.
 pub(super) fn from(
     demand: &Demand<'_>,
     owners: &[u32],
@@ -41,11 +41,11 @@ pub(super) fn from(
 struct Balance<'a> {
     demand: &'a Demand<'a>,
     topic_of: Vec<u32>,
-    /// For each topic, the class of topics with its subscribers.
+    /// The class of each topic. Topics with the same subscribers share a class.
     class_of: Vec<u32>,
     /// For each member, the classes of its topics.
     classes: Vec<Vec<u32>>,
-    /// For each class, members with the least first; an entry counts while its count is the member's.
+    /// A min-heap of members per class. An entry is valid while its count matches the member's.
     least: Vec<BinaryHeap<Reverse<(u32, u32)>>>,
     counts: Vec<u32>,
     owners: Vec<u32>,
@@ -99,7 +99,7 @@ impl<'a> Balance<'a> {
         self.counts[member as usize] += 1;
     }
 
-    /// Puts partitions where they would rather be; what that unlevels is levelled later.
+    /// Moves partitions to their preferred owners; balancing follows.
     fn grant(&mut self, wanted: &[u32]) {
         for (partition, member) in wanted.iter().enumerate() {
             let before = self.owners[partition];
@@ -113,7 +113,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// The subscriber of a class that has least.
+    /// The least loaded subscriber of a class.
     fn least_of(&mut self, class: u32) -> Option<u32> {
         let heap = &mut self.least[class as usize];
         loop {
@@ -123,7 +123,7 @@ impl<'a> Balance<'a> {
                 return Some(member);
             }
             heap.pop();
-            // One that has less by now has an entry of its own for that.
+            // A member whose count dropped has a separate entry.
             if count < now {
                 heap.push(Reverse((now, member)));
             }
@@ -142,7 +142,7 @@ impl<'a> Balance<'a> {
     }
 
     fn level(&mut self) {
-        // What each member has, by topic: any partition of a topic is as good as another.
+        // Each member's partitions by topic. Partitions of one topic are interchangeable.
         let mut has: Vec<HashMap<u32, Vec<u32>>> = vec![HashMap::new(); self.counts.len()];
         for (partition, owner) in self.owners.iter().enumerate() {
             if *owner != NONE {
@@ -153,7 +153,8 @@ impl<'a> Balance<'a> {
         }
         let counts = self.counts.iter().enumerate();
         let mut most: BTreeSet<(u32, u32)> = counts.map(|(at, n)| (*n, at as u32)).collect();
-        // Each step moves a partition down by at least two, or is done with a member for good or until it gets something.
+        // Each step narrows a gap of at least two, or sets a member aside until it receives a
+        // partition.
         while let Some((count, giver)) = most.pop_last() {
             if count < 2 {
                 break;
@@ -181,7 +182,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    /// Of the topics that a member has, the one with the neediest subscriber, if a move to it levels.
+    /// Finds the member's topic with the least loaded subscriber, if a move improves balance.
     fn best_move(&mut self, has: &HashMap<u32, Vec<u32>>, count: u32) -> Option<(u32, u32)> {
         let mut best: Option<(u32, u32, u32)> = None;
         let mut seen = Vec::new();
@@ -193,7 +194,7 @@ impl<'a> Balance<'a> {
         topics.sort_unstable();
         for topic in topics {
             let class = self.class_of[topic as usize];
-            // Topics with the same subscribers have the same neediest.
+            // Topics with the same subscribers share their least loaded member.
             if seen.contains(&class) {
                 continue;
             }
@@ -208,8 +209,8 @@ impl<'a> Balance<'a> {
         best.map(|(_, topic, taker)| (topic, taker))
     }
 
-    /// The partition that goes: the one that gains most in nearness, of those the one that its owner does not hold yet, of those
-    /// the last.
+    /// Chooses the partition to move: preferably one not yet held, then the best locality gain,
+    /// then the last.
     fn choose(
         &self,
         has: &mut HashMap<u32, Vec<u32>>,
@@ -230,7 +231,7 @@ impl<'a> Balance<'a> {
             let free = self.demand.held[partition as usize] != giver;
             (free, gain)
         };
-        // Without racks the last is as good as any that is held; those given just now come last.
+        // Without racks, take the last, which prefers partitions that were just assigned.
         let at = match racks {
             false => partitions.len().checked_sub(1)?,
             true => (0..partitions.len()).max_by_key(|at| value(partitions[*at]))?,

@@ -1,4 +1,4 @@
-//! What each assignor promises, over random questions.
+//! Assignor guarantees, checked on random inputs.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ struct Question {
 }
 
 impl Question {
-    /// Topics with this many partitions, members that all want all of them.
+    /// Topics with these partition counts, and members that subscribe to all of them.
     fn equal(partitions: &[usize], members: usize) -> Question {
         let all: Rc<[u32]> = (0..partitions.len() as u32).collect();
         let racks = |count: &usize| vec![Box::<[Rack]>::default(); *count];
@@ -63,7 +63,8 @@ fn moved(held: &[u32], owners: &[u32]) -> usize {
         .count()
 }
 
-/// Moves that any level assignment needs: what members hold beyond their share, where as many as there is a rest may keep one more.
+/// The minimum number of moves for a balanced assignment: the partitions that members hold beyond
+/// their share. With a remainder of n, n members may keep one extra.
 fn moves_needed(held: &[u32], members: usize) -> usize {
     let mut counts = vec![0_usize; members];
     for owner in held.iter().filter(|owner| **owner != NONE) {
@@ -92,7 +93,7 @@ proptest! {
         let counts = counts(&owners, members);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
         prop_assert_eq!(moved(&question.held, &owners), moves_needed(&question.held, members));
-        // Asked again, nothing moves.
+        // A second run moves nothing.
         question.held.clone_from(&owners);
         prop_assert_eq!(question.answer(Assignor::Sticky), owners);
     }
@@ -176,8 +177,8 @@ fn ranges_are_contiguous_and_alike_for_like_topics() {
     assert_eq!(owners[20..], [0, 1, 2]);
 }
 
-/// Ten thousand partitions and a thousand members are worked out many times over in the time that one test may take;
-/// anything quadratic would not end.
+/// Assigns ten thousand partitions to a thousand members many times. A quadratic algorithm would
+/// time out.
 #[test]
 fn large_groups_are_no_trouble() {
     for assignor in [Assignor::Sticky, Assignor::RackAware] {

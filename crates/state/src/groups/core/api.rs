@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out.
+//! Inputs and outputs of the group state machine.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -13,47 +13,47 @@ use crate::groups::subscription::Subscription;
 use crate::groups::topics::Topics;
 pub use crate::machine::Now;
 
-/// A member's connection. Chosen by whoever holds it, never used twice.
+/// A member's connection ID, chosen by the caller and never reused.
 pub type Link = u64;
-/// A call that waits for its answer. As a link.
+/// The ID of a pending request, chosen by the caller and never reused.
 pub type Call = u64;
 
-/// What a member says when it comes.
+/// A join request.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub group: Arc<str>,
-    /// Of one that comes back: its id and the last epoch that it applied.
+    /// The ID and last applied epoch of a rejoining member.
     pub returning: Option<(Arc<str>, i64)>,
-    /// The id of one that is new. It has been used when the answer to an earlier try was lost.
+    /// The ID for a new member. It may already exist if an earlier response was lost.
     pub new_id: Arc<str>,
     pub instance: Option<Arc<str>>,
     pub subscription: Subscription,
-    /// Topics may be named that are not there yet.
+    /// Allows subscribing to topics that do not exist yet.
     pub waits: bool,
-    /// `None`: what the group has.
+    /// `None` uses the group's assignor.
     pub assignor: Option<Assignor>,
-    /// The assignor is a wish: the one counts that most members have. Otherwise another one than the group's is refused.
+    /// Treats the assignor as a vote. Otherwise one that differs from the group's is rejected.
     pub votes: bool,
-    /// 0: the default.
+    /// 0 selects the default.
     pub session_ms: i64,
     pub rebalance_ms: i64,
     pub poll_ms: i64,
     pub client_id: Arc<str>,
     pub address: Arc<str>,
     pub rack: Arc<str>,
-    /// What one that comes back still holds.
+    /// Partitions that a rejoining member still owns.
     pub owned: Parts,
 }
 
-/// What a member says that another coordinator knew: only what is new since then. The rest is as the log has it.
+/// Resumes a session after a coordinator change. Other member state comes from the log.
 #[derive(Clone, Debug)]
 pub struct Resume {
     pub group: Arc<str>,
     pub member: Arc<str>,
-    /// Of the last assignment that it was told. `None`: it only comes to leave.
+    /// Epoch of the last assignment received. `None` if the member only wants to leave.
     pub epoch: Option<i64>,
     pub address: Arc<str>,
-    /// What it still holds. `None`: all that it was told until then.
+    /// Partitions still owned. `None` means all assigned up to that epoch.
     pub owned: Option<Parts>,
 }
 
@@ -64,25 +64,25 @@ pub struct CommitItem {
     pub offset: i64,
     pub leader_epoch: Option<i32>,
     pub metadata: Box<str>,
-    /// It may be lower than what is committed.
+    /// Allows lowering the committed offset.
     pub rewind: bool,
-    /// There shall be no committed offset any more.
+    /// Deletes the committed offset.
     pub takes_back: bool,
     /// As in Kafka, a member at its current epoch may commit a partition that it is not assigned.
     pub allows_unassigned: bool,
-    /// What the edge found wrong with it.
+    /// A validation error from the protocol layer.
     pub refused: Option<Error>,
 }
 
-/// Which offsets are meant.
+/// A selection of offsets.
 #[derive(Clone, Debug)]
 pub enum Which {
     All,
-    /// In the order of the answer; `None`: all of the topic that are committed.
+    /// In response order. `None` selects all committed partitions of the topic.
     These(Vec<(crate::groups::parts::TopicId, Option<Vec<u32>>)>),
 }
 
-/// Something happens.
+/// An input to the state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
     Join {
@@ -108,7 +108,7 @@ pub enum Input {
         link: Link,
         will_return: bool,
     },
-    /// The connection is gone, without a word.
+    /// The connection closed without a leave request.
     Broken {
         link: Link,
     },
@@ -119,7 +119,7 @@ pub enum Input {
         member: Option<(Arc<str>, i64)>,
         items: Vec<CommitItem>,
     },
-    /// As a commit, of which the end of the transaction decides.
+    /// A commit that takes effect if the transaction commits.
     CommitInTransaction {
         call: Call,
         group: Arc<str>,
@@ -166,20 +166,20 @@ pub enum Input {
         call: Call,
         prefix: String,
     },
-    /// What metrics show: so many groups at most, with so many offsets in sum.
+    /// Collects metrics for a bounded number of groups and offsets.
     Measure {
         call: Call,
         groups_max: usize,
         offsets_max: usize,
     },
-    /// A damaged group is to go on with what is known of it.
+    /// Reactivates a damaged group with its readable state.
     Repair {
         call: Call,
         group: Arc<str>,
-        /// Only say what it would go on with.
+        /// Only report what the repair would keep.
         only_look: bool,
     },
-    /// A question by Kafka's classic protocol.
+    /// A request in Kafka's classic group protocol.
     Classic {
         call: Call,
         group: Arc<str>,
@@ -190,7 +190,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// The call that waits for its answer.
+    /// The request that awaits a response, if any.
     pub fn call(&self) -> Option<Call> {
         match self {
             Input::Commit { call, .. }
@@ -210,7 +210,7 @@ impl Input {
         }
     }
 
-    /// The group, if the input is about what a damaged one can't say.
+    /// The group, if this input requires it to be undamaged.
     pub(super) fn needs_whole(&self) -> Option<&Arc<str>> {
         match self {
             Input::Join { join, .. } => Some(&join.group),
@@ -234,7 +234,7 @@ pub struct Start {
     pub committed: Option<(i64, Option<i32>)>,
 }
 
-/// Said to a member.
+/// A message to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     Welcome {
@@ -244,28 +244,28 @@ pub enum Message {
         rebalance_ms: i64,
         poll_ms: i64,
     },
-    /// Answers one heartbeat.
+    /// A heartbeat response.
     Beat,
-    /// All that it may hold, and which of that is new to it.
+    /// The member's full assignment, with start offsets for new partitions.
     Assignment {
         epoch: i64,
         parts: Parts,
         starts: Vec<Start>,
     },
-    /// It left. Nothing comes after it.
+    /// Final message: the member left.
     Left,
-    /// It is put out, or was not let in. Nothing comes after it.
+    /// Final message: the member was removed or rejected.
     End(Error),
 }
 
-/// How a group is.
+/// The state of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupPhase {
     Empty,
     Assigning,
     Reconciling,
     Stable,
-    /// Its log has records that can't be read: it waits for a repair.
+    /// The group has unreadable records and needs repair.
     Damaged,
 }
 
@@ -276,7 +276,7 @@ pub struct Summary {
     pub state: GroupPhase,
     pub assignor: Assignor,
     pub members: usize,
-    /// Kind and protocol of a group whose members share out among themselves.
+    /// Protocol type and name of a classic group.
     pub classic: Option<(Arc<str>, Arc<str>)>,
 }
 
@@ -294,7 +294,7 @@ pub struct MemberView {
     pub target: Parts,
     pub connected: bool,
     pub session_ms: i64,
-    /// What a member of a classic group said, and what it was given.
+    /// A classic member's metadata and assignment.
     pub classic: Option<(bytes::Bytes, bytes::Bytes)>,
 }
 
@@ -312,15 +312,15 @@ pub struct Description {
 pub struct Measured {
     pub group: Arc<str>,
     pub members: usize,
-    /// Since when it has none, ms since the epoch.
+    /// When the group became empty, in ms since the Unix epoch.
     pub empty_since_ms: Option<i64>,
-    /// Targets that moved partitions, since the coordinator became active.
+    /// The number of target assignments that moved partitions since the coordinator became active.
     pub rebalances: u64,
     pub offsets: Vec<(Tp, i64)>,
 }
 
 impl Measured {
-    /// Whose series come first where not all have room: groups with members, then those that had some last.
+    /// Priority when metric series are limited: groups with members, then the most recently active.
     pub fn rank(&self) -> (Reverse<i64>, &str) {
         rank(self.members, self.empty_since_ms, &self.group)
     }
@@ -339,25 +339,25 @@ pub(super) fn rank(
     (Reverse(seen_ms), group)
 }
 
-/// What a damaged group goes on with.
+/// The outcome of repairing a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Repair {
-    /// Records that could not be read; what they said is lost. 0: nothing had to be repaired.
+    /// The number of unreadable records that are dropped; 0 if no repair was needed.
     pub unread: usize,
     /// Committed offsets that are kept.
     pub offsets: usize,
 }
 
-/// The answer to a call.
+/// The response to a request.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// One for each item.
+    /// One result for each item.
     Items(Vec<Result<Tp, (Tp, Error)>>),
     Offsets(Vec<(Tp, Option<Committed>)>),
     Groups(Vec<Summary>),
     Measured {
         groups: Vec<Measured>,
-        /// Groups beyond the bounds, and those of them that have members.
+        /// Groups omitted by the limits, and how many of them have members.
         left_out: usize,
         busy_left_out: usize,
     },
@@ -368,30 +368,30 @@ pub enum Answer {
     Failed(Error),
 }
 
-/// Something that is to be said, as soon as all records before it are committed.
+/// A message to send once all preceding records are committed.
 #[derive(Clone, Debug)]
 pub enum Effect {
     Tell { link: Link, message: Message },
     Answer { call: Call, answer: Answer },
 }
 
-/// What an input led to.
+/// The output of processing inputs.
 #[derive(Debug, Default)]
 pub struct Output {
     /// In order.
     pub records: Vec<Record>,
-    /// Where in `records` a change of one group begins. Until the next such place they belong together.
+    /// Positions in `records` at which an atomic change begins.
     pub changes: Vec<usize>,
-    /// In order; all of them after the records.
+    /// Effects in order, released after the records commit.
     pub effects: Vec<Effect>,
-    /// Somebody reads what must be known to be the newest.
+    /// A read requires confirmation that the state is current.
     pub mark: bool,
-    /// The log is to be written anew, and the effects have to wait for that.
+    /// A snapshot must be written before the effects are released.
     pub renew: bool,
 }
 
 impl Output {
-    /// For each record whether it belongs to the one before: neither counts without the other.
+    /// For each record, whether it must be written atomically with the previous one.
     pub fn bonds(&self) -> impl Iterator<Item = bool> + '_ {
         let mut changes = self.changes.iter().peekable();
         let mut after_one_alone = true;

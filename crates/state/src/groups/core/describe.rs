@@ -9,7 +9,7 @@ use super::group::Group;
 use crate::groups::error::Error;
 
 impl Groups {
-    /// In the order of their ids.
+    /// Lists groups, sorted by ID.
     pub(super) fn list(&self, prefix: &str) -> Vec<Summary> {
         let groups = self.groups.values();
         let mut found: Vec<Summary> = groups
@@ -20,7 +20,7 @@ impl Groups {
         found
     }
 
-    /// Groups with members, then those that had some last, within these bounds.
+    /// Collects metrics within the limits, preferring active and recently active groups.
     pub(super) fn measure(&self, groups_max: usize, offsets_max: usize) -> Answer {
         fn ranked(group: &Group) -> (Reverse<i64>, &str) {
             rank(group.member_count(), group.empty_since_ms, &group.id)
@@ -28,7 +28,7 @@ impl Groups {
         let mut groups: Vec<&Group> = self.groups.values().collect();
         let busy = groups.iter().filter(|group| group.member_count() > 0);
         let busy = busy.count();
-        // Most brokers have few groups; of many only the first are put in order.
+        // Sort only the groups that fit the limit.
         if groups_max < groups.len() {
             groups.select_nth_unstable_by(groups_max, |a, b| ranked(a).cmp(&ranked(b)));
             groups.truncate(groups_max);

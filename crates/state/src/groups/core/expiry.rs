@@ -1,6 +1,7 @@
-//! What is forgotten, and when: offsets by their age, and groups that have nothing left.
+//! Expiry of old offsets and empty groups.
 //!
-//! All groups are looked at every [`EXPIRY_EVERY_MS`], [`EXPIRY_GROUPS`] at a time: nobody waits for the others.
+//! Groups are scanned every [`EXPIRY_EVERY_MS`], [`EXPIRY_GROUPS`] at a time so that requests are
+//! not delayed.
 
 use std::sync::Arc;
 
@@ -11,12 +12,12 @@ use crate::groups::limits::{EXPIRY_EVERY_MS, EXPIRY_GROUPS};
 use crate::groups::parts::Tp;
 use crate::groups::record::Record;
 
-/// One look at all groups, as far as it has come.
+/// Progress of an expiry scan.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// When the next one begins.
+    /// When the next scan starts.
     at_ms: u64,
-    /// Groups that are still to be looked at.
+    /// Groups not yet scanned.
     left: Vec<Arc<str>>,
 }
 
@@ -30,7 +31,7 @@ impl Sweep {
 }
 
 impl Groups {
-    /// Looks at the next groups, if that is due.
+    /// Scans the next groups, if due.
     pub(super) fn expire(&mut self, now: Now) {
         if self.sweep.left.is_empty() {
             if now.mono_ms < self.sweep.at_ms {
@@ -52,14 +53,14 @@ impl Groups {
         }
     }
 
-    /// Gives back the memory of groups and members that are gone: a table keeps the largest size that it had.
+    /// Frees the memory of removed groups and members. Hash tables do not shrink automatically.
     fn shrink(&mut self) {
         self.groups.shrink_to(2 * self.groups.len());
         self.links.shrink_to(2 * self.links.len());
         self.timers.shrink();
     }
 
-    /// Forgets a group, with all that it had.
+    /// Deletes a group and all its state.
     pub(super) fn forget(&mut self, id: &Arc<str>) {
         let Some(group) = self.groups.remove(id) else {
             return;
@@ -73,11 +74,11 @@ impl Groups {
 }
 
 impl Group {
-    /// Forgets offsets that are too old: those of a group without members, and of topics that no member wants (KIP-211). Whether
-    /// the group itself is over.
+    /// Expires old offsets of empty groups and unsubscribed topics (KIP-211). Returns whether the
+    /// group itself expired.
     fn expire(&mut self, context: &mut Context<'_>) -> bool {
         if self.damage.holds_back() {
-            // Whoever repairs it is to find what there was.
+            // Preserve the state for repair.
             return false;
         }
         let now = context.now;
@@ -101,7 +102,7 @@ impl Group {
             self.is_idle = false;
             return false;
         }
-        // Who just left may ask for the group once more.
+        // Keep the group for one more scan, since a member that just left may query it.
         std::mem::replace(&mut self.is_idle, true) || before > 0
     }
 

@@ -1,4 +1,4 @@
-//! One group: its members, who holds what, what it committed.
+//! One group's members, partition ownership and committed offsets.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -15,10 +15,10 @@ use crate::groups::parts::{Parts, TopicId, Tp};
 use crate::groups::record::{Committed, MemberRecord, Record};
 use crate::groups::subscription::{Patterns, Subscription};
 
-/// A member's number within its group. Not reused, but by a static member for the one whose place it takes.
+/// A member's number in its group. Only a static member's replacement reuses it.
 pub(super) type Slot = u32;
 
-/// Who holds a partition, and since which epoch.
+/// The member that owns a partition, and the epoch at which it became the owner.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pub(super) slot: Slot,
@@ -35,7 +35,7 @@ const NOBODY: Holder = Holder {
 pub(super) struct UnderWay {
     pub(super) epoch: i64,
     pub(super) told: Parts,
-    /// When the member must have acknowledged it, if it must.
+    /// The acknowledgment deadline.
     pub(super) until_ms: u64,
 }
 
@@ -49,34 +49,34 @@ pub(super) struct Member {
     pub(super) session_ms: i64,
     pub(super) rebalance_ms: i64,
     pub(super) poll_ms: i64,
-    /// Of its last assignment.
+    /// Epoch of the last assignment.
     pub(super) epoch: i64,
-    /// What it may hold, as far as it was ever told and did not release.
+    /// Partitions granted and not yet released.
     pub(super) held: Parts,
-    /// What it should hold.
+    /// The target assignment.
     pub(super) target: Parts,
-    /// A target was made since it came.
+    /// A target was computed since the member joined.
     pub(super) targeted: bool,
-    // From here on: not kept.
+    // The remaining fields are not persisted.
     pub(super) address: Arc<str>,
-    /// The assignor that it asked for.
+    /// The assignor that the member requested.
     pub(super) preferred: Option<Assignor>,
     pub(super) link: Option<Link>,
     pub(super) heard_at_ms: u64,
     pub(super) under_way: Option<UnderWay>,
-    /// It is to be told what it holds, even if that is what it held.
+    /// The assignment must be sent even if unchanged.
     pub(super) untold: bool,
-    /// It does not confirm an assignment that is the one it has.
+    /// The member does not acknowledge an unchanged assignment.
     pub(super) says_changes_only: bool,
-    /// It reads nothing yet of what it holds.
+    /// The member has not started consuming its partitions.
     pub(super) idle: bool,
-    /// It was told that it is put out. It may not have heard: what it holds is free when its session is over.
+    /// The member was evicted but may not know. Its partitions are freed when its session expires.
     pub(super) ousted: bool,
-    /// When its timer rings.
+    /// When the member's timer fires.
     pub(super) timer_ms: Option<u64>,
 }
 
-/// A time that was checked before it was written, if it was.
+/// Clamps a stored timeout to the allowed range.
 pub(super) fn within(allowed: &RangeInclusive<i64>, ms: i64) -> i64 {
     ms.clamp(*allowed.start(), *allowed.end())
 }
@@ -126,7 +126,7 @@ impl Member {
         }
     }
 
-    /// Takes what a record of it says, and keeps what it holds.
+    /// Updates the member from a record, keeping its partitions.
     pub(super) fn update(&mut self, record: MemberRecord) {
         let epoch = self.epoch.max(record.epoch);
         let new = Member::of(record);
@@ -140,7 +140,7 @@ impl Member {
         self.epoch = epoch;
     }
 
-    /// When it is put out, if it says nothing until then.
+    /// When the member is evicted unless it responds.
     pub(super) fn deadline_ms(&self) -> u64 {
         let session = self.heard_at_ms.saturating_add(self.session_ms as u64);
         let under_way = self.under_way.as_ref();
@@ -155,17 +155,17 @@ pub(super) struct Group {
     /// Counts changes; the source of members' epochs.
     pub(super) epoch: i64,
     pub(super) assignor: Assignor,
-    /// Since when it has no members, ms since the epoch.
+    /// When the group became empty, in ms since the Unix epoch.
     pub(super) empty_since_ms: Option<i64>,
     pub(super) members: BTreeMap<Slot, Member>,
-    /// Without members, while there are others.
+    /// Classic state, empty while there are broker-assigned members.
     pub(super) classic: Classic,
     pub(super) by_id: HashMap<Arc<str>, Slot>,
     pub(super) instances: HashMap<Arc<str>, Slot>,
     pub(super) next_slot: Slot,
-    /// For each topic, by partition.
+    /// Current owners, by topic and partition.
     pub(super) holders: HashMap<TopicId, Vec<Holder>>,
-    /// Who should hold it, likewise.
+    /// Target owners, by topic and partition.
     pub(super) targets: HashMap<TopicId, Vec<Slot>>,
     pub(super) patterns: Patterns,
     pub(super) offsets: BTreeMap<TopicId, BTreeMap<u32, Committed>>,
@@ -174,19 +174,19 @@ pub(super) struct Group {
     pub(super) pending: BTreeMap<i64, (i32, Pended)>,
     /// Counts the offsets that came in transactions.
     pub(super) pended: u64,
-    /// Topics in which it has its first offset, or none any more, since that was looked at.
+    /// Topics that gained their first offset or lost their last since the index was updated.
     pub(super) turned: Vec<TopicId>,
     /// A new target is due.
     pub(super) retarget_at_ms: Option<u64>,
-    /// The next one is not made before.
+    /// The earliest time for the next target assignment.
     pub(super) retarget_after_ms: u64,
-    /// Targets that gave partitions to other members. Not kept.
+    /// The number of rebalances that moved partitions. Not persisted.
     pub(super) rebalances: u64,
-    /// The log has a record of it.
+    /// The group has been persisted.
     pub(super) is_written: bool,
-    /// The index has it among those whose members are assigned to.
+    /// The index lists the group as broker-assigned.
     pub(super) is_indexed: bool,
-    /// It had neither members nor offsets when it was looked at last.
+    /// The group had no members or offsets at the last expiry scan.
     pub(super) is_idle: bool,
     pub(super) damage: Damage,
 }
@@ -254,7 +254,7 @@ impl Group {
         Some(member)
     }
 
-    /// Nobody is a member any more, nor holds anything.
+    /// Removes all members and assignments.
     pub(super) fn clear_members(&mut self) {
         self.members.clear();
         self.by_id.clear();
@@ -311,7 +311,7 @@ impl Group {
         self.offsets.get(&tp.topic)?.get(&tp.partition)
     }
 
-    /// What a wrong clock wrote for a time that is still to come ages from now on.
+    /// Clamps future timestamps from a wrong clock to now.
     pub(super) fn bound_times(&mut self, now_ms: i64) {
         self.empty_since_ms = self.empty_since_ms.map(|since| since.min(now_ms));
         let offsets = self.offsets.values_mut().flat_map(BTreeMap::values_mut);
@@ -320,7 +320,7 @@ impl Group {
         }
     }
 
-    /// Whether there was something.
+    /// Returns whether any offset was removed.
     pub(super) fn forget_offset(&mut self, topic: TopicId, partition: Option<u32>) -> bool {
         let Some(of_topic) = self.offsets.get_mut(&topic) else {
             return false;
@@ -359,7 +359,7 @@ impl Group {
         }
     }
 
-    /// Asks for a new target, soon.
+    /// Schedules a new target assignment.
     pub(super) fn retarget(&mut self, context: &mut Context<'_>) {
         if self.retarget_at_ms.is_none() && !self.members.is_empty() {
             let at = self.retarget_after_ms.max(context.now.mono_ms);
@@ -368,7 +368,7 @@ impl Group {
         }
     }
 
-    /// Sets a member's timer, if it rings too late or not at all.
+    /// Sets a member's timer if it is unset or would fire too late.
     pub(super) fn set_timer(&mut self, slot: Slot, context: &mut Context<'_>) {
         if let Some(member) = self.members.get_mut(&slot) {
             let soon = context.now.mono_ms.saturating_add(TIMER_MS_MAX);

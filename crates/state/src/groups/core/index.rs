@@ -1,4 +1,4 @@
-//! Which groups a change of topics is about: there may be many that have nothing to do with it.
+//! Finds the groups affected by a topic change without scanning all groups.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,17 +6,17 @@ use std::sync::Arc;
 use super::group::Group;
 use crate::groups::parts::TopicId;
 
-/// Groups by what they have to do with topics.
+/// Groups indexed by their use of topics.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// Those whose members are assigned to.
+    /// Groups with broker-assigned members.
     assigned: BTreeSet<Arc<str>>,
-    /// Those that have offsets in a topic.
+    /// Groups with committed offsets, by topic.
     committed: HashMap<TopicId, BTreeSet<Arc<str>>>,
 }
 
 impl Index {
-    /// Takes in what changed of a group since the last time.
+    /// Updates the index after a group changed.
     pub(super) fn update(&mut self, group: &mut Group) {
         let is_assigned = !group.members.is_empty();
         if std::mem::replace(&mut group.is_indexed, is_assigned) != is_assigned {
@@ -36,7 +36,7 @@ impl Index {
         }
     }
 
-    /// The group is no more.
+    /// Removes a deleted group.
     pub(super) fn remove(&mut self, group: &Group) {
         self.assigned.remove(&group.id);
         for topic in group.offsets.keys() {
@@ -53,7 +53,7 @@ impl Index {
         }
     }
 
-    /// Groups that a change is about which deletes these topics, in order.
+    /// The groups affected by a change that deletes these topics, in order.
     pub(super) fn concerned(&self, deleted: &[TopicId]) -> BTreeSet<Arc<str>> {
         let mut groups = self.assigned.clone();
         let committed = deleted.iter().filter_map(|topic| self.committed.get(topic));

@@ -1,4 +1,4 @@
-//! Who comes, stays and goes.
+//! Joins, heartbeats and departures of broker-assigned members.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::groups::subscription::Subscription;
 use crate::groups::topics::Topics;
 
 /// # Errors
-/// An id that is empty, too long, or has characters that no terminal should get.
+/// The ID is empty, too long or contains control characters.
 pub(crate) fn check_id(field: &'static str, id: &str) -> Result<(), Error> {
     if !is_id(id) {
         let why = format!("{field} must have 1 to {ID_LEN_MAX} bytes and no control characters");
@@ -27,7 +27,7 @@ pub(crate) fn check_id(field: &'static str, id: &str) -> Result<(), Error> {
 }
 
 /// # Errors
-/// As `check_id`, of a group's id.
+/// The errors of `check_id`, for a group ID.
 pub fn check_group_id(id: &str) -> Result<(), Error> {
     check_id("group_id", id)
 }
@@ -56,7 +56,7 @@ pub(super) fn check_range(
     Ok(value)
 }
 
-/// What a join asks for, checked, as the record of the member it makes.
+/// Validates a join and builds the member record.
 fn checked(join: &Join, settings: &Settings) -> Result<MemberRecord, Error> {
     check_id("group_id", &join.group)?;
     if let Some(instance) = &join.instance {
@@ -87,7 +87,7 @@ fn checked(join: &Join, settings: &Settings) -> Result<MemberRecord, Error> {
     })
 }
 
-/// Topics that a new member names must be there; those that may come later have patterns.
+/// Named topics must not be internal, and must exist unless `waits` is set.
 fn check_topics(subscription: &Subscription, waits: bool, topics: &Topics) -> Result<(), Error> {
     for name in &subscription.topics {
         match topics.named(name) {
@@ -130,7 +130,7 @@ impl Groups {
         resumed.unwrap_or(Err(Error::Fenced("the group no longer exists")))
     }
 
-    /// Makes a group that is not there. The log has it when there is something to write of it.
+    /// Creates a group, which is persisted with its first change.
     pub(super) fn create(&mut self, now: Now, id: &Arc<str>) -> Result<(), Error> {
         let limit = self.settings.groups_max;
         if self.groups.len() >= limit {
@@ -170,13 +170,13 @@ impl Group {
         }
         check_topics(&join.subscription, join.waits, context.topics)?;
         if !self.classic.members.is_empty() {
-            // The first that is assigned to chooses the assignor for all.
+            // The first broker-assigned member chooses the assignor.
             self.assignor = join.assignor.unwrap_or(self.assignor);
             self.upgrade(context);
             if !planted(context.settings, Bug::SameIdTwice)
                 && let Ok(slot) = self.returning(&join.new_id, 0, &join)
             {
-                // It was one of them.
+                // The joining member was a classic member.
                 return self.come_back(slot, link, join, record, context);
             }
         }
@@ -238,8 +238,8 @@ impl Group {
         }
     }
 
-    /// The assignor that most members want when one comes, in the place of another or as one more. Who has not said what it wants, or said it to a
-    /// coordinator before this one, is for the one that there is; so is a tie.
+    /// Elects the assignor by vote on a join. Ties and unknown preferences, including those sent to
+    /// an earlier coordinator, favor the current one.
     fn elected(&self, comes: Option<Assignor>, replaced: Option<Slot>) -> Assignor {
         let others = self.members.iter();
         let others = others.filter(|(slot, _)| Some(**slot) != replaced);
@@ -283,7 +283,7 @@ impl Group {
         Ok(slot)
     }
 
-    /// A member comes back on another stream, here or from another coordinator.
+    /// Handles a member that rejoins on a new stream, possibly after a coordinator change.
     fn come_back(
         &mut self,
         slot: Slot,
@@ -315,7 +315,7 @@ impl Group {
         Ok(())
     }
 
-    /// A member goes on with what the log has of it.
+    /// Resumes a member from its persisted state.
     fn resume(
         &mut self,
         link: Link,
@@ -331,7 +331,7 @@ impl Group {
         if epoch > member.epoch {
             return Err(Error::Fenced("it has an epoch that it was never given"));
         }
-        // It never heard of what it was given later.
+        // The member never received later grants.
         let was_told = |tp| self.holder(tp).is_some_and(|holder| holder.epoch <= epoch);
         let owned = resume.owned.clone();
         let owned = owned.unwrap_or_else(|| member.held.filter(was_told));
@@ -343,7 +343,7 @@ impl Group {
         Ok(())
     }
 
-    /// A member is on another stream from now on, and is told anew what it may hold.
+    /// Attaches a member to a new stream and resends its assignment.
     fn link(&mut self, slot: Slot, link: Link, address: Arc<str>, context: &mut Context<'_>) {
         let Some(member) = self.members.get_mut(&slot) else {
             return;
@@ -363,7 +363,7 @@ impl Group {
         self.set_timer(slot, context);
     }
 
-    /// What a member was told on the stream that broke and does not name was never applied, and will not be.
+    /// Releases partitions that were granted on a broken stream and never applied.
     fn hold_only(&mut self, slot: Slot, owned: &Parts, context: &mut Context<'_>) {
         if let Some(member) = self.members.get(&slot) {
             let unknown = member.held.minus(owned);
@@ -372,7 +372,8 @@ impl Group {
         }
     }
 
-    /// A static member takes the place of another, with all that it held, at a new epoch: what the old one still commits is refused.
+    /// Replaces a static member, keeping its partitions. The new epoch fences the old member's
+    /// commits.
     fn replace(&mut self, slot: Slot, mut member: Member, context: &mut Context<'_>) {
         let Some(old) = self.take_member(slot) else {
             return;
@@ -407,7 +408,7 @@ impl Group {
         member.target = old.target;
         member.targeted = old.targeted;
         member.idle = true;
-        // Its timer may be about to ring for the old one: that finds the new one.
+        // A pending timer of the old member now applies to the new one.
         member.timer_ms = old.timer_ms;
         self.put_member(slot, member);
     }
@@ -450,7 +451,7 @@ impl Group {
         if let Some(epoch) = applied {
             self.applied(slot, epoch, context);
         }
-        // Behind what the beat brought about: who asks now and then hears of it at once.
+        // Respond after any new assignment, so that polling clients receive it immediately.
         if let Some(link) = link {
             context.out.tell(link, Message::Beat);
         }
@@ -495,7 +496,7 @@ impl Group {
         self.remove(slot, context);
     }
 
-    /// The member's stream is gone; the member has the rest of its session to come back.
+    /// Handles a closed stream. The member can reconnect until its session expires.
     pub(super) fn unlink(&mut self, slot: Slot, context: &mut Context<'_>) {
         if let Some(member) = self.members.get_mut(&slot)
             && let Some(link) = member.link.take()
@@ -512,7 +513,7 @@ impl Group {
         self.remove(slot, context);
     }
 
-    /// A member is no member any more: what it held is free.
+    /// Removes a member and frees its partitions.
     fn remove(&mut self, slot: Slot, context: &mut Context<'_>) {
         let Some(member) = self.take_member(slot) else {
             return;
@@ -536,7 +537,7 @@ impl Group {
         self.retarget(context);
     }
 
-    /// A member's timer rings.
+    /// Handles a member's timer.
     pub(super) fn ring(&mut self, slot: Slot, context: &mut Context<'_>) {
         if slot == classic::ROUND {
             return self.ring_round(context);
@@ -546,7 +547,7 @@ impl Group {
         };
         let now = context.now.mono_ms;
         if member.timer_ms.is_some_and(|timer| timer > now) {
-            // Another entry stands for what is due later.
+            // This timer entry is stale.
             return;
         }
         member.timer_ms = None;
@@ -557,7 +558,7 @@ impl Group {
         if heard_until <= now {
             return self.put_out(slot, Error::Fenced("its session expired"), context);
         }
-        // It is told, but may not hear of it before the session ends that its last heartbeat began: until then it may read.
+        // The member may miss the notification and keep consuming until its session expires.
         member.ousted = true;
         member.under_way = None;
         if let Some(link) = member.link {

@@ -1,18 +1,18 @@
-//! The core of a coordinator: all groups of one partition of the groups' log, and what happens to them.
+//! The group coordinator's state machine for one partition of the groups log.
 //!
-//! Sans-I/O: inputs and the time come in, records and effects go out ([`api`]). An input is applied at once; whoever drives the core holds
-//! each effect back until all records that came out before it and with it are committed, and throws the core away when they are not.
+//! Sans-I/O: inputs and time produce records and effects ([`api`]). Inputs apply immediately. The
+//! driver holds each effect until all records produced before or with it are committed, and
+//! discards the state if they are not.
 //!
-//! - `group`: the state. `classic`: members that share out among themselves. `membership`: who else comes and goes. `reconcile`: from target to what is held. `offsets`: commits.
-//!   `transactions`: those that count when a transaction is committed.
-//!   `describe`: views. `timers`: when something is due. `expiry`: what is forgotten, and when. `index`: whom topics concern.
-//! - `replay`: from records to state and back. `repair`: groups of which the log says what can't be.
+//! - `group`: state. `classic`: client-side assignment. `membership`, `reconcile`: broker-side
+//!   assignment.
+//! - `offsets`, `transactions`: offset commits. `describe`: views. `timers`, `expiry`: deadlines
+//!   and retention. `index`: groups by topic.
+//! - `replay`: log replay and snapshots. `repair`: groups with inconsistent records.
 //!
-//! **Invariants.** A partition has one holder, and a member is told of a partition only when a record says that it holds it. A commit lowers no
-//! offset unless its item says so (INV-9). Epochs of a group only rise. The log has a group before anything of it, and what one change
-//! writes is in it as a whole or not at all.
-//!
-//! It knows no wire format, no log and no clock.
+//! **Invariants.** A partition has one owner, who is notified only after ownership is recorded. A
+//! commit lowers an offset only on request (INV-9). Epochs only increase. A group's record precedes
+//! its other records, and each change is written atomically.
 
 pub mod api;
 pub mod classic;
@@ -49,7 +49,7 @@ pub use membership::check_group_id;
 use replay::Inconsistencies;
 pub use replay::{Inconsistency, Replay};
 
-/// By id. In tests the same order each time.
+/// A map by ID, with deterministic order in tests.
 #[cfg(not(test))]
 type ById<T> = HashMap<Arc<str>, T>;
 #[cfg(test)]
@@ -62,26 +62,26 @@ pub struct Groups {
     topics: Arc<Topics>,
     groups: ById<Group>,
     index: Index,
-    /// Which member a connection is of.
+    /// The member of each connection.
     links: HashMap<Link, (Arc<str>, Slot)>,
     timers: Timers,
-    /// Groups whose target is due.
+    /// Groups that are due for a new target assignment.
     due: BTreeSet<(u64, Arc<str>)>,
     sweep: Sweep,
     /// The highest revision that a record names.
     revision: u64,
-    /// Rounds of classic groups are written down: everybody who may read the log knows such records.
+    /// Classic generations are persisted, because all brokers can read such records.
     keeps_rounds: bool,
-    /// Groups may change from the classic protocol to the other: whoever may coordinate them next knows members of both in one group.
+    /// Live upgrade from the classic protocol is allowed, because all brokers support mixed groups.
     upgrades: bool,
-    /// Of transactions.
+    /// Transactional producer state.
     producers: transactions::Producers,
-    /// What was inconsistent in the log that this was read from.
+    /// Inconsistencies found during replay.
     inconsistent: Inconsistencies,
     out: Output,
 }
 
-/// What a group needs of its coordinator.
+/// The coordinator state available to a group.
 struct Context<'a> {
     now: Now,
     settings: &'a Settings,
@@ -114,7 +114,7 @@ impl Groups {
         }
     }
 
-    /// A group with all that it needs, borrowed apart. What the work writes is one change.
+    /// Runs `work` on a group. The records it writes form one atomic change.
     fn with<R>(
         &mut self,
         now: Now,
@@ -153,7 +153,7 @@ impl Groups {
         Ok(result)
     }
 
-    /// As [`Groups::with`], of the member that a connection is of; nothing if it is of none any more.
+    /// Like [`Groups::with`], for a connection's member, if it still has one.
     fn with_link(
         &mut self,
         now: Now,
@@ -302,7 +302,7 @@ impl Groups {
         self.out.answer(call, result.unwrap_or_else(Answer::Failed));
     }
 
-    /// Targets, timeouts, old offsets.
+    /// Processes due assignments, timeouts and offset expiry.
     fn do_due(&mut self, now: Now) {
         while let Some((id, slot)) = self.timers.pop(now.mono_ms) {
             let _ = self.with(now, &id, |group, context| group.ring(slot, context));
@@ -323,7 +323,7 @@ impl Groups {
         self.expire(now);
     }
 
-    /// Whether rounds of classic groups may be written down; without that, their members come again after a change of coordinator.
+    /// Enables persisting classic generations. Otherwise members rejoin after a coordinator change.
     pub fn keep_rounds(&mut self, keeps: bool) {
         self.keeps_rounds = keeps;
     }
@@ -397,7 +397,7 @@ impl Machine for Groups {
         all.min().unwrap_or(u64::MAX).min(self.sweep.due_ms())
     }
 
-    /// Everybody has a full session.
+    /// Restarts every member's session timeout.
     fn forgive(&mut self, now: Now) {
         for group in self.groups.values_mut() {
             group.forgive_round(now.mono_ms);

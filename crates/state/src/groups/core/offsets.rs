@@ -1,4 +1,4 @@
-//! Committed offsets: taken, read, moved, deleted.
+//! Commits, fetches, resets and deletes offsets.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl Groups {
             }
             let bad = |item: &CommitItem| check_item(item, &self.topics).is_err();
             if items.iter().all(bad) {
-                // Nothing to begin a group for.
+                // Do not create a group if every item is invalid.
                 let refuse = |item: &CommitItem| match check_item(item, &self.topics) {
                     Ok(()) => Ok(item.tp),
                     Err(error) => Err((item.tp, error)),
@@ -99,7 +99,8 @@ impl Groups {
                             at_ms: now.wall_ms,
                             metadata: item.metadata,
                         };
-                        // A member that stands still says nothing new. Without members the age counts.
+                        // Skip a member's unchanged commit. Without members, the commit time
+                        // matters for expiry.
                         let same = slot.is_some() && group.says_the_same(tp, &committed);
                         if !same {
                             context.out.records.push(Record::Offset {
@@ -153,7 +154,7 @@ impl Groups {
         group.ok_or_else(|| Error::UnknownGroup(id.to_string()))
     }
 
-    /// Moves offsets to where somebody wants them.
+    /// Resets offsets to the given values.
     pub(super) fn reset(
         &mut self,
         now: Now,
@@ -249,7 +250,8 @@ impl Group {
         }
     }
 
-    /// A member commits what it holds, at an epoch at which it held it (KIP-1251).
+    /// A member may only commit a partition that it owns, with an epoch at which it owned it
+    /// (KIP-1251).
     pub(super) fn check_holder(
         &self,
         item: &CommitItem,
@@ -301,7 +303,7 @@ impl Group {
         })
     }
 
-    /// Topics that members want.
+    /// The topics that members subscribe to.
     pub(super) fn subscribed(&self, topics: &Topics) -> HashSet<TopicId> {
         let mut seen = HashSet::new();
         let members = self.members.values();

@@ -1,7 +1,7 @@
-//! From what members should hold to what they hold, without two holding the same (as KIP-848).
+//! Moves members toward the target assignment without double ownership, as in KIP-848.
 //!
-//! A member is told what it may keep and what is free for it. What it must give up is still its own until it has acknowledged that; only then, or when
-//! it is gone, somebody else is told of it.
+//! A member receives the partitions it may keep plus free ones. A revoked partition is reassigned
+//! only after its owner acknowledges the revocation or leaves.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::groups::subscription::Subscription;
 use crate::groups::topics::TopicView;
 
 impl Group {
-    /// Makes a new target of members, subscriptions, topics and what is held, and begins to bring it about.
+    /// Computes a new target assignment and starts reconciliation.
     pub(super) fn make_target(&mut self, context: &mut Context<'_>) {
         if self.retarget_at_ms.take().is_none() {
             return;
@@ -27,7 +27,7 @@ impl Group {
         let members = self.members.values();
         let subscriptions = members.map(|member| &*member.subscription);
         self.patterns.refresh(topics, subscriptions);
-        // Members in an order that stays when they come back.
+        // Sort members in an order that is stable across restarts.
         let members = self.members.iter();
         let named = members.map(|(slot, one)| (one.instance.as_ref().unwrap_or(&one.id), *slot));
         let mut named: Vec<_> = named.collect();
@@ -40,7 +40,7 @@ impl Group {
         self.retarget_after_ms = context.now.mono_ms + RETARGET_MS + pace as u64;
         let before = std::mem::take(&mut self.targets);
         self.set_target(&slots, &demand, &wanted, &owners);
-        // A coordinator that has just become active knows who holds what, and not what was the target.
+        // A new coordinator knows current ownership but not the previous target.
         let moves = match before.is_empty() {
             true => self.members.values().any(|one| one.held != one.target),
             false => before != self.targets,
@@ -51,7 +51,7 @@ impl Group {
         }
     }
 
-    /// All topics that anybody wants, in order, and what each member wants of them.
+    /// Returns all subscribed topics in order, and each member's subscription.
     fn wishes<'a>(&self, slots: &[Slot], context: &Context<'a>) -> (Vec<&'a TopicView>, Vec<Wish>) {
         let topics = context.topics;
         // Most members have the same subscription: it is resolved once.
@@ -143,7 +143,7 @@ impl Group {
         }
     }
 
-    /// Tells a member what it may hold, if that is news and it can be told.
+    /// Sends a connected member its assignment, if needed.
     pub(super) fn reconcile(&mut self, slot: Slot, context: &mut Context<'_>) {
         let Some(member) = self.members.get(&slot) else {
             return;
@@ -195,7 +195,7 @@ impl Group {
             self.set_holder(tp, Holder { slot, epoch });
         }
         let new = if idle { &told } else { &grants };
-        // Of an offset in a transaction the member asks when that has ended.
+        // The member fetches offsets in open transactions after those end.
         let settled = new.iter().filter(|tp| !self.is_pending(*tp));
         let starts = settled.map(|tp| Start {
             tp,
@@ -212,12 +212,12 @@ impl Group {
         self.set_timer(slot, context);
     }
 
-    /// A member has applied an assignment: what that did not name is free.
+    /// Handles an acknowledged assignment by releasing revoked partitions.
     pub(super) fn applied(&mut self, slot: Slot, epoch: i64, context: &mut Context<'_>) {
         let Some(member) = self.members.get_mut(&slot) else {
             return;
         };
-        // An older epoch is of an assignment before; the one that counts is still on its way.
+        // Ignore acknowledgments of earlier assignments.
         let Some(under_way) = member.under_way.take_if(|one| one.epoch == epoch) else {
             return;
         };
@@ -226,7 +226,7 @@ impl Group {
         self.reconcile(slot, context);
     }
 
-    /// Frees what a member let go, and gives it to whoever should have it.
+    /// Releases partitions and grants them to their target owners.
     pub(super) fn release(&mut self, slot: Slot, parts: &Parts, context: &mut Context<'_>) {
         let Some(member) = self.members.get_mut(&slot) else {
             return;
@@ -253,7 +253,7 @@ impl Group {
         }
     }
 
-    /// A topic was deleted: nobody has to release it, and nothing of it is remembered.
+    /// Drops all state of a deleted topic, without revocation.
     pub(super) fn drop_topic(&mut self, topic: TopicId, context: &mut Context<'_>) {
         let group = Arc::clone(&self.id);
         if self.forget_offset(topic, None) {

@@ -1,8 +1,9 @@
-//! Groups of which the log says what can't be. One record costs one group at most.
+//! Groups with inconsistent log records. A bad record affects at most one group.
 //!
-//! - What it says of members contradicts itself: they are put out and come again. Committed offsets are as certain as ever.
-//! - A record can't be read: it may have been an offset. The group is held back with all that is known of it, until somebody decides
-//!   that this is enough ([`Groups::repair`]) or a broker reads the log that knows more.
+//! - Contradictory membership: members are evicted and rejoin. Offsets are unaffected.
+//! - An unreadable record, which may have been an offset: the group is blocked until an operator
+//!   accepts the remaining state ([`Groups::repair`]) or a broker that understands the record
+//!   replays the log.
 
 use std::sync::Arc;
 
@@ -13,19 +14,19 @@ use crate::groups::error::Error;
 use crate::groups::limits::UNREAD_BYTES_MAX;
 use crate::groups::record::Record;
 
-/// What is wrong with a group.
+/// The damage found in a group's records.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
-    /// Nobody knows who holds what.
+    /// Partition ownership is unknown.
     pub(super) members: bool,
-    /// Records that can't be read, as they are; at most [`UNREAD_BYTES_MAX`] of them.
+    /// Unreadable records, preserved verbatim, up to [`UNREAD_BYTES_MAX`].
     kept: Vec<Box<[u8]>>,
     kept_bytes: usize,
     unread: usize,
 }
 
 impl Damage {
-    /// Whether it waits for somebody.
+    /// Whether the group is blocked until repaired.
     pub(super) fn holds_back(&self) -> bool {
         self.unread > 0
     }
@@ -40,7 +41,7 @@ impl Damage {
 }
 
 impl Groups {
-    /// Why a group can't be used, if it can't.
+    /// Returns the error that makes a group unavailable, if any.
     pub(super) fn held_back(&self, id: &Arc<str>) -> Option<Error> {
         let group = self.groups.get(id)?;
         let holds = group.damage.holds_back();
@@ -56,7 +57,7 @@ impl Groups {
         damaged
     }
 
-    /// A damaged group goes on with what is known of it. It is mended when the log is written anew.
+    /// Reactivates a damaged group with its readable state. The next snapshot completes the repair.
     pub(super) fn repair(
         &mut self,
         now: Now,
@@ -71,7 +72,7 @@ impl Groups {
         if repair.unread > 0 && !only_look {
             self.with(now, id, |group, context| {
                 group.damage = Damage::default();
-                // Offsets that nobody could use did not age.
+                // Time spent blocked does not count toward offset expiry.
                 group.empty_since_ms = Some(now.wall_ms);
                 context.out.records.push(group.record());
             })?;
@@ -82,7 +83,8 @@ impl Groups {
 }
 
 impl Group {
-    /// Begins without members, if nobody knows who holds what. Those who come get nothing before all others have noticed.
+    /// Evicts all members if ownership is unknown. New assignments wait until the old sessions have
+    /// expired.
     pub(super) fn put_all_out_if_damaged(&mut self, context: &mut Context<'_>) {
         let is_damaged = std::mem::take(&mut self.damage.members) || self.damage.holds_back();
         if !is_damaged || self.member_count() == 0 && self.empty_since_ms.is_some() {
@@ -104,7 +106,7 @@ impl Group {
         self.end_rounds(context);
     }
 
-    /// The records that can't be read, for the next image.
+    /// The unreadable records, for the next snapshot.
     pub(super) fn unread(&self) -> impl Iterator<Item = Record> + '_ {
         self.damage.kept.iter().map(|bytes| Record::Unread {
             group: Arc::clone(&self.id),

@@ -1,11 +1,11 @@
-//! From the log's records to state, and from state to an image.
+//! Replays log records into state, and writes state as a snapshot.
 //!
-//! An image counts when it is whole: its records are collected beside what is there, and take its place at its end. One that was cut off, because its
-//! leader was, is dropped at the first record that is not of it.
+//! A snapshot replaces the state only once complete. One interrupted by a leader change is dropped
+//! at the next non-snapshot record.
 //!
-//! **No record stops a coordinator.** Where one does not fit what came before it, what it says for certain counts: there is a group if
-//! something of it is written, and its offsets are the last ones. Whatever remains in doubt is that group's affair (`repair`), and all of it
-//! is told ([`Replay::inconsistencies`]).
+//! **No record stops a coordinator.** Even an inconsistent record implies that its group exists,
+//! and the latest offsets win. Remaining ambiguity affects only that group (`repair`) and is
+//! reported by [`Replay::inconsistencies`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use crate::groups::parts::Parts;
 use crate::groups::record::Record;
 use crate::groups::topics::Topics;
 
-/// Inconsistencies that are kept of a log; others are counted.
+/// Maximum inconsistencies retained; further ones are only counted.
 const INCONSISTENCIES_MAX: usize = 100;
 
-/// A record that does not fit what came before it, or that can't be read.
+/// A record that is unreadable or inconsistent with earlier records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inconsistency {
-    /// `None`: it is about none.
+    /// The affected group, if known.
     pub group: Option<Arc<str>>,
     pub what: &'static str,
 }
 
-/// What was inconsistent in a log.
+/// The inconsistencies found in a log.
 #[derive(Debug, Default)]
 pub(super) struct Inconsistencies {
     first: Vec<Inconsistency>,
@@ -51,7 +51,7 @@ impl Inconsistencies {
 #[derive(Debug)]
 pub struct Replay {
     state: Groups,
-    /// What an image has said so far.
+    /// The partially read snapshot.
     image: Option<Groups>,
 }
 
@@ -63,7 +63,7 @@ impl Replay {
         }
     }
 
-    /// Takes in the next record that is committed.
+    /// Applies the next committed record.
     pub fn apply(&mut self, record: Record, in_image: bool) {
         match (&mut self.image, record) {
             (image, Record::ImageBegin) => {
@@ -80,7 +80,7 @@ impl Replay {
             (Some(image), record) if in_image => image.apply(record),
             (image, record) => {
                 if in_image && self.state.inconsistent.count == 0 {
-                    // What comes last counts, whoever said it.
+                    // The latest record wins.
                     let what = "a snapshot record without a snapshot start";
                     self.state.inconsistent.add(None, what);
                 }
@@ -90,7 +90,7 @@ impl Replay {
         }
     }
 
-    /// There is a record that nobody can read, nor tell whose it is.
+    /// Reports an unreadable record whose group is unknown.
     pub fn skip(&mut self, what: &'static str) {
         self.state.inconsistent.add(None, what);
         // A snapshot replaces the state when it ends, and must not hide its own damage.
@@ -99,7 +99,7 @@ impl Replay {
         }
     }
 
-    /// The first that were met, and how many there were.
+    /// The first inconsistencies and the total count.
     pub fn inconsistencies(&self) -> (&[Inconsistency], usize) {
         (
             &self.state.inconsistent.first,
@@ -107,12 +107,12 @@ impl Replay {
         )
     }
 
-    /// The revision of the metadata that the state rests on.
+    /// The metadata revision that the state depends on.
     pub fn revision(&self) -> u64 {
         self.state.revision
     }
 
-    /// The state, to go on with: everybody has a full session to come back.
+    /// Activates the state, giving each member a full session timeout to reconnect.
     pub fn finish(self, now: Now, topics: Arc<Topics>) -> Groups {
         let mut groups = self.state;
         groups.topics = topics;
@@ -130,7 +130,7 @@ impl Replay {
     }
 }
 
-/// The group that a record is of.
+/// Returns a record's group, creating it if necessary.
 fn named<'a>(groups: &'a mut ById<Group>, id: &Arc<str>) -> &'a mut Group {
     let group = groups.entry(Arc::clone(id));
     let group = group.or_insert_with(|| Group::new(Arc::clone(id)));
@@ -138,7 +138,7 @@ fn named<'a>(groups: &'a mut ById<Group>, id: &Arc<str>) -> &'a mut Group {
     group
 }
 
-/// As [`named`], of one that should be there.
+/// Like [`named`], but reports a missing group as inconsistent.
 fn known<'a>(
     groups: &'a mut ById<Group>,
     id: &Arc<str>,
@@ -151,7 +151,7 @@ fn known<'a>(
 }
 
 impl Groups {
-    /// Takes in a record that is committed.
+    /// Applies a committed record.
     fn apply(&mut self, record: Record) {
         let (groups, inconsistent) = (&mut self.groups, &mut self.inconsistent);
         match record {
@@ -262,15 +262,15 @@ impl Groups {
                 named(groups, &id).damage.add(bytes);
             }
             Record::Revision(revision) => self.revision = self.revision.max(revision),
-            // Images begin and end in `Replay`.
+            // `Replay` handles snapshot boundaries.
             Record::Mark | Record::ImageBegin | Record::ImageEnd => {}
         }
     }
 
-    /// All that there is, as records: between [`Record::ImageBegin`] and [`Record::ImageEnd`] they make this state anew.
+    /// Emits the whole state, for use between [`Record::ImageBegin`] and [`Record::ImageEnd`].
     pub(super) fn each_record(&self, mut emit: impl FnMut(&Record)) {
         emit(&Record::Revision(self.revision));
-        // Before the offsets of those that are open.
+        // Ended transactions must precede the offsets of open ones.
         self.producers.records().for_each(|record| emit(&record));
         for group in self.groups.values().filter(|group| group.is_written) {
             group.image(&self.settings, &mut emit);
@@ -283,7 +283,7 @@ impl Group {
         self.epoch = self.epoch.max(epoch.min(EPOCH_MAX));
     }
 
-    /// A member got more, or less. What can't be about that, if something can't.
+    /// Applies an assignment change and returns any inconsistency.
     fn granted(
         &mut self,
         member: &Arc<str>,
@@ -297,7 +297,7 @@ impl Group {
             return Some("an assignment to an unknown member");
         };
         for tp in removed.iter() {
-            // Those of a deleted topic may have gone with it.
+            // Partitions of a deleted topic may already be released.
             if self.holder(tp).is_some_and(|holder| holder.slot == slot) {
                 self.free(tp);
             }
@@ -320,7 +320,7 @@ impl Group {
     fn activate(&mut self, context: &mut Context<'_>) {
         self.put_all_out_if_damaged(context);
         if self.member_count() == 0 && self.empty_since_ms.is_none() {
-            // Its last member went, and that was all that the coordinator could write.
+            // The previous coordinator logged the last member's removal but not the empty state.
             self.empty_since_ms = Some(context.now.wall_ms);
             context.out.records.push(self.record());
         }

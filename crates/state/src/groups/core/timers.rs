@@ -1,4 +1,5 @@
-//! When members have to be looked at. An entry is not taken back when a deadline moves: it is found out when it rings.
+//! Member timers. Entries are not removed when a deadline moves; stale ones are detected when they
+//! fire.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 
 use super::group::Slot;
 
-/// One entry for each member, and one more for each that got an earlier deadline since.
+/// One entry per member, plus another for each member whose deadline has since moved earlier.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BinaryHeap<Reverse<(u64, Arc<str>, Slot)>>);
 

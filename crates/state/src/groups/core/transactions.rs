@@ -1,6 +1,7 @@
-//! Offsets that are committed in a transaction: they count when that is committed, whatever became of the member that sent them by then.
+//! Transactional offset commits. They take effect when the transaction commits, even if the member
+//! has left.
 //!
-//! Of an offset in a transaction and another one the later written counts.
+//! If a partition has several offset commits, the one written last wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use crate::groups::parts::Tp;
 pub use crate::groups::record::InTransaction;
 use crate::groups::record::{Committed, Record};
 
-/// Producers whose last transaction is remembered, and for how long: what is on its way behind the end of one may not open it again.
+/// Bounds on remembered ended transactions, which keep a late request from reopening one.
 const ENDED_MAX: usize = 100_000;
 const ENDED_FOR_MS: i64 = 86_400_000;
 
-/// Offsets of one transaction, each with its place in the order in which they came.
+/// A transaction's offsets, each with its arrival order.
 pub(super) type Pended = BTreeMap<Tp, (u64, Committed)>;
 
 type Result<T> = std::result::Result<T, Error>;
 
-/// What producers of transactions have here.
+/// State of transactional producers.
 #[derive(Debug, Default)]
 pub(super) struct Producers {
     /// Groups with offsets of an open transaction.
@@ -38,7 +39,7 @@ impl Producers {
         groups.insert(Arc::clone(group));
     }
 
-    /// Groups that had offsets in it.
+    /// Records the end of a transaction and returns the groups with offsets in it.
     pub(super) fn ended(&mut self, of: InTransaction, now_ms: i64) -> BTreeSet<Arc<str>> {
         if self.ended.len() >= ENDED_MAX {
             let before = now_ms.saturating_sub(ENDED_FOR_MS);
@@ -56,7 +57,7 @@ impl Producers {
         ended.is_some_and(|(number, _)| *number >= of.number)
     }
 
-    /// For an image.
+    /// Records for a snapshot.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         self.ended.iter().map(|(producer, (number, at_ms))| {
             let of = InTransaction {
@@ -127,7 +128,7 @@ impl Groups {
         Ok(answer)
     }
 
-    /// A transaction has ended. It may be said often, and counts once.
+    /// Ends a transaction. Idempotent.
     pub(super) fn end_transaction(&mut self, now: Now, of: InTransaction, commits: bool) -> Answer {
         if self.producers.is_over(of) {
             return Answer::Done;
@@ -143,7 +144,7 @@ impl Groups {
         Answer::Done
     }
 
-    /// Where a group has offsets of open transactions.
+    /// The partitions for which a group has offsets in open transactions.
     pub(super) fn pending(&self, id: &Arc<str>) -> Answer {
         let group = self.groups.get(id).into_iter();
         let pending = group.flat_map(|group| group.pending.values());
@@ -163,7 +164,7 @@ impl Group {
         offsets.insert(tp, (self.pended, committed));
     }
 
-    /// Whether a transaction decides what the group has committed there.
+    /// Whether an open transaction has an offset for the partition.
     pub(super) fn is_pending(&self, tp: Tp) -> bool {
         let mut pending = self.pending.values();
         pending.any(|(_, offsets)| offsets.contains_key(&tp))
@@ -177,7 +178,7 @@ impl Group {
         }
     }
 
-    /// Forgets what was written before, in transactions that are still open.
+    /// Drops earlier offsets for the partition from open transactions.
     pub(super) fn supersede(&mut self, tp: Tp, before: u64) {
         for (_, offsets) in self.pending.values_mut() {
             if offsets.get(&tp).is_some_and(|(order, _)| *order < before) {
@@ -186,7 +187,7 @@ impl Group {
         }
     }
 
-    /// For an image, in their order.
+    /// Pending offsets for a snapshot, in arrival order.
     pub(super) fn pending_records(&self) -> impl Iterator<Item = Record> {
         let all = self
             .pending

@@ -1,4 +1,4 @@
-//! Records to bytes and back.
+//! Encoding and decoding of group records.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use crate::groups::core::classic::api::{MemberRecord as ClassicMember, RoundReco
 use crate::groups::limits::{PARTITIONS_MAX, is_id};
 use crate::groups::parts::{Parts, TopicId, Tp};
 
-/// The encoding of this program.
+/// The encoding version of this binary.
 const VERSION: u8 = 1;
-/// The kind of a record that is of no group.
+/// A record kind that belongs to no group.
 const TRANSACTION_ENDED: u8 = 14;
-/// Set in the kind of a record that is part of an image.
+/// Kind flag for records in a snapshot.
 const IN_IMAGE: u8 = 0x80;
 
-/// Bytes that are no record.
+/// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Malformed {
     #[error("a group record is truncated")]
@@ -33,7 +33,7 @@ pub enum Malformed {
 type Result<T> = std::result::Result<T, Malformed>;
 
 impl Record {
-    /// The bytes, and in them whether it is part of an image.
+    /// Encodes the record with its snapshot flag.
     pub fn encode(&self, in_image: bool) -> Vec<u8> {
         if let Record::Unread { bytes, .. } = self {
             let mut bytes = bytes.to_vec();
@@ -145,7 +145,7 @@ impl Record {
         }
     }
 
-    /// As [`Record::decode`]; what can't be read is [`Record::Unread`], if it says whose it is.
+    /// Like [`Record::decode`], but returns [`Record::Unread`] if only the group is readable.
     ///
     /// # Errors
     /// `Malformed`.
@@ -163,10 +163,10 @@ impl Record {
         })
     }
 
-    /// The record, and whether it is part of an image.
+    /// Decodes a record and its snapshot flag. Allocation is bounded by the input size.
     ///
     /// # Errors
-    /// `Malformed`; never more memory than the bytes are long.
+    /// `Malformed`.
     pub fn decode(bytes: &[u8]) -> Result<(Record, bool)> {
         let [version, kind, rest @ ..] = bytes else {
             return Err(Malformed::Short);
@@ -300,7 +300,7 @@ impl Writer {
         self.0.extend_from_slice(&topic.0.to_be_bytes());
     }
 
-    /// Numbers as differences: a run costs a byte each.
+    /// Delta-encodes partition numbers, so consecutive ones take a byte each.
     fn parts(&mut self, parts: &Parts) {
         self.number(parts.topics().count() as u64);
         for (topic, numbers) in parts.topics() {
@@ -480,7 +480,7 @@ impl<'a> Reader<'a> {
         Ok(bytes::Bytes::copy_from_slice(self.bytes(len)?))
     }
 
-    /// A list, each element of which has a byte at least.
+    /// Reads a list whose elements each take at least one byte.
     fn list<T>(&mut self, each: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let mut list = Vec::new();
         for _ in 0..self.number()? {

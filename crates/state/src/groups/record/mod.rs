@@ -1,8 +1,9 @@
-//! What the log of groups holds: one record for each change, in an encoding of its own.
+//! Records of the groups log, one per change.
 //!
-//! A record is a version (1), a kind, and its fields: unsigned numbers as LEB128, signed ones zigzag before that, strings and lists
-//! with their length in front. Fields are added at the end of a kind; a reader takes what it knows. Whatever is of a group has the group's id as
-//! its first field, in each version and kind: who can't read the rest knows whose it is. State is never guessed.
+//! A record has a version (1), a kind and fields. Integers are LEB128 (zigzag if signed); strings
+//! and lists are length-prefixed. New fields are appended, and readers ignore unknown ones. The
+//! group ID is always the first field of a group's record, so an unreadable record can still be
+//! attributed. State is never guessed.
 
 mod codec;
 #[cfg(test)]
@@ -25,17 +26,17 @@ pub struct InTransaction {
 /// A committed offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Of the next record to read.
+    /// The offset of the next record to read.
     pub offset: i64,
-    /// Of the last record that was read.
+    /// The leader epoch of the last record read.
     pub leader_epoch: Option<i32>,
     /// The coordinator's clock at the commit, ms since the epoch.
     pub at_ms: i64,
-    /// The committer's own.
+    /// Client-defined metadata.
     pub metadata: Box<str>,
 }
 
-/// What is kept of a member.
+/// A member's persisted state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     pub id: Arc<str>,
@@ -47,28 +48,28 @@ pub struct MemberRecord {
     pub session_ms: i64,
     pub rebalance_ms: i64,
     pub poll_ms: i64,
-    /// Its epoch; for a new member that at which it came.
+    /// The member's epoch. For a new member, the epoch at which it joined.
     pub epoch: i64,
 }
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The group is there, with this assignor; without members since then, if it has none.
+    /// The group's epoch, assignor and, if empty, the time it became so.
     Group {
         group: Arc<str>,
         epoch: i64,
         assignor: Assignor,
         empty_since_ms: Option<i64>,
     },
-    /// A member came, or is another than it was.
+    /// A member joined or changed.
     Member {
         group: Arc<str>,
         member: Box<MemberRecord>,
     },
-    /// A member went; what it held is free.
+    /// A member left, releasing its partitions.
     MemberGone { group: Arc<str>, member: Arc<str> },
-    /// A member got an epoch, and with it holds more or less.
+    /// A member's epoch and assignment change.
     Grant {
         group: Arc<str>,
         member: Arc<str>,
@@ -95,28 +96,28 @@ pub enum Record {
         commits: bool,
         at_ms: i64,
     },
-    /// A committed offset is forgotten; without a partition those of the whole topic.
+    /// Deletes a committed offset, or all of a topic's if no partition is given.
     OffsetGone {
         group: Arc<str>,
         topic: TopicId,
         partition: Option<u32>,
     },
-    /// A classic group is in this round, with these members.
+    /// A classic group's generation and members.
     Round {
         group: Arc<str>,
         round: Box<RoundRecord>,
     },
-    /// The group is forgotten, with all it had.
+    /// Deletes the group and all its state.
     GroupGone { group: Arc<str> },
-    /// Something of the group that can't be read, as it is.
+    /// The raw bytes of an unreadable record.
     Unread { group: Arc<str>, bytes: Box<[u8]> },
-    /// Targets rest on the metadata of this revision: a successor must know it.
+    /// The metadata revision that assignments depend on. The next coordinator must have it.
     Revision(u64),
-    /// Nothing: its commit shows that its leader still led.
+    /// A no-op whose commit confirms leadership.
     Mark,
-    /// All groups follow, in records that are part of the image.
+    /// Starts a snapshot of all groups.
     ImageBegin,
-    /// The image is whole: it is what was before.
+    /// Completes the snapshot, which replaces all earlier state.
     ImageEnd,
 }
 
@@ -130,7 +131,7 @@ fn assignor_code(assignor: Assignor) -> u64 {
 }
 
 impl Record {
-    /// Whether it counts whatever becomes of those around it: a change of a group may be cut there.
+    /// Whether the record is valid alone, so that a batch may be split around it.
     pub fn stands_alone(&self) -> bool {
         !matches!(
             self,
@@ -142,7 +143,7 @@ impl Record {
         )
     }
 
-    /// Whether it can be part of an image.
+    /// Whether the record can appear in a snapshot.
     pub fn is_state(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Records survive the way to bytes and back, and bytes that are none are refused.
+//! Records round-trip, and invalid bytes are rejected.
 
 use super::codec::Malformed;
 use super::*;
@@ -104,7 +104,7 @@ fn records_come_back_as_they_were() {
     }
 }
 
-/// What transactions write.
+/// The records that transactions write.
 fn in_transactions() -> Vec<Record> {
     let of = InTransaction {
         producer: 1 << 40,
@@ -142,7 +142,7 @@ fn the_encoding_of_transactions_stays() {
     assert_eq!(hex, golden);
 }
 
-/// Version 1 as it was first written: what is in logs must be read for ever.
+/// The original version 1 encoding. Existing logs must always remain readable.
 #[test]
 fn the_encoding_of_version_1_stays() {
     let all: Vec<u8> = samples().iter().flat_map(|one| one.encode(false)).collect();
@@ -172,12 +172,12 @@ fn cut_and_twisted_bytes_are_refused_or_read_but_never_more() {
             for bit in 0..8 {
                 let mut twisted = bytes.clone();
                 twisted[at] ^= 1 << bit;
-                // Whatever it is now, it ends.
+                // Decoding must terminate, whatever the result.
                 let _ = Record::decode(&twisted);
             }
         }
     }
-    // Counts beyond the bytes.
+    // A count that exceeds the remaining bytes.
     let huge = [1, 4, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x0f];
     assert_eq!(Record::decode(&huge), Err(Malformed::Short));
     assert_eq!(Record::decode(&[2, 9]), Err(Malformed::Version(2)));

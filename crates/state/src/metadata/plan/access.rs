@@ -1,4 +1,4 @@
-//! Plans about users and their rights.
+//! Plans changes to users, ACLs and quotas.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
@@ -9,15 +9,15 @@ use crate::access::{
 };
 use crate::metadata::table::Table;
 
-/// The feature level from which on a cluster has users and rules of access.
+/// The feature level that enables users and ACLs.
 pub const ACCESS_LEVEL: u32 = 2;
-/// Rules in one call.
+/// Maximum ACLs per request.
 const ACLS_IN_CALL_MAX: usize = 10_000;
 
-/// The command that changes a user's passwords.
+/// Builds the command that changes a user's passwords.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, also for a user that is to be removed and not there.
+/// `INVALID_ARGUMENT`, including when the user to remove does not exist.
 pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, ApiError> {
     check_name(&request.name)?;
     let users = &table.access().users;
@@ -51,7 +51,7 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
     }))
 }
 
-/// The command that adds and removes rules of access.
+/// The command that adds and removes ACLs.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`.
@@ -76,7 +76,7 @@ pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, 
     }))
 }
 
-/// The command that changes how much somebody may send and receive.
+/// The command that changes a quota.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`.

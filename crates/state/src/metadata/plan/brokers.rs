@@ -1,4 +1,4 @@
-//! Plans about brokers: who may register, drain, leave; when the feature level may rise.
+//! Plans broker registration, draining, removal and feature level changes.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
@@ -10,10 +10,10 @@ use crate::metadata::table::{
     operation_to, state_to,
 };
 
-/// The feature level from which on rounds of classic groups are in their log, and topics may keep everything.
+/// The feature level that persists classic group generations and allows `cleanup.policy=compact`.
 pub const KEPT_LEVEL: u32 = 2;
 
-/// What a broker says of itself.
+/// A broker's registration request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
     pub id: i32,
@@ -26,14 +26,14 @@ pub struct Registration {
     pub version: String,
     /// Lowest and highest feature level that it can run at.
     pub features: (u32, u32),
-    /// This start, unless some broker would not understand it.
+    /// The current boot, omitted if some broker does not support the field.
     pub boot: Option<Boot>,
-    /// Likewise.
+    /// Kafka listeners, omitted if some broker does not support the field.
     pub kafka: Option<KafkaAddresses>,
 }
 
 impl Registration {
-    /// Whether the table has it so already.
+    /// Whether the table already has this registration.
     pub fn is_known(&self, table: &Table) -> bool {
         let same = |known: &Broker| {
             known.rack == self.rack
@@ -53,11 +53,12 @@ impl Registration {
     }
 }
 
-/// The command that registers a broker. `lives`: a broker of this id is connected under the directory that
-/// the table has.
+/// The command that registers a broker. `lives` is true if this ID is connected with its registered
+/// directory.
 ///
 /// # Errors
-/// `BROKER_ID_IN_USE` when another one with this id lives; `UNSUPPORTED_VERSION` when it can't run at the feature level.
+/// `BROKER_ID_IN_USE` if another live broker has this ID; `UNSUPPORTED_VERSION` if the broker does
+/// not support the feature level.
 pub fn register_broker(
     table: &Table,
     registration: &Registration,
@@ -90,7 +91,7 @@ pub fn register_broker(
             ),
         ));
     }
-    // Who does not tell its start leaves the latest one known: an older copy of the directory is told by it.
+    // Keep the last known boot if none is reported; it detects older copies of the directory.
     let before = known.filter(|known| known.directory == registration.directory);
     let before = before.map_or_else(Boot::default, |known| known.boot);
     let boot = registration.boot.unwrap_or(before);
@@ -111,7 +112,7 @@ pub fn register_broker(
     }))
 }
 
-/// The broker with this id.
+/// The broker with this ID.
 ///
 /// # Errors
 /// `UNKNOWN_BROKER`.
@@ -152,10 +153,11 @@ fn operation_of(
     }
 }
 
-/// The command that begins to drain a broker which leads `leads` partitions: it gets nothing new and hands them over.
+/// The command that starts draining a broker that leads `leads` partitions.
 ///
 /// # Errors
-/// `UNKNOWN_BROKER`; `BROKER_STATE` unless it is active or draining; `NOT_ENOUGH_BROKERS` when nobody could take over what it leads.
+/// `UNKNOWN_BROKER`; `BROKER_STATE` unless it is active or draining; `NOT_ENOUGH_BROKERS` if no
+/// broker can take over leadership.
 pub fn begin_drain(
     table: &Table,
     id: i32,
@@ -167,7 +169,7 @@ pub fn begin_drain(
         return Err(wrong_state(id, "is being decommissioned"));
     }
     let mut others = table.brokers().iter().filter(|(other, _)| **other != id);
-    // One that is alone has nobody to hand over to in any case.
+    // A single broker has no transfer target anyway.
     let is_alone = table.brokers().len() == 1;
     if leads > 0 && !is_alone && !others.any(|(_, broker)| broker.is_active()) {
         let why = format!("no other broker is active to take over leadership from broker {id}");
@@ -186,7 +188,8 @@ fn wrong_state(id: i32, what: &str) -> ApiError {
     ApiError::new(Reason::BrokerState, format!("broker {id} {what}")).with("broker_id", id)
 }
 
-/// The command that makes a draining or decommissioning broker an active one again. What has moved stays where it is.
+/// The command that makes a draining or decommissioning broker an active one again. What has moved
+/// stays where it is.
 ///
 /// # Errors
 /// `UNKNOWN_BROKER`.
@@ -198,7 +201,8 @@ pub fn undrain(table: &Table, id: i32, now_ms: i64) -> Result<Command, ApiError>
 /// The command that begins to decommission a broker: its replicas move away.
 ///
 /// # Errors
-/// `UNKNOWN_BROKER`; `NOT_ENOUGH_BROKERS` when a partition on it has more replicas than other brokers are active.
+/// `UNKNOWN_BROKER`; `NOT_ENOUGH_BROKERS` when a partition on it has more replicas than other
+/// brokers are active.
 pub fn begin_decommission(
     table: &Table,
     id: i32,
@@ -251,7 +255,8 @@ pub fn remove_broker(table: &Table, id: i32, now_ms: i64) -> Result<Command, Api
 /// The command that raises the feature level.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` when it would not rise; `UNSUPPORTED_VERSION` naming a broker that can't run at it.
+/// `INVALID_ARGUMENT` when it would not rise; `UNSUPPORTED_VERSION` naming a broker that cannot run
+/// at it.
 pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiError> {
     let now = table.feature_level();
     if level <= now {
@@ -272,7 +277,7 @@ pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiErro
     Ok(Command::SetFeatureLevel(pb::SetFeatureLevel { level }))
 }
 
-/// The refusal of a broker whose directory takes no part any more.
+/// The error for a broker whose data directory was abandoned.
 pub fn given_up(broker: i32) -> ApiError {
     let why = format!(
         "the data directory of broker {broker} was abandoned when the cluster was recovered by force"

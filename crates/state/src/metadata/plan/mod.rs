@@ -1,4 +1,5 @@
-//! From a caller's wish and a table to a command, or to the reason why not. Pure: ids and times come in.
+//! Pure functions that turn a request and the table into a command or an error. IDs and times are
+//! arguments.
 
 mod access;
 mod brokers;
@@ -18,12 +19,13 @@ use super::placement::Placement;
 use super::table::{Broker, Table, Topic, id_bytes, topic_id};
 use crate::topic::{config, name};
 
-/// The feature level from which on the metadata log loses what images of the metadata say as well. Brokers of before that read it
-/// from its beginning.
+/// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
+/// from the start.
 pub const CUT_LEVEL: u32 = 3;
-/// From this feature level on there may be transactions, whose ends older brokers do not know.
+/// The feature level that enables transactions, whose markers older brokers cannot read.
 pub const TRANSACTIONS_LEVEL: u32 = 4;
-/// The feature level from which on topics are compacted, and offsets may be without a record. Only a command raises a cluster to it.
+/// The feature level that enables compaction and offset gaps. Only an explicit command raises a
+/// cluster to it.
 pub const COMPACTION_LEVEL: u32 = 5;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
@@ -41,16 +43,16 @@ pub use partitions::{
 pub use recover::Taken;
 pub use recover::{Left, RecoverPartition, TERM_STRIDE, compare, next_term, take};
 
-/// Longest request id, in bytes.
+/// Longest request ID, in bytes.
 pub const REQUEST_ID_LEN_MAX: usize = 64;
-/// Configuration changes in one call.
+/// Maximum number of configuration changes per request.
 pub const CONFIG_CHANGES_MAX: usize = 256;
-/// Producer ids reserved at a time; what a restart leaves of them is never handed out.
+/// Producer IDs reserved at a time. A restart discards the unused ones.
 pub const PRODUCER_IDS_RESERVED: i64 = 1000;
 /// Highest epoch that a batch can carry.
 const PRODUCER_EPOCH_MAX: i32 = i16::MAX as i32;
 
-/// The bounds that a plan keeps to.
+/// The limits that a plan must respect.
 #[derive(Clone, Debug)]
 pub struct Bounds {
     pub topic_partitions_max: usize,
@@ -58,14 +60,14 @@ pub struct Bounds {
     pub defaults: config::Defaults,
 }
 
-/// A topic to be.
+/// A topic to create.
 pub struct NewTopic<'a> {
     pub name: &'a str,
     pub partitions: i32,
     /// 0: the cluster's default, one replica for each broker up to three.
     pub replication_factor: i32,
     pub config: &'a HashMap<String, String>,
-    /// Where the replicas go; empty: where there is room.
+    /// Explicit replica assignments; empty for automatic placement.
     pub assignments: &'a [ReplicaAssignment],
     /// Brokers that are connected.
     pub live: &'a BTreeSet<i32>,
@@ -73,7 +75,7 @@ pub struct NewTopic<'a> {
     pub now_ms: i64,
 }
 
-/// Checks a request id.
+/// Checks a request ID.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if it is too long.
@@ -108,11 +110,11 @@ pub fn resolve<'a>(
     }
 }
 
-/// The topics that the references name, each once, in the order of its first reference, and the references that name
-/// none. No references: all topics.
+/// Returns the distinct referenced topics in order of first reference, and the references that
+/// match no topic. An empty list selects all topics.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` when they have more than `partitions_max` partitions together.
+/// `INVALID_ARGUMENT` if the topics have more than `partitions_max` partitions in total.
 pub fn resolve_all<'a>(
     table: &'a Table,
     references: &[TopicRef],
@@ -145,7 +147,7 @@ pub fn resolve_all<'a>(
     Ok((topics, unknown))
 }
 
-/// `UNKNOWN_TOPIC` for an id.
+/// `UNKNOWN_TOPIC` for an ID.
 pub fn unknown_topic(id: Uuid) -> ApiError {
     ApiError::new(Reason::UnknownTopic, format!("no topic with id {id}")).with("topic_id", id)
 }
@@ -185,8 +187,8 @@ fn check_partitions(
     Ok(())
 }
 
-/// Places `count` new partitions from number `first` on brokers that live and are active; where those are too few, on others that stay. A
-/// partition may have to wait for its first leader until they are back.
+/// Places `count` partitions, numbered from `first`, on live, active brokers. If there are too few,
+/// drained or offline brokers are used, which may delay the first election.
 fn place(
     table: &Table,
     live: &BTreeSet<i32>,
@@ -214,7 +216,7 @@ fn place(
     (first..first + count)
         .map(|number| {
             let mut brokers = placement.place(topic, factor);
-            // The first is to lead.
+            // Put an active broker first, as the preferred leader.
             brokers.sort_by_key(|id| !leads(id));
             let replicas = brokers.into_iter().zip(next_replica..);
             let replicas: Vec<pb::Replica> = replicas
@@ -234,11 +236,11 @@ fn place(
         .collect()
 }
 
-/// Gives new partitions the replicas that somebody wants.
+/// Applies explicit replica assignments to new partitions.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for a broker that is named twice, or another number of replicas than the topic's; `UNKNOWN_BROKER`; `BROKER_STATE` for one that is
-/// leaving.
+/// `INVALID_ARGUMENT` for a duplicate broker or wrong replica count; `UNKNOWN_BROKER`;
+/// `BROKER_STATE` for a decommissioning broker.
 fn assign(
     table: &Table,
     first: usize,
@@ -279,7 +281,7 @@ fn assign(
     Ok(partitions)
 }
 
-/// Brokers that may keep replicas of a new topic: one that is drained is back soon. None where nobody could lead it.
+/// Counts brokers eligible for a new topic, including drained ones. Zero if none is active.
 fn staying_brokers(table: &Table) -> usize {
     let brokers = table.brokers().values();
     match active_brokers(table) {
@@ -307,7 +309,8 @@ fn too_few_brokers(factor: i32, brokers: usize) -> ApiError {
 /// The command that creates a topic.
 ///
 /// # Errors
-/// `INVALID_TOPIC_NAME`, `TOPIC_EXISTS`, `INVALID_ARGUMENT`, `INVALID_REPLICATION_FACTOR`, `INVALID_CONFIG`.
+/// `INVALID_TOPIC_NAME`, `TOPIC_EXISTS`, `INVALID_ARGUMENT`, `INVALID_REPLICATION_FACTOR`,
+/// `INVALID_CONFIG`.
 pub fn create_topic(
     table: &Table,
     new: &NewTopic<'_>,
@@ -362,12 +365,12 @@ pub fn create_topic(
     }))
 }
 
-/// The command that grants the epoch after `epoch` to a producer id; `None` when the id can't have another one and its
-/// owner needs a new id.
+/// Builds the command that grants the epoch after `epoch` to a producer ID. Returns `None` if no
+/// further epoch is available and the producer needs a new ID.
 ///
 /// # Errors
-/// `UNKNOWN_PRODUCER` for an id that was never given out, `INVALID_ARGUMENT` for what is no epoch, `PRODUCER_FENCED` when
-/// a higher epoch was granted.
+/// `UNKNOWN_PRODUCER` for an ID that was never allocated, `INVALID_ARGUMENT` for an invalid epoch,
+/// `PRODUCER_FENCED` if a higher epoch was granted.
 pub fn raise_epoch(table: &Table, id: i64, epoch: i32) -> Result<Option<Command>, ApiError> {
     if id < 0 || id >= table.next_producer_id() {
         return Err(ApiError::new(
@@ -392,7 +395,7 @@ pub fn raise_epoch(table: &Table, id: i64, epoch: i32) -> Result<Option<Command>
         .with("producer_id", id)
         .with("current_epoch", highest));
     }
-    // The last epoch is not granted: it ends the id.
+    // The highest epoch is never granted; the producer needs a new ID.
     let grant = pb::GrantEpoch {
         producer_id: id,
         epoch: epoch + 1,
@@ -424,8 +427,8 @@ pub fn delete_topic(topic: &Topic) -> Result<Command, ApiError> {
 /// The command that raises a topic's number of partitions to `total`.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for an internal topic, when it would not grow or grows beyond the bounds, `INVALID_REPLICATION_FACTOR` when there are fewer brokers than
-/// it has replicas.
+/// `INVALID_ARGUMENT` for an internal topic, when it would not grow or grows beyond the bounds,
+/// `INVALID_REPLICATION_FACTOR` when there are fewer brokers than it has replicas.
 pub fn add_partitions(
     table: &Table,
     topic: &Topic,
@@ -454,10 +457,10 @@ pub fn add_partitions(
     Ok(Command::AddPartitions(grown))
 }
 
-/// As [`add_partitions`], for internal topics too.
+/// Like [`add_partitions`], but also accepts internal topics.
 ///
 /// # Errors
-/// As that.
+/// The other errors of that function.
 pub fn more_partitions(
     table: &Table,
     topic: &Topic,

@@ -1,4 +1,4 @@
-//! How far operations are, and which have come to their end.
+//! Progress, completion and cancellation of operations.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::metadata::table::{Operation, OperationKind, OperationResult, Table, id_bytes};
 use crate::metadata::{leaders, moves};
 
-/// The operation with this id.
+/// The operation with this ID.
 ///
 /// # Errors
 /// `UNKNOWN_OPERATION`.
@@ -23,7 +23,7 @@ pub fn known_operation(table: &Table, id: Uuid) -> Result<&Operation, ApiError> 
     })
 }
 
-/// Units of work that an open operation has left, from the table and from who leads what.
+/// The remaining units of work of an open operation.
 pub fn remaining(
     table: &Table,
     operation: &Operation,
@@ -45,8 +45,8 @@ pub fn remaining(
     }
 }
 
-/// The commands that end open operations which have nothing left to do. A decommission also waits until its broker is none
-/// of the metadata's `voters`: then it may be turned off. It is not removed by it: that is `remove_broker`.
+/// The commands that end completed operations. A decommission also waits until the broker has left
+/// the metadata `voters`; `remove_broker` removes it separately.
 pub fn settle(
     table: &Table,
     led: &HashMap<(Uuid, i32), i32>,
@@ -62,7 +62,7 @@ pub fn settle(
     let done =
         open.filter(|operation| remaining(table, operation, led, live) == 0 && !votes(operation));
     let ends = done.map(|operation| {
-        // A move ends with its change; without one, its topic is gone.
+        // A move normally ends with its reassignment, unless the topic was deleted.
         let gone = operation.kind == OperationKind::Move && topic_is_gone(table, operation);
         let (result, message) = if gone {
             (OperationResult::Failed, "the topic was deleted")
@@ -88,11 +88,11 @@ fn finish(id: Uuid, result: OperationResult, message: &str, now_ms: i64) -> Comm
     })
 }
 
-/// The command that gives an open operation up: a drain or decommission makes its broker active again, a move turns back,
-/// levelling begins no more moves, and those under way are turned back in the next round of control.
+/// The command that cancels an operation. A drained or decommissioning broker becomes active, and a
+/// move rolls back. Balancing stops, and its moves roll back in the next reconciliation pass.
 ///
 /// # Errors
-/// `UNKNOWN_OPERATION` also for one that has ended.
+/// `UNKNOWN_OPERATION`, also if the operation has ended.
 pub fn cancel(table: &Table, id: Uuid, now_ms: i64) -> Result<Command, ApiError> {
     let operation = known_operation(table, id)?;
     if operation.ended.is_some() {

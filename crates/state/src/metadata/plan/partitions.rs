@@ -1,4 +1,4 @@
-//! Plans about a partition's replicas: moves that somebody wishes and moves that the planner wants.
+//! Plans manual and automatic partition reassignments.
 
 use std::collections::HashSet;
 
@@ -15,10 +15,10 @@ use crate::metadata::table::{
 };
 use crate::topic::name;
 
-/// What a refusal carries that says: it is so already.
+/// The error metadata key for a request that would change nothing.
 pub const UNCHANGED: &str = "unchanged";
 
-/// A wish to have a partition's replicas elsewhere.
+/// A request to reassign a partition.
 pub struct MovePartition<'a> {
     pub topic: &'a Topic,
     pub partition: i32,
@@ -81,13 +81,14 @@ fn command(
     })
 }
 
-/// The command that moves a partition to other brokers, or gives it another preferred leader. Replicas on brokers that it
-/// keeps stay what they are. There may be more of them than now, but not fewer than the topic was made with.
+/// The command that reassigns a partition or changes its preferred leader. Replicas on retained
+/// brokers are kept. The count may grow, but not fall below the topic's original replication
+/// factor.
 ///
 /// # Errors
-/// `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`, `REASSIGNMENT_IN_PROGRESS`, `INVALID_REPLICATION_FACTOR`; `BROKER_STATE` for a new
-/// broker that is not active; `INVALID_ARGUMENT` for a broker named twice, for what is so already, and for a spread over
-/// racks that would be worse than it is and than it must be.
+/// `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`, `REASSIGNMENT_IN_PROGRESS`, `INVALID_REPLICATION_FACTOR`;
+/// `BROKER_STATE` for an inactive new broker; `INVALID_ARGUMENT` for a duplicate broker, an
+/// unchanged assignment or a needlessly worse rack spread.
 pub fn move_partition(table: &Table, wish: &MovePartition<'_>) -> Result<Command, ApiError> {
     let (topic, number) = (wish.topic, wish.partition);
     let partition = known_partition(topic, number)?;
@@ -168,8 +169,7 @@ fn check_brokers(
     Ok(())
 }
 
-/// The command that carries a move of the planner's out, as part of an operation if it belongs to one. `None` when the table
-/// has changed so that it does not fit any more.
+/// The command for a planned move, or `None` if the plan is obsolete.
 pub fn replace(table: &Table, planned: &Move, operation: Option<Uuid>) -> Option<Command> {
     let topic = table.topic(planned.topic)?;
     let partition = topic.partition(planned.partition)?;
@@ -189,7 +189,8 @@ pub fn replace(table: &Table, planned: &Move, operation: Option<Uuid>) -> Option
     fits.then(|| command(topic.id, planned.partition, &target, operation, None))
 }
 
-/// The command that gives a partition further replicas. `None` when the table has changed so that it does not fit any more.
+/// Builds the command that adds replicas to a partition. Returns `None` if the table has changed
+/// and the plan no longer applies.
 pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     let topic = table.topic(growth.topic)?;
     let partition = topic.partition(growth.partition)?;
@@ -209,16 +210,16 @@ pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     fits.then(|| command(topic.id, growth.partition, &target, None, None))
 }
 
-/// The ids by which the change in flight of a partition is known.
+/// The target replica IDs, which identify a reassignment in progress.
 fn change(table: &Table, topic: Uuid, number: i32) -> Option<Vec<u64>> {
     let partition = table.topic(topic)?.partition(number)?;
     let change = partition.reassign.as_ref()?;
     Some(change.target.iter().map(|replica| replica.id).collect())
 }
 
-/// The command that says that the target of a partition's change is in force: the group has left the joint configuration,
-/// and its voters are `voters`, by replica id, as the partition's `revision` wants them. `None` when that is not
-/// what is in flight; whether the revision is the current one, the command itself finds.
+/// The command that completes a reassignment once the group has left its joint configuration with
+/// `voters`. `None` if they differ from the target. `revision` is checked when the command is
+/// applied.
 pub fn finish_reassign(
     table: &Table,
     topic: Uuid,
@@ -241,8 +242,7 @@ pub fn finish_reassign(
     })
 }
 
-/// The command that turns the change in flight of a partition back; `None` when there is none, or it is turned back
-/// already.
+/// The command that rolls back a reassignment, if one is in progress and not yet rolled back.
 pub fn turn_back(table: &Table, topic: Uuid, partition: i32, now_ms: i64) -> Option<Command> {
     let known = table.topic(topic)?.partition(partition)?;
     let in_force = known.replicas[..] == *known.target();
@@ -255,7 +255,7 @@ pub fn turn_back(table: &Table, topic: Uuid, partition: i32, now_ms: i64) -> Opt
     }))
 }
 
-/// The command that forgets replicas whose files are gone; `None` when none of them is a tombstone any more.
+/// The command that removes the tombstones of deleted replicas, if any remain.
 pub fn bury(table: &Table, replicas: &[u64]) -> Option<Command> {
     let dead = replicas.iter().copied();
     let replica_ids: Vec<u64> = dead
@@ -264,7 +264,7 @@ pub fn bury(table: &Table, replicas: &[u64]) -> Option<Command> {
     (!replica_ids.is_empty()).then(|| Command::BuryReplicas(pb::BuryReplicas { replica_ids }))
 }
 
-/// The command that begins to level the brokers by `total` moves and new orders.
+/// The command that starts a balancing operation of `total` moves and reorderings.
 pub fn begin_balance(total: usize, operation: Uuid, now_ms: i64) -> Command {
     let began = Operation {
         id: operation,
@@ -280,11 +280,11 @@ pub fn begin_balance(total: usize, operation: Uuid, now_ms: i64) -> Command {
     })
 }
 
-/// The broker that is to lead a partition: the one asked for, or the preferred one.
+/// Returns a partition's new leader: the requested broker, or else the preferred leader.
 ///
 /// # Errors
-/// `UNKNOWN_PARTITION`; `BROKER_STATE` when it is not active; `INVALID_ARGUMENT` when it has no replica and gets none;
-/// `NOT_IN_SYNC` when its replica is not in force.
+/// `UNKNOWN_PARTITION`; `BROKER_STATE` if the broker is not active; `INVALID_ARGUMENT` if it has no
+/// current or planned replica; `NOT_IN_SYNC` if its replica is not in the current replica set.
 pub fn new_leader(
     table: &Table,
     topic: &Topic,
@@ -326,8 +326,8 @@ fn no_replica(topic: &Topic, number: i32, partition: &Partition, asked: Option<i
     }
 }
 
-/// The command that puts a partition's replicas in another order; `None` unless `order` names just those in force, and no
-/// change is in flight.
+/// The command that reorders replicas. `None` during a reassignment, or unless `order` lists
+/// exactly the current replicas.
 pub fn prefer(table: &Table, topic: Uuid, number: i32, order: &[u64]) -> Option<Command> {
     let partition = table.topic(topic)?.partition(number)?;
     let find = |id: &u64| partition.replicas.iter().find(|one| one.id == *id).copied();

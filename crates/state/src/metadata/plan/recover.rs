@@ -1,4 +1,5 @@
-//! Plans for a partition whose majority is lost for good: which of the replicas that are left goes on, and why none may.
+//! Plans unclean recovery: selects the surviving replica of a partition that has permanently lost
+//! its majority.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +11,21 @@ use super::partitions::{in_flight, known_partition};
 use crate::metadata::placement::majority;
 use crate::metadata::table::{Partition, Recovery, Replica, Table, Topic, id_bytes, recovery_to};
 
-/// Terms of a new incarnation begin so far above all that any survivor knows. A replica that is lost may have been in terms
-/// that no survivor heard of, one for each election: an election every 350 ms, for four days without a pause, would be as
-/// many. Leader epochs have 31 bits, which is room for two thousand recoveries of one partition.
+/// The term increase on recovery, which skips terms that only lost replicas saw. It covers four
+/// days of elections every 350 ms, and 31-bit leader epochs allow two thousand recoveries per
+/// partition.
 pub const TERM_STRIDE: u64 = 1 << 20;
-/// Highest term that is a leader epoch.
+/// The highest term that fits in a leader epoch.
 const TERM_MAX: u64 = i32::MAX as u64;
 
-/// The first term of the incarnation after one whose survivors know of `highest`. `None`: there is none left.
+/// The first term after recovery, or `None` if leader epochs are exhausted.
 pub fn next_term(highest: u64) -> Option<u64> {
     highest
         .checked_add(TERM_STRIDE)
         .filter(|term| *term <= TERM_MAX)
 }
 
-/// A replica that is left, as its broker describes it.
+/// A surviving replica, as reported by its broker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Left {
     pub broker: i32,
@@ -36,7 +37,7 @@ impl Left {
         self.told.unproven.is_empty()
     }
 
-    /// What Raft compares logs by; of equal ones that which has no damage.
+    /// Raft's log order, with less corruption breaking ties.
     fn rank(&self) -> (u64, u64, i64) {
         let told = &self.told;
         let damaged = i64::from(told.damaged_ranges);
@@ -44,37 +45,37 @@ impl Left {
     }
 }
 
-/// A wish to have a partition go on with what one replica has.
+/// A request to recover a partition from one replica.
 pub struct RecoverPartition<'a> {
     pub topic: &'a Topic,
     pub partition: i32,
-    /// Brokers that are said to be gone for good.
+    /// Brokers declared permanently lost.
     pub lost: &'a BTreeSet<i32>,
-    /// The broker whose replica is to be taken, if not the one that has most.
+    /// Use this broker's replica instead of the most up-to-date one.
     pub take: Option<i32>,
-    /// All that answered.
+    /// All replicas that responded.
     pub left: &'a [Left],
-    /// The highest term in which anybody claimed to lead, as far as is known.
+    /// The highest known term in which a replica claimed leadership.
     pub claimed_term: u64,
     pub now_ms: i64,
 }
 
-/// What will go on.
+/// The replica selected for recovery.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Taken {
     pub broker: i32,
     pub survivor: u64,
     pub term: u64,
     pub revision: u64,
-    /// Brokers whose replicas are given up.
+    /// Brokers whose replicas are abandoned.
     pub lost: Vec<i32>,
 }
 
 impl Taken {
-    /// The command, on a table that may have moved on since.
+    /// Builds the command against a table that may have changed since planning.
     ///
     /// # Errors
-    /// `REASSIGNMENT_IN_PROGRESS` when the partition is not what it was.
+    /// `REASSIGNMENT_IN_PROGRESS` if the partition has changed.
     pub fn command(&self, table: &Table, wish: &RecoverPartition<'_>) -> Result<Command, ApiError> {
         let now = table.topic(wish.topic.id);
         let now = now.and_then(|topic| topic.partition(wish.partition));
@@ -99,12 +100,12 @@ impl Taken {
     }
 }
 
-/// Which replica goes on: that of the broker asked for, or the one that has most, by the term and then the index of its last
-/// entry. Whatever was committed, and any usable survivor has, that one has.
+/// Selects the requested broker's replica, or the most up-to-date by last term and index, which has
+/// every committed entry that a usable survivor has.
 ///
 /// # Errors
-/// `UNKNOWN_PARTITION`; `UNKNOWN_BROKER`, `BROKER_STATE` for a broker that is said to be lost and is not known, or answers;
-/// `INVALID_ARGUMENT` for one that has a replica, does not answer, and is not said to be lost; `MAJORITY_ALIVE`;
+/// `UNKNOWN_PARTITION`; `UNKNOWN_BROKER` or `BROKER_STATE` if a broker declared lost is unknown or
+/// responds; `INVALID_ARGUMENT` if an unresponsive broker is not declared lost; `MAJORITY_ALIVE`;
 /// `NO_SURVIVOR`.
 pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiError> {
     let partition = known_partition(wish.topic, wish.partition)?;
@@ -160,7 +161,7 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
     })
 }
 
-/// Somebody leads, or those that vote could elect somebody.
+/// Whether the partition has a leader or can elect one.
 fn is_alive(partition: &Partition, left: &[Left]) -> bool {
     let usable = |one: &&Replica| {
         let mut usable = left.iter().filter(|left| left.is_usable());
@@ -172,8 +173,8 @@ fn is_alive(partition: &Partition, left: &[Left]) -> bool {
         || alive(&partition.replicas) && alive(partition.target())
 }
 
-/// Whether the one that is taken has what the others know to be committed. `chains` are its own, at the commit index of
-/// each of `left`; 0 where it has no entry any more.
+/// Checks that the selected replica has every entry that other survivors know is committed.
+/// `chains` holds its hash chain value at each survivor's commit index, or 0 if trimmed.
 ///
 /// # Errors
 /// `SURVIVORS_DIVERGE`.

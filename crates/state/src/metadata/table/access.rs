@@ -1,4 +1,4 @@
-//! Commands about users and their rights.
+//! Applies user, ACL and quota commands.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{Rejected, Table};
 use crate::access::{Acl, Limits, User, read_quota};
 
 impl Table {
-    /// The first one counts.
+    /// Sets the secret unless one exists.
     pub(super) fn set_secret(&mut self, secret: &Bytes) {
         if self.access.secret.is_empty() && !secret.is_empty() {
             Arc::make_mut(&mut self.access).secret = secret.clone();

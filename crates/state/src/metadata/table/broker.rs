@@ -1,4 +1,4 @@
-//! A registered broker. Whether it is alive is not here: liveness is soft state.
+//! A registered broker. Liveness is soft state and is not stored in the table.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -14,7 +14,7 @@ pub const FEATURE_LEVEL_MAX: u32 = 5;
 /// A registered broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
-    /// Its failure domain. Empty: it is one of its own.
+    /// The broker's failure domain. If empty, the broker forms its own domain.
     pub rack: String,
     /// Id of the data directory that its replicas are in.
     pub directory: Uuid,
@@ -34,7 +34,7 @@ pub struct Broker {
     pub kafka: KafkaAddresses,
 }
 
-/// HOST:PORT that Kafka's clients are told, by the listener that they ask. Empty: there is none.
+/// The HOST:PORT advertised on each Kafka listener; empty if absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KafkaAddresses {
     pub main: String,
@@ -64,7 +64,7 @@ impl From<KafkaAddresses> for pb::KafkaAddresses {
 pub struct Boot {
     /// Starts so far; 0: not known.
     pub number: u64,
-    /// Tells it from a start of a copy.
+    /// Distinguishes this boot from a boot of a copied directory.
     pub id: u64,
 }
 
@@ -85,12 +85,12 @@ impl Boot {
     }
 }
 
-/// What the operator wants of a broker.
+/// A broker's administrative state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BrokerState {
     #[default]
     Active,
-    /// Keeps its replicas; leads nothing and gets nothing new.
+    /// The broker keeps its replicas, but leads no partitions and receives no new replicas.
     Draining,
     /// Its replicas move away; then it may be removed.
     Decommissioning,
@@ -102,7 +102,7 @@ impl Broker {
         self.state == BrokerState::Active
     }
 
-    /// Whether its replicas stay, though it may be away for a while.
+    /// Whether the broker keeps its replicas, even if it is temporarily offline.
     pub fn stays(&self) -> bool {
         self.state != BrokerState::Decommissioning
     }
@@ -113,7 +113,7 @@ impl Broker {
     }
 }
 
-/// The state out of a command; what is not said is active.
+/// Decodes a state; unspecified means active.
 pub(super) fn state_from(state: pb::BrokerState) -> BrokerState {
     match state {
         pb::BrokerState::Unspecified | pb::BrokerState::Active => BrokerState::Active,
@@ -131,7 +131,7 @@ pub fn state_to(state: BrokerState) -> pb::BrokerState {
     }
 }
 
-/// A broker out of what it says of itself, in a state that is not its own to say.
+/// Builds a broker from its registration and the state that the table holds.
 pub(super) fn broker_from(
     register: &pb::RegisterBroker,
     state: BrokerState,
@@ -158,7 +158,7 @@ pub(super) fn broker_from(
     })
 }
 
-/// A broker for an image.
+/// Encodes a broker for a snapshot.
 pub(super) fn broker_to(id: i32, broker: &Broker) -> pb::RegisterBroker {
     pb::RegisterBroker {
         broker_id: id,

@@ -10,7 +10,8 @@ use super::operation::operation_from;
 use super::{BrokerState, Effect, Ended, OperationResult, Partition, Rejected, Table, Topic};
 
 impl Table {
-    /// A broker says who it is. Its state is not its own to say. With another directory, what it had is lost.
+    /// Registers a broker without changing its state. A new data directory marks its replicas as
+    /// lost.
     pub(super) fn register(&mut self, register: &pb::RegisterBroker) -> Result<Effect, Rejected> {
         let id = register.broker_id;
         let known = self.brokers.get(&id);
@@ -25,7 +26,7 @@ impl Table {
         let other_disk = known.is_some_and(|known| known.directory != broker.directory);
         self.brokers.insert(id, broker);
         let lost = if other_disk {
-            // Its tombstones went with the disk.
+            // The broker's tombstoned replicas were lost with the disk.
             self.tombstones.retain(|_, broker| *broker != id);
             self.lose_replicas(id)
         } else {
@@ -80,7 +81,7 @@ impl Table {
         Ok((Effect::Broker { id, lost }, began))
     }
 
-    /// Takes a broker out that is being decommissioned and hosts nothing. Its tombstones go with it.
+    /// Removes a decommissioning broker that hosts no replicas, along with its tombstones.
     pub(super) fn remove_broker(&mut self, remove: &pb::RemoveBroker) -> Result<Effect, Rejected> {
         let id = remove.broker_id;
         let broker = self.brokers.get(&id).ok_or(Rejected::UnknownBroker)?;
@@ -103,7 +104,7 @@ impl Table {
             .sum()
     }
 
-    /// The level only rises, and every registered broker must be able to follow.
+    /// The level can only increase, and every registered broker must support it.
     pub(super) fn raise_feature_level(&mut self, level: u32) -> Result<(), Rejected> {
         let all = self.brokers.values().all(|broker| broker.supports(level));
         if level < self.feature_level() || !all {

@@ -1,7 +1,9 @@
-//! How often the metadata group was recovered by force, and what was given up then.
+//! Tracks unclean recoveries of the metadata group and the directories they abandoned.
 //!
-//! A generation begins with a command that no majority agreed on: the broker whose metadata went on wrote it, alone, beside
-//! a membership that names nobody else. **Invariant.** A directory that was given up never takes part again.
+//! The surviving broker starts a generation by writing a command and a single-member configuration
+//! without a majority.
+//!
+//! **Invariant.** An abandoned directory never rejoins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,28 +13,28 @@ use uuid::Uuid;
 
 use super::{Effect, Rejected, Table, Topic, id_bytes, topic_id};
 
-/// See the module.
+/// The current metadata generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Generation {
     number: u32,
-    /// Directories that were given up, and whose they were.
+    /// Abandoned directories and their brokers.
     lost: BTreeMap<Uuid, i32>,
-    /// Directories whose replica of the metadata has an id of a later generation than the directory's own.
+    /// Directories whose metadata replica received a new ID, with that generation.
     renamed: BTreeMap<Uuid, u32>,
 }
 
 impl Generation {
-    /// 0: the cluster as it was founded.
+    /// The number of recoveries since bootstrap.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// Whether the directory was given up.
+    /// Whether the directory was abandoned.
     pub fn gave_up(&self, directory: Uuid) -> bool {
         self.lost.contains_key(&directory)
     }
 
-    /// The generation that the directory's replica of the metadata has its id of.
+    /// The generation in which the directory's metadata replica received its ID.
     pub fn of(&self, directory: Uuid) -> u32 {
         self.renamed.get(&directory).copied().unwrap_or(0)
     }
@@ -79,7 +81,7 @@ fn lost_from(lost: &[pb::LostDirectory]) -> Result<BTreeMap<Uuid, i32>, Rejected
 }
 
 impl Table {
-    /// The metadata go on in another generation. Replicas in directories that were given up are lost.
+    /// Starts a new generation and marks replicas in abandoned directories as lost.
     pub(super) fn begin_generation(
         &mut self,
         begin: &pb::BeginGeneration,

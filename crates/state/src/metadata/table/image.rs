@@ -1,4 +1,4 @@
-//! The whole table as one command, and back.
+//! Converts the table to and from a metadata snapshot.
 
 use timberline_proto::internal as pb;
 
@@ -62,7 +62,7 @@ impl Table {
     }
 
     pub(super) fn from_image(image: &pb::MetadataImage) -> Result<Table, Rejected> {
-        // An image of one broker, from before tombstones had theirs, has them all on it.
+        // Old single-broker snapshots do not store a broker per tombstone.
         let only = image.brokers.first().map_or(0, |broker| broker.broker_id);
         let brokers = image.tombstone_brokers.iter().copied();
         let brokers = brokers.chain(std::iter::repeat(only));
@@ -113,7 +113,7 @@ impl Table {
         Ok(table)
     }
 
-    /// Takes a topic in as an image has it.
+    /// Restores a topic from a snapshot.
     fn restore(&mut self, create: &pb::CreateTopic) -> Result<(), Rejected> {
         let id = topic_id(&create.topic_id).ok_or(Rejected::Malformed("topic id"))?;
         if self.colliding(&create.name).is_some() || self.topics.contains_key(&id) {
@@ -134,7 +134,7 @@ impl Table {
             partitions,
             created_at_ms: create.created_at_ms,
         };
-        // The counter is never below what is in use.
+        // The counter must exceed every ID in use.
         let used = topic
             .partitions
             .iter()

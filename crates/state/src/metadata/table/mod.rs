@@ -1,17 +1,16 @@
-//! The table: what the commands of the metadata log say in sum. No I/O, no clock, no randomness.
+//! The metadata table: the result of applying the metadata log. No I/O, clock or randomness.
 //!
-//! - `topic`, `broker`, `operation` are the things it holds; `topics`, `replicas`, `brokers` are what commands do to them.
-//! - `access` is what commands do to users and their rights.
-//! - `recover` is how a partition goes on whose majority is lost for good, `generation` the same of the metadata.
-//! - `requests` are the ids of the newest commands.
-//! - `image` is the whole of it as one command.
+//! - `topic`, `broker`, `operation`: the stored types. `topics`, `replicas`, `brokers`, `access`:
+//!   command handlers.
+//! - `recover`, `generation`: unclean recovery of a partition and of the metadata.
+//! - `requests`: recent request IDs. `snapshot`: the whole table as one command.
 //!
-//! A command that does not fit (its topic is gone, its name taken) changes nothing and says so: proposals are checked
-//! against a table that runs ahead of the committed one, and one that was refused may have been counted on.
+//! A command that no longer applies is rejected without effect. Proposals are validated against a
+//! table that runs ahead of the committed one, so they may depend on a proposal that failed.
 //!
-//! **Invariants.** A replica id is given once (a command that gives one again is refused). A replica becomes a tombstone
-//! only when nothing can count on it any more: with its topic, or when a change of replicas is *finished*; giving a change
-//! up only turns it back. Liveness and leadership are not here: they are soft state.
+//! **Invariants.** Replica IDs are never reused. A replica becomes a tombstone only when its topic
+//! is deleted or a reassignment *finishes*; cancelling only rolls it back. Liveness and leadership
+//! are soft state and are not stored.
 
 mod access;
 mod broker;
@@ -47,7 +46,7 @@ pub use topic::{Partition, Reassign, Recovery, Replica, Topic, recovery_to};
 use operation::operation_from;
 use requests::Requests;
 
-/// Index of a command that has none yet: it is tried on a table that runs ahead of the log.
+/// Placeholder index for a proposed command that is not yet in the log.
 pub const INDEX_UNKNOWN: u64 = 0;
 
 /// The cluster's identity.
@@ -59,12 +58,12 @@ pub struct Cluster {
     pub defaults: u32,
 }
 
-/// Defaults of the configuration that clusters have which are founded now. What older ones rely on stays until somebody sets the key:
-/// 1: `access.open_groups` is false.
+/// The version of configuration defaults for new clusters. Older clusters keep theirs until a key
+/// is set. Version 1: `access.open_groups` is false.
 pub const DEFAULTS: u32 = 1;
 
 impl Cluster {
-    /// Whether `/metrics` names groups to everybody unless the configuration says otherwise.
+    /// Whether `/metrics` exposes group names without authentication by default.
     pub fn opens_groups(&self) -> bool {
         self.defaults < 1
     }
@@ -84,7 +83,7 @@ pub struct Table {
     next_producer_id: i64,
     next_replica_id: u64,
     requests: Requests,
-    /// With the broker that has to carry each out.
+    /// Replicas to delete, with their brokers.
     tombstones: BTreeMap<u64, i32>,
     epochs: Epochs,
     operations: Operations,
@@ -92,7 +91,7 @@ pub struct Table {
     access: Arc<Access>,
 }
 
-/// What applying a command changed, for whoever follows the table.
+/// The change made by a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Nothing that concerns local logs.
@@ -103,17 +102,17 @@ pub enum Effect {
     Configured(Arc<Topic>),
     /// The topic is gone; its replicas are tombstones.
     Deleted(Arc<Topic>),
-    /// A broker registered, changed its state, or was removed. `lost` are topics of which it had replicas in a directory
-    /// that it has no more: they are marked, and `moves` replaces them.
+    /// A broker registered, changed state or was removed. `lost` lists topics with replicas on its
+    /// previous directory, which `moves` replaces.
     Broker { id: i32, lost: Vec<Arc<Topic>> },
-    /// A change of a partition's replicas began, was turned back or was finished: those of
-    /// [`Partition::hosted_on`] may have to be created, and `buried` are tombstones now.
+    /// A reassignment started, rolled back or finished. Replicas in [`Partition::hosted_on`] may
+    /// need creating, and `buried` are now tombstones.
     Replicas {
         topic: Arc<Topic>,
         partition: i32,
         buried: Vec<Replica>,
     },
-    /// A partition's majority is lost for good: what it was is `retired`, takes no part and stays where it is.
+    /// An unclean recovery. The `retired` replicas stop participating but keep their files.
     Recovered {
         topic: Arc<Topic>,
         partition: i32,
@@ -168,12 +167,12 @@ pub enum Rejected {
     UnknownKind,
 }
 
-/// A topic id out of 16 bytes.
+/// Parses a topic ID from 16 bytes.
 pub fn topic_id(bytes: &[u8]) -> Option<Uuid> {
     Uuid::from_slice(bytes).ok()
 }
 
-/// The 16 bytes of a topic id.
+/// The 16 bytes of a topic ID.
 pub fn id_bytes(id: Uuid) -> Bytes {
     Bytes::copy_from_slice(id.as_bytes())
 }
@@ -183,7 +182,7 @@ impl Table {
         self.cluster.as_ref()
     }
 
-    /// The level that new kinds of commands, frames and fields wait for.
+    /// The feature level, which gates new commands, frames and fields.
     pub fn feature_level(&self) -> u32 {
         self.feature_level.max(1)
     }
@@ -234,37 +233,37 @@ impl Table {
         self.partitions
     }
 
-    /// First producer id that no reservation covers.
+    /// First producer ID that no reservation covers.
     pub fn next_producer_id(&self) -> i64 {
         self.next_producer_id
     }
 
-    /// First replica id never given; 0 is group 0's.
+    /// The next unused replica ID. ID 0 belongs to the metadata group.
     pub fn next_replica_id(&self) -> u64 {
         self.next_replica_id.max(1)
     }
 
-    /// What an applied request concerned: a topic, or the operation it began; nil for neither.
+    /// The topic or operation ID of an applied request; nil if it had neither.
     pub fn applied_request(&self, request: &str) -> Option<Uuid> {
         self.requests.get(request)
     }
 
-    /// Replicas whose files may be deleted, with the broker that has them.
+    /// Replicas whose files may be deleted, with their brokers.
     pub fn tombstones(&self) -> &BTreeMap<u64, i32> {
         &self.tombstones
     }
 
-    /// Epochs granted to producer ids.
+    /// Epochs granted to producer IDs.
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
 
-    /// How often the metadata were recovered by force, and what was given up then.
+    /// The history of unclean metadata recoveries.
     pub fn generation(&self) -> &Generation {
         &self.generation
     }
 
-    /// Users, and what they may do.
+    /// Users and their permissions.
     pub fn access(&self) -> &Arc<Access> {
         &self.access
     }
@@ -274,7 +273,8 @@ impl Table {
         &self.operations
     }
 
-    /// Applies one command, all or nothing. `index` is that of its entry, [`INDEX_UNKNOWN`] while it is only proposed.
+    /// Applies one command, all or nothing. `index` is that of its entry, [`INDEX_UNKNOWN`] while
+    /// it is only proposed.
     ///
     /// # Errors
     /// [`Rejected`]; the table is as before.
@@ -291,7 +291,7 @@ impl Table {
         Ok(effect)
     }
 
-    /// The effect, and what the command concerned.
+    /// Returns the command's effect and the ID of the affected object.
     fn dispatch(
         &mut self,
         index: u64,

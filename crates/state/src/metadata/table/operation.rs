@@ -1,4 +1,4 @@
-//! Operations: work that outlasts the call that began it. Open ones, and the last that ended.
+//! Long-running operations, both open and recently ended.
 
 use timberline_proto::internal as pb;
 use uuid::Uuid;
@@ -8,7 +8,7 @@ use super::{Rejected, id_bytes, topic_id};
 
 /// Operations that may be open at a time.
 pub(crate) const OPERATIONS_OPEN_MAX: usize = 100;
-/// Ended operations that are remembered; the one that began first is forgotten first.
+/// Maximum ended operations retained; the oldest is evicted first.
 pub(crate) const OPERATIONS_ENDED_MAX: usize = 100;
 /// Longest message of an ended operation, in bytes.
 const MESSAGE_LEN_MAX: usize = 500;
@@ -20,12 +20,12 @@ pub use pb::{OperationKind, OperationResult};
 pub struct Operation {
     pub id: Uuid,
     pub kind: OperationKind,
-    /// The broker it is about, if it is about one.
+    /// The affected broker, if any.
     pub broker: Option<i32>,
-    /// The partition it is about, if it is about one.
+    /// The affected partition, if any.
     pub partition: Option<(Uuid, i32)>,
     pub started_at_ms: i64,
-    /// Units of work when it began: leaderships to hand over, replicas or moves.
+    /// Initial units of work: leadership transfers, replicas or moves.
     pub total: u64,
     pub ended: Option<Ended>,
 }
@@ -35,11 +35,11 @@ pub struct Operation {
 pub struct Ended {
     pub result: OperationResult,
     pub at_ms: i64,
-    /// One sentence for a person; may be empty.
+    /// A human-readable sentence. May be empty.
     pub message: String,
 }
 
-/// All of them, in the order in which they began.
+/// All operations, in start order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operations {
     list: Vec<Operation>,
@@ -51,7 +51,7 @@ impl Operations {
         self.list.iter()
     }
 
-    /// Those that have not ended.
+    /// The operations that have not ended.
     pub fn open(&self) -> impl Iterator<Item = &Operation> {
         self.iter().filter(|operation| operation.ended.is_none())
     }
@@ -60,7 +60,8 @@ impl Operations {
         self.iter().find(|operation| operation.id == id)
     }
 
-    /// Whether the operation may begin; `closing` are open ones that end first.
+    /// Checks that the operation can start. `closing` is the number of open operations that end
+    /// first.
     pub(super) fn check(&self, operation: &Operation, closing: usize) -> Result<(), Rejected> {
         if self.get(operation.id).is_some() {
             return Err(Rejected::OperationExists);
@@ -71,7 +72,7 @@ impl Operations {
         Ok(())
     }
 
-    /// Adds one that was checked, or that comes from an image.
+    /// Adds a validated or restored operation.
     pub(super) fn push(&mut self, operation: Operation) {
         self.list.push(operation);
         self.forget();
@@ -90,7 +91,7 @@ impl Operations {
         count
     }
 
-    /// Forgets ended ones above the bound.
+    /// Evicts the oldest ended operations above the limit.
     fn forget(&mut self) {
         let closed = self.list.iter().filter(|one| one.ended.is_some()).count();
         let mut excess = closed.saturating_sub(OPERATIONS_ENDED_MAX);
@@ -103,7 +104,7 @@ impl Operations {
 }
 
 impl Ended {
-    /// An end without anything to say about it.
+    /// An outcome without a message.
     pub(super) fn plainly(result: OperationResult, at_ms: i64) -> Ended {
         Ended {
             result,
@@ -112,7 +113,7 @@ impl Ended {
         }
     }
 
-    /// An end out of a command.
+    /// An outcome with a message, truncated to the limit.
     pub(super) fn new(result: OperationResult, at_ms: i64, message: &str) -> Ended {
         Ended {
             result,
@@ -126,7 +127,7 @@ impl Ended {
     }
 }
 
-/// An operation out of a command or an image.
+/// Decodes an operation.
 pub(super) fn operation_from(operation: &pb::Operation) -> Result<Operation, Rejected> {
     let kind = OperationKind::try_from(operation.kind).map_err(|_| Rejected::UnknownKind)?;
     let result = OperationResult::try_from(operation.result).map_err(|_| Rejected::UnknownKind)?;
@@ -150,7 +151,7 @@ pub(super) fn operation_from(operation: &pb::Operation) -> Result<Operation, Rej
     })
 }
 
-/// An operation for a command or an image.
+/// Encodes an operation.
 pub fn operation_to(operation: &Operation) -> pb::Operation {
     let ended = operation.ended.as_ref();
     pb::Operation {

@@ -1,11 +1,11 @@
-//! The command by which a partition goes on whose majority is lost for good.
+//! Applies the unclean recovery of a partition.
 //!
 //! ```text
-//!  in force {1,2,3}, 2 and 3 burned ── Recover survivor 1 as 9 ──► in force {9}; 1, 2 and 3 retired
+//!  replicas {1,2,3}, 2 and 3 lost ── recover 1 as 9 ──► replicas {9}; 1, 2 and 3 retired
 //! ```
 //!
-//! **Invariant.** A retired replica is in no table, so no broker hosts it, nothing it says is listened to, and no message
-//! creates it. It is no tombstone either: what it has may be the only copy of something.
+//! **Invariant.** A retired replica is not in the table, so it is never hosted or recreated and its
+//! messages are ignored. It is not a tombstone, because it may hold the only copy of some records.
 
 use timberline_proto::internal as pb;
 use uuid::Uuid;
@@ -14,7 +14,7 @@ use super::topic::recovery_from;
 use super::{Effect, Ended, INDEX_UNKNOWN, OperationResult, Recovery, Rejected, Replica, Table};
 
 impl Table {
-    /// The survivor's log is all that is in force, under its new id.
+    /// Makes the survivor the only replica, under a new ID.
     pub(super) fn recover(
         &mut self,
         index: u64,

@@ -30,7 +30,7 @@ impl Table {
         Ok((id, partition))
     }
 
-    /// Changes a partition that exists, and gives its topic.
+    /// Modifies an existing partition and returns its topic.
     pub(super) fn change_partition(
         &mut self,
         id: Uuid,
@@ -42,7 +42,7 @@ impl Table {
         Ok(Arc::clone(topic))
     }
 
-    /// Begins a change; a new order of the same replicas is in force at once.
+    /// Starts a reassignment. Reordering the same replicas takes effect immediately.
     pub(super) fn reassign(
         &mut self,
         index: u64,
@@ -99,7 +99,7 @@ impl Table {
         Ok((effect, began))
     }
 
-    /// The target is in force.
+    /// Makes the target the current replica set.
     pub(super) fn finish_reassign(
         &mut self,
         index: u64,
@@ -135,7 +135,7 @@ impl Table {
         })
     }
 
-    /// What is in force is the target again.
+    /// Resets the target to the current replica set.
     pub(super) fn cancel_reassign(
         &mut self,
         index: u64,
@@ -170,7 +170,8 @@ impl Table {
         })
     }
 
-    /// A move of one partition ends with its change; the other kinds are more than one change.
+    /// A partition move ends with its reassignment. Other kinds of operation span several
+    /// reassignments.
     pub(super) fn end_move(&mut self, id: Uuid, ended: &Ended) {
         let this = |one: &super::Operation| one.id == id && one.kind == OperationKind::Move;
         self.operations.end(this, ended);
@@ -188,7 +189,8 @@ impl Table {
     }
 }
 
-/// The target of a change, and those of its replicas that are new. Replicas that stay are taken from the table.
+/// The target of a change, and those of its replicas that are new. Replicas that stay are taken
+/// from the table.
 fn target_of(
     partition: &Partition,
     target: &[pb::Replica],

@@ -1,4 +1,4 @@
-//! The newest request ids, so that a retried change is applied once.
+//! The newest request IDs, so that a retried change is applied once.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
-/// Request ids that are remembered; the oldest is forgotten first.
+/// The number of request IDs retained. The oldest is evicted first.
 pub const REQUESTS_REMEMBERED: usize = 4096;
 
-/// Equal exactly when the texts are.
+/// A request ID. Two values are equal exactly when their strings are equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RequestId {
-    /// What the clients send. It takes no block of its own: thousands that are replaced one by one end up on as many pages of the heap.
+    /// The form that clients send. Stored inline to avoid heap fragmentation.
     Uuid(Uuid),
     Other(Arc<str>),
 }
@@ -38,7 +38,7 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// Applied requests, each with what it concerned.
+/// Applied requests, each with the ID of the affected object.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Requests {
     concerned: HashMap<RequestId, Uuid>,

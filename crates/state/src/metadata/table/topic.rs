@@ -25,53 +25,54 @@ pub struct Topic {
 pub struct Replica {
     pub id: u64,
     pub broker: i32,
-    /// Its broker came back with another directory: it is nowhere, and must not be made anew under this id (INV-6).
+    /// The broker returned with another directory. The replica must not be recreated under this ID
+    /// (INV-6).
     pub lost: bool,
 }
 
 /// A partition's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// Those in force: the voters, as far as the table knows. The first is the preferred leader.
+    /// The current voters. The first is the preferred leader.
     pub replicas: Box<[Replica]>,
-    /// Index of the last command that changed the replicas or what they become. Configuration entries carry it. On a
-    /// table that runs ahead of the log it is not known and is 0.
+    /// The index of the last command that changed the current or target replicas. Configuration
+    /// entries carry it. It is 0 (unknown) in a table that is ahead of the log.
     pub revision: u64,
-    /// What they become, while that is under way.
+    /// The reassignment in progress.
     pub reassign: Option<Reassign>,
-    /// The replicas are those that it was made with, in their order: they found its group.
+    /// The replicas are the original ones in their original order, so they bootstrap the group.
     pub founding: bool,
-    /// Its majority was lost for good, and this is how it went on; until its replicas have changed since.
+    /// The last unclean recovery, until the replicas change.
     pub recovery: Option<Recovery>,
 }
 
-/// How a partition goes on whose majority is lost for good.
+/// An unclean recovery of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// The replica whose log goes on.
+    /// The replica whose log is kept.
     pub survivor: u64,
-    /// The id that it goes on under.
+    /// The survivor's new replica ID.
     pub replica: u64,
-    /// Terms of before are below.
+    /// The first term after recovery.
     pub term: u64,
     /// The partition's revision then.
     pub revision: u64,
 }
 
-/// A change of replicas in flight: learners are added and catch up, the group goes through a joint configuration, and
-/// then the change is finished. Until then nothing is a tombstone, because the group may count on any of them.
+/// A reassignment in progress: learners catch up, then the group passes through a joint
+/// configuration. No replica becomes a tombstone until it finishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reassign {
-    /// What will be in force.
+    /// The replicas after the reassignment.
     pub target: Box<[Replica]>,
-    /// New replicas of a target that was given up.
+    /// Replicas added by a cancelled reassignment.
     pub abandoned: Box<[Replica]>,
     /// The operation it belongs to.
     pub operation: Option<Uuid>,
 }
 
 impl Partition {
-    /// What is in force, or will be when the change in flight is finished.
+    /// The replicas after any reassignment in progress.
     pub fn target(&self) -> &[Replica] {
         self.reassign
             .as_ref()
@@ -84,7 +85,7 @@ impl Partition {
         target.filter(|new| self.replicas.iter().all(|old| old.id != new.id))
     }
 
-    /// Replicas that go when the change in flight is finished.
+    /// The replicas that are removed when the ongoing reassignment completes.
     pub fn removing(&self) -> impl Iterator<Item = &Replica> {
         let target = self.target();
         let stays = move |old: &&Replica| target.iter().all(|new| new.id != old.id);
@@ -97,7 +98,7 @@ impl Partition {
             .flat_map(|change| change.abandoned.iter())
     }
 
-    /// Every replica that may have files somewhere: in force, being added, given up. Lost ones are among them.
+    /// All current, incoming and abandoned replicas, including lost ones.
     pub fn all(&self) -> impl Iterator<Item = &Replica> {
         self.replicas
             .iter()
@@ -118,7 +119,7 @@ impl Partition {
         })
     }
 
-    /// Marks what the broker had as lost; false if it had nothing.
+    /// Marks the broker's replicas as lost. Returns whether it had any.
     pub(super) fn lose(&mut self, broker: i32) -> bool {
         let (target, abandoned) = match &mut self.reassign {
             Some(change) => (&mut change.target[..], &mut change.abandoned[..]),
@@ -141,7 +142,8 @@ impl Topic {
         self.partitions.get(usize::try_from(number).ok()?)
     }
 
-    /// Replicas that each partition has, at least: what the topic was made with, or more that were added since.
+    /// The minimum number of replicas per partition: the initial replication factor, or more if
+    /// replicas were added.
     pub fn replicas_each(&self) -> usize {
         let partitions = self.partitions.iter();
         let least = partitions.map(|partition| partition.target().len()).min();
@@ -170,7 +172,7 @@ pub(super) fn partition_mut(
         .ok_or(Rejected::UnknownPartition)
 }
 
-/// Replicas out of a command. Whether one is lost stands in images only.
+/// Decodes replicas. Only snapshots carry the `lost` flag.
 pub(super) fn replicas_from(replicas: &[pb::Replica], image: bool) -> Box<[Replica]> {
     replicas
         .iter()
@@ -193,7 +195,7 @@ fn replicas_to(replicas: &[Replica]) -> Vec<pb::Replica> {
         .collect()
 }
 
-/// A partition out of an image.
+/// Decodes a partition from a snapshot.
 pub(super) fn partition_from(partition: &pb::Partition) -> Result<Partition, Rejected> {
     let reassign = if partition.target.is_empty() {
         None
@@ -222,7 +224,7 @@ pub(super) fn recovery_from(recovery: pb::Recovery) -> Recovery {
     }
 }
 
-/// A recovery for a command or an image.
+/// Encodes a recovery.
 pub fn recovery_to(recovery: &Recovery) -> pb::Recovery {
     pb::Recovery {
         survivor: recovery.survivor,
@@ -249,7 +251,7 @@ fn partition_to(number: i32, partition: &Partition) -> pb::Partition {
     }
 }
 
-/// An id that may be left out.
+/// An ID that may be left out.
 pub(super) fn optional_id(bytes: &[u8]) -> Result<Option<Uuid>, Rejected> {
     if bytes.is_empty() {
         return Ok(None);
@@ -257,7 +259,7 @@ pub(super) fn optional_id(bytes: &[u8]) -> Result<Option<Uuid>, Rejected> {
     topic_id(bytes).map(Some).ok_or(Rejected::Malformed("id"))
 }
 
-/// The command that would create this topic as it is, for an image.
+/// Encodes a topic for a snapshot.
 pub(super) fn topic_to(topic: &Topic) -> pb::CreateTopic {
     pb::CreateTopic {
         name: topic.name.clone(),

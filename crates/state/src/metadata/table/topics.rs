@@ -31,7 +31,7 @@ impl Table {
         }))
     }
 
-    /// Takes a topic in that was checked.
+    /// Inserts a validated topic.
     pub(super) fn insert(&mut self, topic: Topic) -> Arc<Topic> {
         let topic = Arc::new(topic);
         self.partitions += topic.partitions.len();
@@ -42,7 +42,7 @@ impl Table {
         topic
     }
 
-    /// Adds partitions whose numbers go on where `partitions` ends, and notes the replica ids they use.
+    /// Appends consecutively numbered partitions to `partitions`, and records their replica IDs.
     fn append_partitions(
         &mut self,
         index: u64,
@@ -65,7 +65,7 @@ impl Table {
         self.claim(new.flat_map(|partition| partition.replicas.iter()))
     }
 
-    /// Notes that these replicas exist: new ids, on registered brokers.
+    /// Records new replicas, which must have unused IDs and be on registered brokers.
     pub(super) fn claim<'a>(
         &mut self,
         new: impl Iterator<Item = &'a Replica>,
@@ -96,7 +96,7 @@ impl Table {
         Ok(topic)
     }
 
-    /// Makes tombstones of replicas. A lost one is nowhere and needs none.
+    /// Creates tombstones for replicas. A lost replica has no data and needs no tombstone.
     pub(super) fn bury<'a>(&mut self, replicas: impl Iterator<Item = &'a Replica>) {
         let there = replicas.filter(|replica| !replica.lost);
         self.tombstones

@@ -7,7 +7,7 @@ use timberline_proto::v1::{
 use super::*;
 use crate::access::{Entity, Limits};
 
-/// Three commands as the first version with users wrote them: a user, two rules, a limit.
+/// A user, two ACLs and a quota, as encoded by the first version that supported them.
 const WRITTEN: [&str; 3] = [
     "b201620a03616e6e125b08011080201a1001010101010101010101010101010101222002020202020202020202020202020202020202020202020202020202020202022a200303030303030303030303030303030303030303030303030303030303030303",
     "ba01300a16080212066f726465727318032203616e6e2a012a30030a16080212046c6f672d18042203616e6e2a012a30033801",
@@ -75,7 +75,7 @@ fn users_rules_and_limits_outlive_an_image() {
     let mut again = Table::default();
     again.apply(NEXT, &command("", image)).unwrap();
     assert_eq!(again, table);
-    // Without a password left there is no such user.
+    // Removing the last password removes the user.
     let gone = AlterUserRequest {
         name: "ann".to_owned(),
         remove: vec![ScramMechanism::Sha256.into()],

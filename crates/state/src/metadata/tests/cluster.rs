@@ -1,4 +1,4 @@
-//! A table that commands are applied to as the log would.
+//! A test cluster that applies commands to a table as the metadata log would.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -111,7 +111,7 @@ impl Cluster {
         }))
     }
 
-    /// Asserts that an image gives the same table.
+    /// Asserts that a snapshot restores the same table.
     pub(super) fn check_image(&self) {
         let mut restored = Table::default();
         let image = pb::MetadataCommand {
@@ -123,7 +123,7 @@ impl Cluster {
     }
 }
 
-/// What lives and what is gone.
+/// Live and dead brokers.
 #[derive(Clone, Default)]
 pub(super) struct Liveness {
     pub(super) live: BTreeSet<i32>,
@@ -145,7 +145,7 @@ impl Liveness {
 }
 
 impl Cluster {
-    /// Everybody lives.
+    /// All brokers are live.
     pub(super) fn all_live(&self) -> Liveness {
         Liveness {
             live: self.table.brokers().keys().copied().collect(),
@@ -169,7 +169,7 @@ impl Cluster {
         moves::admit(&self.table, &moves::healing(&self.table, liveness.view()))
     }
 
-    /// Repairs until nothing is to be repaired; the moves that it took.
+    /// Runs repairs until none remain, and returns the moves made.
     pub(super) fn heal(&mut self, liveness: &Liveness) -> Vec<Move> {
         let mut all = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! Rounds of the controller, until nothing is left to do.
+//! Runs the controller's reconciliation passes to completion.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,7 +14,8 @@ use crate::metadata::table::OperationResult;
 
 const ROUNDS_MAX: usize = 500;
 
-/// Runs rounds: transfers take place, changes begun in a round are finished before the next.
+/// Runs reconciliation passes. Each pass's leadership transfers and reassignments complete before
+/// the next pass.
 fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32), i32>) {
     for _ in 0..ROUNDS_MAX {
         let everyone = |topic, number| c.brokers(topic, number);

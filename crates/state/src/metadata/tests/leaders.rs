@@ -1,4 +1,4 @@
-//! Who should lead, and what stopping costs.
+//! Leader balancing and broker stop checks.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -44,7 +44,7 @@ fn a_draining_broker_hands_over_to_whoever_leads_least() {
     }
     assert_eq!(leads, BTreeMap::from([(2, 15), (3, 15)]));
     assert_eq!(leader_moves(&c.table, &leaders, everyone(&c), &live), []);
-    // Back again when it is.
+    // Leadership moves back when the broker is active again.
     c.set_state(1, BrokerState::Active);
     let moves = leader_moves(&c.table, &leaders, everyone(&c), &live);
     assert_eq!(moves.iter().filter(|one| one.to == 1).count(), 10);
@@ -112,7 +112,7 @@ fn preferred_leaders_can_be_levelled_by_order_alone() {
     assert_eq!(leaders::level_preferred(&c.table), []);
 }
 
-/// It is drained for an upgrade, and back in a minute.
+/// A broker that is drained for an upgrade returns shortly.
 #[test]
 fn a_topic_that_is_made_while_a_broker_is_drained_has_all_its_replicas() {
     let mut c = cluster(&[1, 1, 1]);
@@ -141,7 +141,7 @@ fn a_group_is_at_risk_by_its_voters() {
     };
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1, 2, 3], 1), None);
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1, 2], 1), Some((1, 2)));
-    // The one that is away already costs nothing more; who has no vote never does.
+    // Stopping an offline broker or a non-voter adds no risk.
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1, 2], 3), None);
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1], 4), None);
     assert_eq!(at_risk(&[&[1, 2, 3]], &[], 1), Some((0, 2)));
@@ -168,7 +168,7 @@ fn a_broker_can_stop_when_majorities_are_left() {
         (one.topic, one.partition, one.left, one.needed),
         (t, 0, 1, 2)
     );
-    // The one that lags is not what the majority needs.
+    // The majority does not need the lagging replica.
     assert_eq!(can_stop(&c.table, lagging, 3), []);
     let single = c.topic("single", 1, 1);
     let host = c.brokers(single, 0)[0];

@@ -240,7 +240,7 @@ fn an_image_restores_the_table() {
         [8]
     );
     assert_eq!(plan::bury(&restored, &[7, 9, 100]), None);
-    // Ids of replicas that are gone are not given again.
+    // The IDs of deleted replicas are not reused.
     assert_eq!(restored.next_replica_id(), 10);
 }
 
@@ -268,7 +268,7 @@ fn an_epoch_is_granted_once() {
         Err(Rejected::EpochGranted)
     );
     assert_eq!(raise(&mut table, 5, 1), Ok(true));
-    // The last epoch ends the id.
+    // The last epoch exhausts the producer ID.
     assert_eq!(raise(&mut table, 6, 32_765), Ok(true));
     assert_eq!(raise(&mut table, 6, 32_766), Ok(false));
     assert_eq!(raise(&mut table, 6, 32_767), Ok(false));
@@ -280,7 +280,7 @@ fn an_epoch_is_granted_once() {
         raise(&mut table, 1_000_000, 0),
         Err(Some(Reason::UnknownProducer))
     );
-    // Of what is forgotten nothing is granted again; what is younger is not touched.
+    // Evicted IDs get no more epochs; newer IDs are unaffected.
     for id in 0..EPOCHS_REMEMBERED as i64 {
         raise(&mut table, 100 + id, 0).unwrap();
     }
@@ -392,7 +392,7 @@ fn commands_that_do_not_fit_change_nothing() {
     );
 }
 
-/// What Prometheus was told of groups without a login must not end with an upgrade.
+/// An upgrade must not hide group metrics from an unauthenticated Prometheus.
 #[test]
 fn a_cluster_keeps_the_defaults_that_it_was_founded_with() {
     for (defaults, opens) in [(0, true), (super::table::DEFAULTS, false)] {

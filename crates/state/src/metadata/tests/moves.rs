@@ -1,4 +1,4 @@
-//! Repairs and levelling: what moves, that nothing else does, and that it ends.
+//! Repair and balancing plans move only the necessary replicas and terminate.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,8 @@ proptest! {
         let share = total.div_ceil(new as usize);
         let others = plan.iter().filter(|one| one.to != new).count();
         prop_assert!(plan.len() - others <= share, "{plan:?}");
-        // With more racks than replicas, what may not move to the new broker may have to go by way of another.
+        // With more racks than replicas, a replica that cannot move to the new broker may require a
+        // move through another broker.
         prop_assert!(others <= if racks > 3 { share } else { 0 }, "{plan:?}");
         c.carry_out(&plan);
         prop_assert_eq!(moves::balance(&c.table, &live), vec![]);
@@ -76,7 +77,8 @@ proptest! {
             check_racks(&c);
         }
         if racks <= 3 {
-            // Each rack has a replica of everything: what can be levelled are the rack's own brokers.
+            // Each rack has a replica of every partition, so only the brokers within a rack can be
+            // balanced.
             let placement = Placement::of(&c.table, |_, _| true);
             let first = (1..=new).filter(|&id| placement.domain(id) == Some(0));
             let replicas = first.map(|id| placement.replicas(id));
@@ -102,7 +104,7 @@ proptest! {
         prop_assert_eq!(moves.len(), had);
         prop_assert_eq!(c.table.replicas_on(dead), 0);
         check_racks(&c);
-        // It comes back: nothing moves back by itself.
+        // When the broker returns, no replica moves back automatically.
         prop_assert_eq!(c.heal(&c.all_live()), vec![]);
     }
 
@@ -143,7 +145,7 @@ fn healing_pauses_while_a_whole_rack_is_gone() {
     assert!(!moves::healing(&c.table, all.view()).is_empty());
     all.kill(2);
     assert_eq!(moves::healing(&c.table, all.view()), []);
-    // Its brokers are given up by the operator: then it is not a rack to wait for.
+    // Once the operator decommissions the rack's brokers, repairs no longer wait for the rack.
     c.set_state(1, BrokerState::Decommissioning);
     c.set_state(2, BrokerState::Decommissioning);
     c.heal(&all);
@@ -158,7 +160,7 @@ fn no_rack_gets_a_majority_because_another_is_gone() {
     let mut all = c.all_live();
     all.kill(1);
     assert_eq!(moves::healing(&c.table, all.view()), []);
-    // With a fourth rack there is a place.
+    // A fourth rack provides a valid destination.
     c.register(6, "r3", 1);
     all.live.insert(6);
     assert_eq!(c.heal(&all).len(), 6);
@@ -200,7 +202,7 @@ fn what_has_no_majority_is_left_alone() {
     assert_eq!(moves::healing(&c.table, all.view()), []);
 }
 
-/// As Kafka's tools do it, by naming more brokers.
+/// Kafka's tools add replicas by listing more brokers.
 #[test]
 fn replicas_are_added_by_naming_more_brokers() {
     let mut c = cluster(&[1, 1, 1]);
@@ -227,7 +229,7 @@ fn replicas_are_added_by_naming_more_brokers() {
     assert_eq!(c.table.topic(t).unwrap().replicas_each(), 1);
     name(&mut c, 1, &[3, 1]).unwrap();
     assert_eq!(c.table.topic(t).unwrap().replicas_each(), 2);
-    // New partitions have as many.
+    // New partitions get the same number of replicas.
     let topic = c.table.topic(t).unwrap().clone();
     let live = c.table.brokers().keys().copied().collect();
     let bounds = bounds();
@@ -237,7 +239,7 @@ fn replicas_are_added_by_naming_more_brokers() {
     name(&mut c, 0, &[2]).unwrap();
     assert_eq!(c.brokers(t, 0), [2]);
     assert!(name(&mut c, 0, &[]).is_err());
-    // What it was made with stays.
+    // The replica count cannot drop below the initial replication factor.
     let u = c.topic("u", 1, 3);
     let topic = c.table.topic(u).unwrap().clone();
     let fewer = plan::MovePartition {

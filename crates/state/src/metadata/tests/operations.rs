@@ -1,4 +1,4 @@
-//! Operations: begun, ended, superseded, forgotten within a bound.
+//! Tests of how operations start, end, are superseded and are evicted.
 
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;

@@ -55,7 +55,8 @@ proptest! {
         let factor = factor.min(c.table.brokers().len() as i32);
         c.topic("t", partitions, factor);
         let factor = factor as usize;
-        // The most that even spreading needs: brokers taken from the racks in turn.
+        // The maximum per rack that an even spread requires, taking brokers from the racks
+        // round-robin.
         let mut least = 0;
         let mut taken = 0;
         while taken < factor {
@@ -87,7 +88,8 @@ proptest! {
         let replicas = (1..=brokers).map(|id| placement.replicas(id));
         prop_assert!(width(replicas.clone()) <= 1, "{:?}", replicas.collect::<Vec<_>>());
         let leaders = (1..=brokers).map(|id| placement.leaders(id));
-        // What one topic leaves uneven the next one evens out where it can; one with a single replica can't.
+        // Each topic corrects the previous topic's imbalance where possible. A topic with a single
+        // replica cannot.
         prop_assert!(width(leaders.clone()) <= 1 + topics.len(), "{:?}", leaders.collect::<Vec<_>>());
     }
 
@@ -190,7 +192,7 @@ fn a_new_topic_does_not_wait_for_a_broker_that_is_away() {
     let grow = plan::add_partitions(&c.table, &two, 9, &[], &live, &bounds()).unwrap();
     c.apply(grow).unwrap();
     assert_eq!(c.table.replicas_on(2), 0);
-    // Where those that live are too few, a majority of them has to do.
+    // With too few live brokers, it is enough to place a majority of the replicas on them.
     let create = plan::create_topic(&c.table, &new("three", 3), &bounds()).unwrap();
     c.apply(create).unwrap();
     assert_eq!(c.table.replicas_on(2), 6);

@@ -1,4 +1,4 @@
-//! Partitions and metadata whose majority is lost for good.
+//! Unclean recovery of partitions and metadata.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::metadata::plan::TERM_STRIDE;
 use crate::metadata::plan::{self, Left, RecoverPartition, Registration, Taken};
 use crate::metadata::table::{Effect, Rejected, Replica, Table, id_bytes};
 
-/// A replica that is left, with its last entry.
+/// A surviving replica, with its last entry.
 fn left(broker: i32, replica: u64, (last_term, last_index): (u64, u64)) -> Left {
     Left {
         broker,
@@ -71,9 +71,9 @@ fn what_one_replica_has_goes_on_and_is_healed_over_racks() {
     assert_eq!((partition.replicas[0].id, partition.replicas.len()), (4, 1));
     assert_eq!(partition.replicas[0].broker, old[1].broker);
     assert_eq!(partition.revision, c.index);
-    // They are no tombstones: what is left of them stays.
+    // The abandoned replicas get no tombstones, so their remaining data is preserved.
     assert!(c.table.tombstones().is_empty());
-    // It was decided on another state of the partition.
+    // The command was planned against a different partition state.
     assert_eq!(c.apply(recover), Err(Rejected::PartitionChanged));
     c.check_image();
     let mut liveness = c.all_live();
@@ -158,9 +158,9 @@ fn what_is_alive_or_may_come_back_is_not_given_up() {
     let one = |at: usize| left(old[at].broker, old[at].id, (4, 20));
     let refused =
         |lost: &[i32], left: &[Left]| take(&c.table, topic, lost, left, None).unwrap_err();
-    // Silent and not named.
+    // Unresponsive but not declared lost.
     assert_eq!(refused(&[second], &[one(0)]), Reason::InvalidArgument);
-    // Named and there.
+    // Declared lost but responsive.
     assert_eq!(
         refused(&[first, second, third], &[one(0)]),
         Reason::BrokerState
@@ -225,7 +225,7 @@ fn other_histories_and_more_commits_are_told_before_anything_is_done() {
     };
     assert_eq!(compare(&both, &[77, 77]), Ok(()));
     assert_eq!(compare(&both, &[77, 78]), Err(Reason::SurvivorsDiverge));
-    // What is gone below the log start can't be compared.
+    // Entries deleted below the log start cannot be compared.
     assert_eq!(compare(&both, &[77, 0]), Ok(()));
     let more = [left(1, 1, (5, 20)), left(2, 2, (4, 25))];
     assert_eq!(compare(&more, &[77, 0]), Err(Reason::SurvivorsDiverge));
@@ -268,7 +268,7 @@ fn a_directory_that_was_given_up_takes_part_never_again() {
         assert_eq!(replica.lost, replica.broker != 1);
     }
     c.check_image();
-    // It may not register again; the broker with another disk may.
+    // The abandoned directory cannot register again, but the broker can with another disk.
     let broker = c.table.brokers()[&2].clone();
     let mut registration = Registration {
         id: 2,

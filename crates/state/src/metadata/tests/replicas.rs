@@ -1,4 +1,4 @@
-//! Brokers that come, change and go, and replicas that move.
+//! Broker lifecycle and replica reassignment.
 
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use uuid::Uuid;
@@ -41,7 +41,8 @@ fn a_late_word_of_an_earlier_change_buries_nothing() {
     c.apply(reassign(t, 0, &[(5, 1), (2, 2), (3, 3)])).unwrap();
     let back = crate::metadata::plan::turn_back(&c.table, t, 0, 1).unwrap();
     c.apply(back).unwrap();
-    // The group may count on 5 by now; an old leader says again that 4, 2 and 3 are all there are.
+    // The group may depend on replica 5 by now. A stale leader reports again that the members are
+    // 4, 2 and 3.
     let late = |revision| {
         Command::FinishReassign(pb::FinishReassign {
             topic_id: id_bytes(t),
@@ -113,7 +114,7 @@ fn a_move_given_up_buries_its_replica_only_when_the_group_has_left_it() {
     c.finish(t, 0).unwrap();
     assert_eq!(c.brokers(t, 0), [1, 2, 3]);
     assert_eq!(c.table.tombstones().get(&4), Some(&4));
-    // The id was given: never again.
+    // An allocated ID is never reused.
     assert_eq!(
         c.apply(reassign(t, 0, &[(4, 4), (2, 2), (3, 3)])),
         Err(Rejected::ReplicaIdTaken)
@@ -197,7 +198,7 @@ fn a_broker_that_lost_its_disk_has_lost_its_replicas() {
         assert_eq!(partition.hosted_on(1).count(), 1);
         assert_eq!(partition.replicas.iter().filter(|r| r.lost).count(), 1);
     }
-    // What was to be deleted there is deleted.
+    // The lost disk's tombstones are removed.
     assert!(c.table.tombstones().values().all(|broker| *broker != 2));
     c.check_image();
 
@@ -269,7 +270,7 @@ fn the_feature_level_rises_when_all_can_follow() {
     c.apply(Command::RemoveBroker(remove)).unwrap();
     c.apply(level(2)).unwrap();
     assert_eq!(c.apply(level(1)), Err(Rejected::FeatureLevel));
-    // One that can't follow does not come in any more.
+    // A broker that does not support the level can no longer register.
     assert_eq!(c.apply(old(3)), Err(Rejected::FeatureLevel));
     c.check_image();
 }

@@ -1,4 +1,4 @@
-//! What members of a classic group ask, and what they are answered.
+//! Requests and responses of the classic group protocol.
 
 use std::sync::Arc;
 
@@ -6,58 +6,59 @@ use bytes::Bytes;
 
 use crate::groups::parts::Parts;
 
-/// A member as it names itself.
+/// A member's identity in a request.
 #[derive(Clone, Debug, Default)]
 pub struct Named {
-    /// Empty: it has none yet.
+    /// Empty for a new member.
     pub id: Arc<str>,
     pub instance: Option<Arc<str>>,
-    /// The round that it takes part in.
+    /// The member's generation.
     pub generation: i32,
 }
 
-/// A way to share partitions out that a member knows, with what it says to whoever does it.
+/// A protocol name and the member's metadata for it.
 pub type Protocol = (Arc<str>, Bytes);
 
-/// A member comes, or comes again for the next round.
+/// A `JoinGroup` request.
 #[derive(Clone, Debug)]
 pub struct Join {
     pub member: Named,
-    /// For one that has none.
+    /// The ID to give a new member.
     pub new_id: Arc<str>,
     pub client_id: Arc<str>,
     pub address: Arc<str>,
     pub session_ms: i64,
     pub rebalance_ms: i64,
-    /// Members of one group are of one kind.
+    /// The protocol type, which all members must share.
     pub kind: Arc<str>,
-    /// Best first.
+    /// In order of preference.
     pub protocols: Vec<Protocol>,
-    /// What it reads, where that is known.
+    /// Subscribed topics, if known.
     pub topics: Vec<Arc<str>>,
-    /// A new member is told its id first, and comes again with it: who gives up meanwhile leaves nothing behind.
+    /// A new member first receives its ID and must rejoin with it, so abandoned joins leave no
+    /// member.
     pub comes_twice: bool,
-    /// A leader that comes back unchanged may be told that nothing has to be shared out anew.
+    /// A leader that rejoins unchanged may skip assignment.
     pub may_skip: bool,
 }
 
-/// What a member gets, from the one that shares out.
+/// A member's assignment from the leader.
 #[derive(Clone, Debug)]
 pub struct Share {
     pub member: Arc<str>,
     pub assignment: Bytes,
-    /// The same as partitions, where that is known.
+    /// The assignment decoded as partitions, if possible.
     pub held: Vec<(Arc<str>, Vec<u32>)>,
 }
 
-/// What is asked.
+/// A classic-protocol request.
 #[derive(Clone, Debug)]
 pub enum Question {
     Join(Box<Join>),
-    /// Wants its share; the leader brings everybody's.
+    /// Requests the member's assignment. The leader supplies all assignments.
     Sync {
         member: Named,
-        /// Kind and protocol, if it says what it takes part in.
+        /// The expected protocol type and name, if given.
         expects: (Option<Arc<str>>, Option<Arc<str>>),
         shares: Vec<Share>,
     },
@@ -65,32 +66,32 @@ pub enum Question {
     Leave(Vec<Named>),
 }
 
-/// A member, as the leader is told.
+/// A member as reported to the leader.
 #[derive(Clone, Debug)]
 pub struct Fellow {
     pub id: Arc<str>,
     pub instance: Option<Arc<str>>,
-    /// What it said for the protocol that was chosen.
+    /// Metadata for the selected protocol.
     pub metadata: Bytes,
 }
 
-/// What is answered.
+/// A classic-protocol response.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// The broker assigns partitions to this group's members: come as one of them.
+    /// The group uses broker-side assignment; the member must join that way.
     Assigned,
-    /// Come again with this id.
+    /// Rejoin with this ID.
     Promised(Arc<str>),
-    /// A round begins.
+    /// A generation begins.
     Joined {
         member: Arc<str>,
         generation: i32,
         kind: Arc<str>,
         protocol: Arc<str>,
         leader: Arc<str>,
-        /// For the leader alone.
+        /// The member list, sent only to the leader.
         fellows: Vec<Fellow>,
-        /// It leads, and nothing is to be shared out.
+        /// The leader should skip assignment.
         skips: bool,
     },
     Synced {
@@ -99,11 +100,11 @@ pub enum Reply {
         assignment: Bytes,
     },
     Fine,
-    /// For each that was named.
+    /// One result per requested member.
     Left(Vec<Result<(), crate::groups::error::Error>>),
 }
 
-/// What a log keeps of a member.
+/// A member's persisted state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     pub id: Arc<str>,
@@ -118,7 +119,7 @@ pub struct MemberRecord {
     pub held: Parts,
 }
 
-/// What a log keeps of a round.
+/// A persisted generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoundRecord {
     pub generation: i32,

@@ -1,4 +1,4 @@
-//! Who may come, and whether that makes a new round necessary.
+//! Admits members and decides whether a join requires a rebalance.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl Group {
         self.admit(call, id, join, context)
     }
 
-    /// A member that is new.
+    /// Adds a new member.
     fn admit(
         &mut self,
         call: Call,
@@ -90,7 +90,7 @@ impl Group {
         Ok(())
     }
 
-    /// A member that is known: it wants the next round, changed its mind, or did not hear its last answer.
+    /// Handles a known member that rejoins, changes its metadata or retries.
     fn come_again(
         &mut self,
         call: Call,
@@ -112,7 +112,7 @@ impl Group {
         member.update(&join, context.now.mono_ms);
         let told = match phase {
             Phase::Sharing { .. } => same,
-            // A leader that comes wants to share out anew.
+            // A rejoining leader triggers a rebalance.
             Phase::Stable => same && !leads,
             Phase::Empty | Phase::Gathering { .. } => false,
         };
@@ -126,7 +126,8 @@ impl Group {
         Ok(())
     }
 
-    /// A static member was started again: it gets the place of its predecessor under a new id, without a new round if it wants the same.
+    /// Replaces a restarted static member under a new ID, without a rebalance if its subscription
+    /// is unchanged.
     fn take_over(
         &mut self,
         call: Call,
@@ -145,7 +146,7 @@ impl Group {
             context.out.answer(call, fenced);
         }
         (member.joining, member.syncing) = (None, None);
-        // What it held and in which round, which is in its metadata too, makes no difference.
+        // Ignore the owned partitions and generation in the metadata.
         let same = member.topics == join.topics && member.names().eq(join.names());
         member.update(&join, context.now.mono_ms);
         member.instance.clone_from(&join.member.instance);
@@ -176,7 +177,7 @@ impl Group {
         Ok(())
     }
 
-    /// A member goes; what it asked, perhaps before somebody else took it out, is answered.
+    /// Removes a member and fails its pending requests.
     pub(super) fn classic_leave(
         &mut self,
         named: &Named,
@@ -207,7 +208,7 @@ impl Group {
 }
 
 impl Classic {
-    /// Members are of one kind, and there is a protocol that all of them know.
+    /// Requires a common protocol type and at least one common protocol.
     fn check_protocols(&self, join: &Join) -> Result<(), Error> {
         let mut others = self.members.iter().filter(|(id, member)| {
             let same = member.instance.is_some() && member.instance == join.member.instance;
@@ -223,7 +224,7 @@ impl Classic {
 }
 
 impl Join {
-    /// The protocols that it knows.
+    /// The protocols that the member supports.
     fn names(&self) -> impl Iterator<Item = &Arc<str>> {
         self.protocols.iter().map(|(name, _)| name)
     }
@@ -254,7 +255,7 @@ impl Member {
         member
     }
 
-    /// Takes in what it says now.
+    /// Updates the member from a join request.
     fn update(&mut self, join: &Join, now_ms: u64) {
         self.session_ms = join.session_ms;
         self.rebalance_ms = join.rebalance_ms.max(*REBALANCE_MS.start());

@@ -1,18 +1,18 @@
-//! Groups whose members share partitions out among themselves, as in Kafka's classic protocol. The coordinator decides who is in, in rounds
-//! that it numbers (*generations*); one member, the leader, decides who gets what.
+//! Kafka's classic group protocol. The coordinator decides membership in numbered generations, and
+//! the group leader assigns partitions.
 //!
 //! ```text
-//!            a member comes                 all are there, or time is up             the leader has shared out
-//!   Empty ───────────────────► Gathering ──────────────────────────────► Sharing ──────────────────────────────► Stable
-//!     ▲                            ▲ ▲                                      │ somebody comes or goes                │
-//!     └── nobody is left           │ └──────────────────────────────────────┘                                       │
-//!                                  └────────────────────────────────────────────────────────────────────────────────┘
+//!         join              all joined, or timeout           leader assigns
+//! Empty ───────► Gathering ───────────────────────► Sharing ───────────────► Stable
+//!   ▲ no members  │   ▲                                │ join or leave         │
+//!   └─────────────┘   └────────────────────────────────┴───────────────────────┘
 //! ```
 //!
-//! - `api`: questions and answers. `join`: who may come, and who makes a new round necessary. `round`: its course. `upgrade`: to members that are assigned to.
+//! - `api`: requests and responses. `join`: admission. `rebalance`: the rebalance phases.
+//!   `upgrade`: migration to broker-side assignment.
 //!
-//! **Invariants.** A question is answered once, some of them much later. What a member is told of a round that is stable is in the log, so
-//! that the next coordinator goes on with the same one.
+//! **Invariants.** Each request gets exactly one response, possibly delayed. A stable generation is
+//! logged before members learn of it, so the next coordinator continues it.
 
 pub mod api;
 mod join;
@@ -37,22 +37,23 @@ use crate::groups::parts::Parts;
 use crate::groups::record::Record;
 use crate::groups::subscription::Subscription;
 
-/// The slot whose timer is that of the round.
+/// The slot reserved for the classic group's timer.
 pub(super) const ROUND: Slot = Slot::MAX - 1;
 
-/// Where a round stands.
+/// The phase of a rebalance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     #[default]
     Empty,
-    /// Members come, or come again.
+    /// Members are joining (Kafka's `PreparingRebalance`).
     Gathering {
-        /// Then it goes on without those who did not.
+        /// Deadline for rejoining.
         until_ms: u64,
-        /// The first round of a group also waits for members that nobody knows yet, at most until then.
+        /// The first generation also waits for new members, until this time at most.
         latest_ms: Option<u64>,
     },
-    /// The leader shares out; members who did not ask for their share by then are out.
+    /// The leader is assigning (`CompletingRebalance`). Members that do not sync in time are
+    /// removed.
     Sharing {
         until_ms: u64,
     },
@@ -70,28 +71,28 @@ pub(super) struct Member {
     pub(super) topics: Vec<Arc<str>>,
     pub(super) assignment: Bytes,
     pub(super) held: Parts,
-    // From here on: not kept.
+    // The remaining fields are not persisted.
     heard_at_ms: u64,
-    /// Its question for the next round waits, and whether it may skip.
+    /// The pending join request, and whether assignment may be skipped.
     joining: Option<(Call, bool)>,
-    /// Its question for its share waits.
+    /// The pending sync request.
     syncing: Option<Call>,
-    /// It has asked for its share in this round.
+    /// The member has sent a sync request in this generation.
     has_synced: bool,
 }
 
-/// What the log has of a group's rounds.
+/// The generation stored in the log.
 #[derive(Debug, Default)]
 enum Logged {
     #[default]
     Nothing,
-    /// The one that is there.
+    /// The current generation.
     This,
-    /// The one before: members gather for another.
+    /// The previous generation, during a rebalance.
     Before(Box<RoundRecord>),
 }
 
-/// The classic side of a group.
+/// A group's state for the classic protocol.
 #[derive(Debug, Default)]
 pub(super) struct Classic {
     pub(super) phase: Phase,
@@ -101,21 +102,21 @@ pub(super) struct Classic {
     leader: Arc<str>,
     pub(super) members: BTreeMap<Arc<str>, Member>,
     instances: HashMap<Arc<str>, Arc<str>>,
-    /// Ids that were given out and not used yet, and until when they may be. Bounded as members are.
+    /// Issued but unused member IDs and their deadlines. They count toward the member limit.
     promised: HashMap<Arc<str>, u64>,
-    /// When the round's timer rings.
+    /// When the timer fires.
     rings_at_ms: Option<u64>,
     logged: Logged,
 }
 
 impl Member {
-    /// Its questions that have no answer yet.
+    /// The member's pending requests.
     fn waiting(&self) -> impl Iterator<Item = Call> + use<> {
         let joining = self.joining.as_ref().map(|(call, _)| *call);
         joining.into_iter().chain(self.syncing)
     }
 
-    /// What it said for a protocol.
+    /// The member's metadata for a protocol.
     pub(super) fn metadata(&self, protocol: &str) -> Bytes {
         let mut known = self.protocols.iter();
         let found = known.find(|(name, _)| **name == *protocol);
@@ -126,20 +127,20 @@ impl Member {
 }
 
 impl Group {
-    /// Members by either protocol.
+    /// The number of members, across both protocols.
     pub(super) fn member_count(&self) -> usize {
         self.members.len() + self.classic.members.len()
     }
 
-    /// Whether its members share partitions out among themselves, or did so last.
+    /// Whether the group uses, or last used, the classic protocol.
     pub(super) fn is_classic(&self) -> bool {
         self.members.is_empty() && !self.classic.kind.is_empty()
     }
 
-    /// A question of a member, or of one that wants to be. What is answered later is not answered here.
+    /// Handles a classic-protocol request. The response may be deferred.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The reason the request is rejected.
     pub(super) fn ask(
         &mut self,
         call: Call,
@@ -176,7 +177,7 @@ impl Group {
                 context.out.answer(call, Answer::Classic(left));
                 match self.classic.members.len() < before {
                     true => self.next_round(context),
-                    // Nobody may be left to wait for.
+                    // The join phase may now be complete.
                     false => self.complete_if_due(context),
                 }
                 Ok(())
@@ -186,7 +187,7 @@ impl Group {
         asked
     }
 
-    /// Whether a member of a round may commit.
+    /// Checks that a classic member may commit offsets.
     ///
     /// # Errors
     /// `Fenced`, `Generation`, `Rebalancing`.
@@ -204,12 +205,12 @@ impl Group {
         }
     }
 
-    /// The round's timer rings.
+    /// Handles the classic group's timer.
     pub(super) fn ring_round(&mut self, context: &mut Context<'_>) {
         let now = context.now.mono_ms;
         let classic = &mut self.classic;
         if classic.rings_at_ms.is_some_and(|at| at > now) {
-            // Another entry stands for what is due later.
+            // This timer entry is stale.
             return;
         }
         classic.rings_at_ms = None;
@@ -236,21 +237,21 @@ impl Group {
             return;
         };
         let due = due.min(context.now.mono_ms.saturating_add(TIMER_MS_MAX));
-        // One that rings too early finds out, and sets the next.
+        // A timer that fires early reschedules itself.
         if self.classic.rings_at_ms.is_none_or(|at| at > due) {
             self.classic.rings_at_ms = Some(due);
             context.timers.push(due, &self.id, ROUND);
         }
     }
 
-    /// Everybody has a full session: the coordinator is new, or stood still.
+    /// Restarts all session timeouts after a coordinator change or stall.
     pub(super) fn forgive_round(&mut self, now_ms: u64) {
         for member in self.classic.members.values_mut() {
             member.heard_at_ms = now_ms;
         }
     }
 
-    /// Writes the round down.
+    /// Persists the generation.
     fn keep_round(&mut self, context: &mut Context<'_>) {
         let is_stale = !matches!(self.classic.logged, Logged::Nothing);
         let is_stale = is_stale && !planted(context.settings, Bug::KeepStaleRound);
@@ -263,7 +264,7 @@ impl Group {
         }
     }
 
-    /// What the log has of the group's rounds, for an image: the next coordinator goes on with what members know for certain.
+    /// The last persisted generation, for snapshots.
     pub(super) fn logged_round(&self, settings: &Settings) -> Option<Record> {
         let round = match &self.classic.logged {
             Logged::Nothing => return None,
@@ -274,7 +275,7 @@ impl Group {
         Some(Record::Round { group, round })
     }
 
-    /// No round goes on: its members come again.
+    /// Ends the generation so that members must rejoin.
     pub(super) fn end_rounds(&mut self, context: &mut Context<'_>) {
         self.classic.open();
         self.classic.disband();
@@ -286,14 +287,14 @@ impl Group {
 }
 
 impl Classic {
-    /// Somebody comes or goes: until the next round is written, the log has the one that was.
+    /// Saves the persisted generation before membership changes.
     fn open(&mut self) {
         if let Logged::This = self.logged {
             self.logged = Logged::Before(Box::new(self.record()));
         }
     }
 
-    /// Nobody takes part any more.
+    /// Removes all members.
     pub(super) fn disband(&mut self) {
         self.phase = Phase::Empty;
         self.protocol = Arc::default();
@@ -302,17 +303,17 @@ impl Classic {
         self.instances.clear();
     }
 
-    /// Whether somebody was told to come.
+    /// Whether an issued member ID has yet to join.
     pub(super) fn is_waited_for(&self) -> bool {
         !self.promised.is_empty()
     }
 
-    /// For how long members may be silent, ms.
+    /// The members' session timeouts in ms.
     pub(super) fn session_times(&self) -> impl Iterator<Item = i64> + '_ {
         self.members.values().map(|member| member.session_ms)
     }
 
-    /// The member that is named, if it takes part in this round.
+    /// Returns the member if it belongs to the current generation.
     fn member(&self, named: &Named) -> Result<&Member, Error> {
         self.check_instance(named)?;
         let member = self.members.get(&named.id);
@@ -323,7 +324,7 @@ impl Classic {
         }
     }
 
-    /// An instance id has one member at a time, the one that came last.
+    /// An instance ID belongs to one member at a time: the member that joined last.
     fn check_instance(&self, named: &Named) -> Result<(), Error> {
         let known = named.instance.as_ref();
         match known.and_then(|instance| self.instances.get(instance)) {
@@ -351,7 +352,7 @@ impl Classic {
         Some(member)
     }
 
-    /// Whether a member was silent for too long. One whose question waits is not.
+    /// Whether the session expired. It cannot while a request is pending.
     fn is_over(&self, member: &Member, now_ms: u64) -> bool {
         self.member_until(member)
             .is_some_and(|until| until <= now_ms)
@@ -368,7 +369,7 @@ impl Classic {
         })
     }
 
-    /// When something is due next.
+    /// The next deadline.
     fn deadline_ms(&self) -> Option<u64> {
         let members = self.members.values();
         let sessions = members.filter_map(|member| self.member_until(member));
@@ -423,7 +424,7 @@ impl Classic {
         }
     }
 
-    /// The round as it was written down.
+    /// Restores a persisted generation.
     pub(super) fn of(round: RoundRecord) -> Classic {
         let mut classic = Classic {
             phase: match round.members.is_empty() {

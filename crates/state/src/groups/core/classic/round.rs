@@ -1,4 +1,5 @@
-//! The course of a round: members gather, their leader shares out, everybody gets a share.
+//! A classic rebalance: members join, the leader assigns partitions, and members receive their
+//! assignments.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::groups::parts::{Parts, Tp};
 use crate::groups::topics::Topics;
 
 impl Group {
-    /// Somebody wants the next round.
+    /// Starts or extends the join phase.
     pub(super) fn gather(&mut self, context: &mut Context<'_>) {
         let now = context.now.mono_ms;
         let wait = context.settings.first_round_ms as u64;
@@ -24,7 +25,7 @@ impl Group {
                 until_ms: now + wait.min(longest),
                 latest_ms: Some(now + longest),
             },
-            // One more came: there may be others.
+            // Extend the wait, since more members may follow.
             Phase::Gathering {
                 latest_ms: Some(latest),
                 ..
@@ -47,7 +48,7 @@ impl Group {
         self.complete_if_due(context);
     }
 
-    /// Somebody went.
+    /// Rebalances after a member left.
     pub(super) fn next_round(&mut self, context: &mut Context<'_>) {
         match self.classic.phase {
             Phase::Empty => {}
@@ -56,7 +57,7 @@ impl Group {
         }
     }
 
-    /// Begins to share out when everybody is there, or when it has waited long enough.
+    /// Ends the join phase once all members have joined or it times out.
     pub(super) fn complete_if_due(&mut self, context: &mut Context<'_>) {
         let Phase::Gathering {
             until_ms,
@@ -74,7 +75,7 @@ impl Group {
             return;
         }
         let gone = classic.members.iter().filter(|(_, member)| {
-            // A static member has its session to come back, whatever happens meanwhile.
+            // A static member is kept until its session expires.
             member.joining.is_none() && member.instance.is_none()
         });
         let gone: Vec<Arc<str>> = gone.map(|(id, _)| Arc::clone(id)).collect();
@@ -91,7 +92,7 @@ impl Group {
             return self.keep_round(context);
         }
         if !classic.members.values().any(|one| one.joining.is_some()) {
-            // Static members that are all away: the round waits for the first that comes back.
+            // Only absent static members remain, so wait for one to return.
             classic.phase = Phase::Gathering {
                 until_ms: now + classic.longest_rebalance_ms(),
                 latest_ms: None,
@@ -196,7 +197,7 @@ impl Classic {
             .unwrap_or(0)
     }
 
-    /// Those who wait for a share of the round that ends have to come again.
+    /// Fails pending sync requests so that their members rejoin.
     fn interrupt(&mut self, context: &mut Context<'_>) {
         for member in self.members.values_mut() {
             if let Some(call) = member.syncing.take() {
@@ -206,7 +207,7 @@ impl Classic {
         }
     }
 
-    /// Chooses the protocol that most members like best of those that all of them know, and keeps the leader if it is there.
+    /// Elects a protocol that all members support, and keeps the leader if it rejoined.
     fn choose(&mut self) {
         let members: Vec<_> = self.members.values().collect();
         let mut votes: HashMap<&Arc<str>, usize> = HashMap::new();
@@ -232,7 +233,7 @@ impl Classic {
         }
     }
 
-    /// Whether the round can be written down with these shares; without any, with those that members have.
+    /// Checks that the generation fits in a record, using current assignments if `shares` is empty.
     ///
     /// # Errors
     /// `Full`.
@@ -275,7 +276,7 @@ impl Classic {
         }
     }
 
-    /// What a member is told of the round.
+    /// Builds a member's join response.
     pub(super) fn joined(&self, id: &Arc<str>, skips: bool) -> Reply {
         let leads = self.leader == *id;
         let fellows = self.members.iter().filter(|_| leads);

@@ -1,5 +1,5 @@
-//! A group changes its protocol while it works (KIP-848): members that shared out among themselves stay, with what they hold, and are
-//! assigned partitions from then on. Whoever speaks for them to their clients asks them to come again.
+//! Live migration to broker-side assignment (KIP-848). Classic members keep their partitions, and
+//! the protocol layer asks them to rejoin.
 
 use std::sync::Arc;
 
@@ -14,12 +14,13 @@ use crate::groups::limits::REBALANCE_MS;
 use crate::groups::parts::Parts;
 use crate::groups::record::{MemberRecord, Record};
 
-/// Ways of members to share partitions out that the broker's assignors can take the place of. Others, such as that of Kafka Streams, tell
-/// members more than that.
+/// Client assignors that the broker can replace. Others, such as that of Kafka Streams, carry
+/// additional data.
 pub const REPLACEABLE: [&str; 4] = ["range", "roundrobin", "sticky", "cooperative-sticky"];
 
 impl Group {
-    /// Whether the broker could assign to its classic members, and to one more.
+    /// Checks that the broker can assign partitions to the group's classic members and the joining
+    /// member.
     ///
     /// # Errors
     /// `OtherProtocol`, `Full`, `Invalid`.
@@ -49,7 +50,7 @@ impl Group {
         }
     }
 
-    /// Makes classic members such that are assigned to. Does nothing without any.
+    /// Converts any classic members to broker-assigned members.
     pub(in crate::groups::core) fn upgrade(&mut self, context: &mut Context<'_>) {
         if self.classic.members.is_empty() {
             return;
@@ -71,7 +72,8 @@ impl Group {
                 context.out.answer(call, again);
             }
             if old.joining.is_some() && old.assignment.is_empty() {
-                // It has not been in a round, and may not know its id yet: it comes as a new one.
+                // The member never completed a generation and may not know its ID, so it joins as
+                // new.
                 continue;
             }
             let record = MemberRecord {
@@ -89,7 +91,7 @@ impl Group {
             let mut member = Member::of(record);
             member.address = old.address;
             member.heard_at_ms = context.now.mono_ms;
-            // Who shares out may have given something to two.
+            // The leader may have assigned a partition twice.
             member.held = old.held.filter(|tp| self.holder(tp).is_none());
             let (group, epoch) = (Arc::clone(&self.id), member.epoch);
             context.out.records.push(Record::Member {
@@ -113,7 +115,7 @@ impl Group {
         self.retarget(context);
     }
 
-    /// Members leave that the broker assigns to, or are put out by an administrator.
+    /// Removes broker-assigned members, at their own or an administrator's request.
     pub(super) fn put_out_named(
         &mut self,
         members: &[Named],

@@ -1,4 +1,4 @@
-//! Classic groups: what members are told by example, and that they come to rest after anything.
+//! Classic groups: examples, and convergence after random histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn come(id: &str, new_id: &str, instance: Option<&str>) -> Join {
 }
 
 impl World {
-    /// Asks, and does not wait for the answer.
+    /// Sends a request without waiting for the response.
     fn question(&mut self, question: Question) -> Call {
         let call = self.fresh();
         self.step(Input::Classic {
@@ -64,7 +64,7 @@ impl World {
         self.question(Question::Join(Box::new(join)))
     }
 
-    /// A new member, as far as its question for the round.
+    /// Takes a new member up to its pending join request.
     fn new_member(&mut self, id: &str) -> Call {
         let first = self.come(come("", id, None));
         assert!(matches!(self.reply(first), Some(Ok(Reply::Promised(told))) if *told == *id));
@@ -118,7 +118,7 @@ fn assignment(reply: Option<Result<Reply, Error>>) -> Bytes {
     }
 }
 
-/// Two members that share the topic, in round 1.
+/// Two members that share the topic in generation 1.
 pub(super) fn pair(world: &mut World) {
     let (a, b) = (world.new_member("a"), world.new_member("b"));
     world.pass(600);
@@ -147,7 +147,7 @@ fn members_gather_share_out_and_gather_again() {
     assert_eq!(joined(world.reply(b)), (2, "a".to_owned(), 0, false));
     assert_eq!(joined(world.reply(a)), (2, "a".to_owned(), 3, false));
     assert_eq!(joined(world.reply(c)).0, 2);
-    // The leader goes before it has shared out: another one does.
+    // The group leader leaves before assigning partitions, so another member assigns them.
     let waiting = world.sync("b", 2, &[]);
     world.question(Question::Leave(vec![named("a", 2)]));
     assert!(matches!(
@@ -192,7 +192,7 @@ fn who_was_not_there_disturbs_nobody_by_leaving() {
     assert_eq!(world.heartbeat("a", 1), Ok(()));
 }
 
-/// What can't be written down would stop the coordinator, and so all of its groups.
+/// A record that cannot be written would stop the coordinator and all of its groups.
 #[test]
 fn a_round_that_is_too_large_is_refused_to_its_leader() {
     let mut world = world();
@@ -261,7 +261,7 @@ fn members_stay_with_what_they_hold_when_one_comes_that_is_assigned_to() {
         world.core.allow_upgrades(true);
         let beat = world.question(Question::Heartbeat(named("a", 1)));
         assert!(matches!(world.reply(beat), Some(Ok(Reply::Assigned))));
-        // What it read until now it may commit, until somebody speaks for it again.
+        // The member can commit its progress until a client reconnects with its ID.
         let commit = world.commit_as("g", Some(("a", 1)), vec![item(tp(1, 0), 5)]);
         assert_eq!(commit, Ok(vec![None]));
         if image {
@@ -313,7 +313,7 @@ fn a_round_goes_on_at_the_next_coordinator() {
         let b = world.sync("b", 1, &[]);
         assert_eq!(assignment(world.reply(b)), "[3, 4, 5]");
     }
-    // Who does not come is out when its session is over.
+    // A member that does not reconnect is evicted when its session expires.
     world.pass(SESSION_MS - 100);
     assert_eq!(world.heartbeat("a", 1), Ok(()));
     world.pass(200);
@@ -335,7 +335,7 @@ fn a_static_member_that_starts_again_disturbs_nobody() {
     for (before, after, instance, skips) in
         [("b-1", "b-2", "two", false), ("a-1", "a-2", "one", true)]
     {
-        // In its metadata is also what it held, and in which round.
+        // The member's metadata also includes its previous partitions and generation.
         let mut again = come("", after, Some(instance));
         again.protocols[0].1 = Bytes::from_static(b"t, round 1");
         let again = world.come(again);
@@ -377,7 +377,7 @@ struct Client {
     id: String,
     generation: i32,
     asked: Option<Call>,
-    /// What it reads, while it is in a round.
+    /// The partitions that the client consumes while it is in a generation.
     reads: Option<BTreeSet<u32>>,
     dead: bool,
 }
@@ -463,7 +463,7 @@ fn random_histories_come_to_rest_with_everything_read_once() {
                     world.core.keep_rounds(true);
                     world.core.allow_upgrades(true);
                     for client in clients.values_mut() {
-                        // The connection broke: it asks again.
+                        // The connection broke, so the client retries.
                         client.asked = None;
                     }
                 }

@@ -1,4 +1,4 @@
-//! One behaviour each.
+//! Example tests, one behavior each.
 
 use timberline_record::Ages;
 
@@ -33,7 +33,7 @@ fn what_does_not_move_never_stops_and_what_moves_is_released_first() {
         panic!("{told:?}");
     };
     assert_eq!(parts.len(), 3);
-    // Until `a` has let go, `b` gets nothing: not even after more heartbeats.
+    // Until `a` releases its partitions, `b` gets none, even after more heartbeats.
     world.beat(a, Some(held[&a].0));
     world.pass(1000);
     for message in world.take(b) {
@@ -48,7 +48,7 @@ fn what_does_not_move_never_stops_and_what_moves_is_released_first() {
     let held = world.settle(&[a, b]);
     assert_eq!(held[&b].1.len(), 3);
     assert!(held[&b].1.and(parts).is_empty());
-    // A graceful leave gives it back at once.
+    // A graceful leave releases the partitions immediately.
     world.step(Input::Leave {
         link: b,
         will_return: false,
@@ -72,7 +72,7 @@ fn nothing_is_said_before_it_is_committed_and_nothing_after_a_lost_lead() {
     world.fail_over();
     world.commit();
     assert!(world.told.is_empty());
-    // The successor never heard of it.
+    // The new coordinator does not know the member.
     let mut returning = join("g", "x", "t");
     returning.returning = Some(("a".into(), 1));
     let link = world.join(returning);
@@ -106,7 +106,7 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
     };
     assert_eq!((*epoch, parts, starts.len()), (before.0, &before.1, 0));
     assert_eq!(world.fetch("g").unwrap()[&first], 7);
-    // Who does not come back is put out when its session is over, and `a` gets the rest.
+    // The absent member is evicted when its session expires, and `a` gets the rest.
     world.beat(link, Some(*epoch));
     world.pass(9_000);
     world.beat(link, Some(*epoch));
@@ -118,11 +118,11 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
 fn who_did_not_hear_that_it_joined_joins_again_as_the_same_member() {
     let mut world = world();
     world.join(join("g", "a", "t"));
-    // The answer is lost: once with its stream, once with the coordinator.
+    // The response is lost twice: first with the stream, then with the coordinator.
     world.join(join("g", "a", "t"));
     world.fail_over();
     let a = world.join(join("g", "a", "t"));
-    // Nobody has to be waited for.
+    // There is no other member to wait for.
     assert_eq!(world.settle(&[a])[&a].1.len(), 6);
     let b = world.join(join("g", "b", "t"));
     assert_eq!(world.settle(&[a, b])[&b].1.len(), 3);
@@ -166,7 +166,7 @@ fn a_commit_is_taken_from_who_holds_the_partition_at_its_epoch() {
     assert!(matches!(errors[0], Some(Error::UnknownPartition { .. })));
     assert!(matches!(errors[1], Some(Error::UnknownTopic(_))));
     assert!(matches!(errors[2], Some(Error::Invalid { .. })));
-    // What moved to another and back is not taken at the epoch of before.
+    // A partition that moved to another member and back cannot be committed with the earlier epoch.
     let b = world.join(join("g", "b", "t"));
     let held = world.settle(&[a, b]);
     let moved = held[&b].1.iter().next().unwrap();
@@ -212,7 +212,7 @@ fn a_static_member_takes_the_place_of_the_one_before() {
     let place = before.1.iter().next().unwrap();
     let late = world.commit_as("g", Some(("a", before.0)), vec![item(place, 1)]);
     assert!(matches!(late, Err(Error::Fenced(_))));
-    // Away for a while: nobody gets its partitions.
+    // The member leaves temporarily, so its partitions are not reassigned.
     world.settle(&[b, other]);
     world.step(Input::Leave {
         link: b,
@@ -235,7 +235,7 @@ fn who_is_silent_slow_or_stuck_is_put_out() {
         ended(&world.take(a)),
         Some(&Error::Fenced("its session expired"))
     );
-    // It hears of nothing more.
+    // The member receives no further messages.
     world.beat(a, None);
     assert!(world.take(a).is_empty());
 
@@ -247,7 +247,7 @@ fn who_is_silent_slow_or_stuck_is_put_out() {
     world.pass(100);
     world.pass(1_000);
     assert!(matches!(ended(&world.take(b)), Some(Error::Fenced(why)) if why.contains("release")));
-    // Nobody gets what it held while it may not have heard of that.
+    // The member's partitions are not reassigned while it may be unaware of its removal.
     assert!(world.settle(&[c])[&c].1.is_empty());
     for _ in 0..3 {
         world.settle(&[c]);
@@ -358,7 +358,7 @@ fn topics_come_grow_and_go() {
         world.commit_as("g", Some(("a", epoch)), items),
         Ok(vec![None, None])
     );
-    // A topic that is made anew under the same name is another one.
+    // A topic that is recreated with the same name is a different topic.
     let renewed = topics(3, &[("t", 5, 8), ("v", 4, 5)]);
     world.step(Input::Topics(renewed.clone()));
     world.topics = renewed;
@@ -438,7 +438,7 @@ fn a_clock_that_was_wrong_expires_nobody_and_keeps_nothing_for_ever() {
     world.pass(6 * DAY);
     let items = vec![item(tp(1, 0), 10)];
     world.commit_as("right", None, items).unwrap();
-    // The clocks of all jump, and ages begin there.
+    // All clocks jump, and ages are measured from the new time.
     let jumped = world.now.wall_ms + year;
     world.now.wall_ms = jumped;
     world.now.ages = Ages {
@@ -492,7 +492,7 @@ fn a_read_waits_for_a_commit_of_its_own() {
     assert_eq!(world.log.len(), before + 1);
 }
 
-/// So the assignor of a group is changed member by member.
+/// This allows a group's assignor to be changed one member at a time.
 #[test]
 fn the_assignor_that_most_members_want_is_taken() {
     let mut world = world();
@@ -542,7 +542,7 @@ fn states_say_what_is_going_on() {
     assert!(Parts::default().is_empty());
 }
 
-/// Its coordinator died after it had written that a partition is to go, and before the member heard it.
+/// The coordinator crashed after writing a partition's revocation, but before notifying the member.
 #[test]
 fn who_did_not_hear_of_its_last_assignment_keeps_all_others() {
     let mut world = World::new(topics(1, &[("t", 1, 3)]));

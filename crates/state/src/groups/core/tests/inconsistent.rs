@@ -1,5 +1,5 @@
-//! Logs that nobody should have written: what released programs wrote, and what comes of records that are lost, doubled, turned round or damaged.
-//! One group's records cost that group at most.
+//! Invalid logs: output of earlier releases, and lost, duplicated, reordered or corrupt records. A
+//! bad record may affect only its own group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ fn offset(group: &str, tp: Tp, offset: i64) -> Record {
     }
 }
 
-/// A coordinator that finds these records.
+/// A coordinator that replays these records.
 fn world(records: &[Record]) -> World {
     let mut world = World::new(topics(1, &[("t", 1, 4)]));
     world.log = records.iter().map(|one| one.encode(false)).collect();
@@ -100,7 +100,8 @@ fn round(group: &str, members: usize) -> Record {
     }
 }
 
-/// As released programs wrote them: a classic group whose first round was not over when the broker began to assign, and offsets of a group whose only member had not come yet.
+/// Records as released versions wrote them: a classic group whose first generation was incomplete
+/// when the broker began to assign, and offsets of a group whose only member had not joined yet.
 #[test]
 fn what_is_written_of_a_group_before_the_group_is_read() {
     let mut world = world(&[
@@ -135,7 +136,8 @@ fn members_of_whom_nobody_knows_what_they_hold_come_again_and_offsets_stay() {
         let link = world.join(old);
         let told = world.take(link);
         assert!(matches!(told[..], [Message::End(Error::Fenced(_))]));
-        // It may not have noticed yet: until its session is over nobody else reads.
+        // The old member may not have noticed yet, so no other member consumes until its session
+        // expires.
         let link = world.join(join("a", "new", "t"));
         for _ in 0..9 {
             world.pass(1_000);
@@ -145,7 +147,7 @@ fn members_of_whom_nobody_knows_what_they_hold_come_again_and_offsets_stay() {
         assert!(!format!("{told:?}").contains("Assignment"), "{told:?}");
         assert_eq!(world.settle(&[link])[&link].1.len(), 4);
         assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
-        // What it wrote of that makes sense by itself.
+        // The records that the coordinator wrote are consistent on their own.
         world.image(None);
         world.fail_over();
     }
@@ -178,7 +180,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
             other => panic!("{other:?}"),
         }
     };
-    // An image has the record as well.
+    // Snapshots keep the unreadable record.
     for is_new in [true, false] {
         again(&mut world);
         assert_eq!(world.core.damaged(), ["a".into()]);
@@ -191,7 +193,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
             [Message::End(Error::Damaged(_))]
         ));
         assert_eq!(world.fetch("b").is_ok(), is_new);
-        // Nobody could use it meanwhile, so nothing of it gets old.
+        // The group was unavailable during this time, so none of its state expires.
         world.pass(30 * 86_400_000);
         let expected = Repair {
             unread: 1,
@@ -215,7 +217,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
     assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
 }
 
-/// What is kept of all groups but one.
+/// The persisted state of all groups except one.
 fn others(world: &World, replay: Replay) -> BTreeMap<String, Record> {
     let groups = replay.finish(world.now, Arc::clone(&world.topics));
     let mut all = kept(&groups);
@@ -280,14 +282,14 @@ fn whatever_becomes_of_one_groups_records_no_other_notices() {
                 }
                 _ => {
                     let len = world.log[*at].len();
-                    // Kind or contents.
+                    // Corrupt the record's kind or contents.
                     let byte = [1, 4 + rng.below(len as u64 - 4) as usize];
                     world.log[*at][byte[rng.below(2) as usize]] ^= 1 << rng.below(8);
                 }
             }
         }
         assert_eq!(others(&world, world.replay()), before, "seed {seed}");
-        // The group itself goes on, after a repair at the most.
+        // The affected group keeps working, after a repair if necessary.
         world.core = world.replay().finish(world.now, Arc::clone(&world.topics));
         world.collect();
         world.commit();
@@ -299,7 +301,7 @@ fn whatever_becomes_of_one_groups_records_no_other_notices() {
                 only_look: false,
             });
         }
-        // Until the longest session is over that a member may have.
+        // Wait for the maximum session timeout.
         let mut new = join("a", "new", "t");
         (new.session_ms, new.rebalance_ms) = (*SESSION_MS.end(), *REBALANCE_MS.end());
         let link = world.join(new);

@@ -1,9 +1,8 @@
-//! Random calls of all kinds in the same groups: members by gRPC and by KIP-848, which are the same to the core, members by Kafka's classic
-//! protocol, and administrators. Half of the calls make sense to whoever makes them, the others name what comes to hand: ids of
-//! other protocols, rounds and epochs that never were.
+//! Random requests to the same groups from broker-assigned members (gRPC and KIP-848), classic
+//! members and administrators. Half use arbitrary IDs, generations and epochs.
 //!
-//! Checked after each call: the log says what the coordinator knows, in an order that makes sense, up to any point at which a coordinator may
-//! die. At the end nobody calls any more, and everything must be answered, and then forgotten.
+//! After each request, the log must match the coordinator's state and be consistent at every
+//! possible crash point. Finally, every request must have a response and all state must expire.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,13 +21,13 @@ use crate::groups::subscription::Subscription;
 use crate::machine::Machine;
 
 const CALLS: usize = 500;
-/// Classic members that somebody may still call by their ids.
+/// The number of classic member IDs retained for later requests.
 const KNOWN: usize = 6;
 const DAY_MS: u64 = 86_400_000;
-/// Histories within which a mistake must be found.
+/// Seeds within which an injected bug must be detected.
 const PLANTED_SEEDS: u64 = 200;
 
-/// A member of a classic group, as it was told.
+/// A classic group member's view of its membership.
 #[derive(Clone, Default)]
 struct Known {
     group: Arc<str>,
@@ -41,11 +40,11 @@ struct Mix {
     rng: Rng,
     world: World,
     links: Vec<Link>,
-    /// The last assignment on each.
+    /// The epoch of the last assignment on each link.
     epochs: BTreeMap<Link, i64>,
-    /// The last that were told something.
+    /// The classic members that most recently received a response.
     classic: VecDeque<Known>,
-    /// For a while nobody comes that is assigned to.
+    /// While set, only classic members join.
     is_classic: bool,
     asked: BTreeMap<Call, Arc<str>>,
     revision: u64,
@@ -87,7 +86,7 @@ impl Mix {
         self.one_of(&["g", "h"]).unwrap().into()
     }
 
-    /// Somebody's id, perhaps.
+    /// A member ID that may or may not exist.
     fn id(&mut self, group: &Arc<str>) -> Arc<str> {
         let known = self.classic.iter().filter(|one| one.group == *group);
         let known: Vec<Arc<str>> = known.map(|one| Arc::clone(&one.id)).collect();
@@ -192,7 +191,7 @@ impl Mix {
         self.question(&group, Question::Join(Box::new(join)));
     }
 
-    /// Who it is, as it was told or as it makes up.
+    /// A member identity, either received from the coordinator or invented.
     fn named(&mut self, group: &Arc<str>) -> (Named, Known) {
         let id = self.id(group);
         let mut told = self.classic.iter().rev();
@@ -276,7 +275,7 @@ impl Mix {
         });
     }
 
-    /// A topic grows, goes, or is made anew.
+    /// Grows, deletes or recreates a topic.
     fn change_topics(&mut self) {
         self.revision += 1;
         let of_u = u128::from(2 + self.rng.below(3));
@@ -354,7 +353,7 @@ impl Mix {
         self.world.die(|of| rng.below(of as u64 + 1) as usize);
         self.world.core.keep_rounds(true);
         self.world.core.allow_upgrades(true);
-        // Nobody answers who asked before.
+        // Requests sent before the failover get no response.
         self.asked.clear();
         self.world.answers.clear();
         self.links.clear();
@@ -437,7 +436,7 @@ impl Mix {
         self.met
     }
 
-    /// Nobody says anything any more.
+    /// Lets time pass without requests.
     fn rest(&mut self) {
         for _ in 0..200 {
             self.world.pass(500);
@@ -491,8 +490,8 @@ fn a_log_of_random_calls_is_one_that_makes_sense() {
     }
 }
 
-/// However far a coordinator came that changes the protocol of a group, or gives a member's place to another: nobody is lost, and
-/// nothing is free that somebody reads.
+/// A crash during a protocol upgrade or member replacement loses no member and frees no partition
+/// in use.
 fn changes_are_whole(bug: Option<Bug>) {
     for keep in 0..30 {
         let settings = Settings {
@@ -538,7 +537,7 @@ fn a_change_is_made_as_a_whole_or_not_at_all() {
 
 #[test]
 fn planted_mistakes_are_found() {
-    // They are meant to panic, here and nowhere else.
+    // Panics are expected, but only on this thread.
     let here = std::thread::current().id();
     let told = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -548,7 +547,8 @@ fn planted_mistakes_are_found() {
     }));
     let is_missed = |bug: &&Bug| {
         let fails = |seed: &u64| match bug {
-            // What is half there makes sense, too.
+            // A partially written change also replays consistently, so this bug needs its own
+            // check.
             Bug::CutChanges => catch_unwind(|| changes_are_whole(Some(**bug))).is_err(),
             _ => fails(*seed, Some(**bug)),
         };

@@ -1,4 +1,5 @@
-//! The core by example, and by many random histories (`simulation`, `mixed`). `inconsistent`: logs that nobody should have written.
+//! Coordinator tests: examples, random histories (`simulation`, `mixed`) and invalid logs
+//! (`inconsistent`).
 
 mod classic;
 mod examples;

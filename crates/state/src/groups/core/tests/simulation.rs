@@ -1,8 +1,8 @@
-//! Random histories: members come, hang, break off, crash and leave, commits and answers get lost, topics grow, coordinators die at any
-//! moment, images are cut off. A seed goes the same way each time.
+//! Deterministic random histories with member failures, lost commits and responses, topic growth,
+//! coordinator crashes and partial snapshots.
 //!
-//! Checked all the time: no partition is read by two members that may go on (by what they were told and by their own clocks); an
-//! offset whose commit was answered is there, or a higher one. At the end faults stop, and the group must be level and settled.
+//! No two members may consume a partition at once, and no acknowledged offset may be lost. After
+//! faults stop, the group must become balanced and stable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,22 +38,22 @@ struct Client {
     member: Option<String>,
     epoch: i64,
     link: Option<Link>,
-    /// What it reads.
+    /// The partitions that the client consumes.
     reads: BTreeSet<Tp>,
     positions: BTreeMap<Tp, i64>,
-    /// Told, and not applied yet.
+    /// An assignment received but not yet applied.
     told: Option<(i64, Parts, Vec<Start>)>,
     /// An epoch was applied on this link.
     applied: bool,
     says_changes_only: bool,
     beat_at: u64,
-    /// When heartbeats that were not answered were sent.
+    /// The send times of heartbeats that have no response yet.
     unanswered: VecDeque<u64>,
-    /// Until then it may go on.
+    /// The client may consume until this time.
     may_until: u64,
     silent_until: u64,
     gone: bool,
-    /// Another one came with its instance id: whoever does that says that this one is no more.
+    /// Another member has taken this instance ID.
     replaced: bool,
 }
 
@@ -81,7 +81,7 @@ struct Sim {
     world: World,
     clients: Vec<Client>,
     acked: BTreeMap<Tp, i64>,
-    /// Commits on their way: what the answer will confirm.
+    /// In-flight commits, with the offsets that each response will confirm.
     commits: BTreeMap<Call, (usize, Vec<(Tp, i64)>)>,
     partitions: usize,
     names: u64,
@@ -123,7 +123,7 @@ impl Sim {
             && client.epoch > 0
             && client.told.is_none()
         {
-            // All that it was told is as it was: it says nothing else.
+            // The client keeps its previous state and reports only changes.
             client.disconnect();
             client.says_changes_only = true;
             client.link = Some(link);
@@ -172,7 +172,7 @@ impl Sim {
         if client.gone || client.silent_until > now {
             return;
         }
-        // Its own clock: others may read its partitions now.
+        // By the client's own clock, other members may now consume its partitions.
         if client.member.is_some() && client.may_until <= now {
             client.stop();
         }
@@ -240,7 +240,7 @@ impl Sim {
         }
     }
 
-    /// Stops what it was told to, commits it, and starts what is new; sometimes not yet.
+    /// Stops and commits revoked partitions, and starts new ones. Sometimes delays doing so.
     fn apply(&mut self, at: usize, calm: bool) {
         let wait = !calm && !self.rng.one_in(3);
         let client = &mut self.clients[at];
@@ -254,7 +254,7 @@ impl Sim {
         client.reads.retain(|tp| parts.contains(*tp));
         client.epoch = epoch;
         client.applied = true;
-        // At once, not with the next beat.
+        // Acknowledge immediately instead of at the next heartbeat.
         client.beat_at = 0;
         for start in &starts {
             assert!(parts.contains(start.tp));
@@ -263,7 +263,7 @@ impl Sim {
             client.positions.insert(start.tp, offset);
         }
         if client.says_changes_only {
-            // It takes an assignment as a whole, and asks where to begin.
+            // The client applies the whole assignment and fetches the start offsets.
             for tp in parts
                 .iter()
                 .filter(|tp| !client.reads.contains(tp))
@@ -299,7 +299,7 @@ impl Sim {
             *position += by;
             items.push((tp, *position));
         }
-        // Some come late: of what it read before.
+        // Some commits arrive late and carry earlier offsets.
         if self.rng.one_in(10) {
             for (_, offset) in &mut items {
                 *offset = (*offset - 5).max(0);
@@ -377,7 +377,7 @@ impl Sim {
                 });
             }
             (5, Some(at)) => {
-                // Crashes; another process may take its place.
+                // The client crashes, and another process may replace it.
                 self.clients[at].stop();
                 self.clients[at].gone = self.rng.one_in(4);
                 self.meet("crash");
@@ -410,7 +410,7 @@ impl Sim {
                 let keep = self.rng.one_in(2).then(|| self.rng.below(20) as usize);
                 self.world.image(keep);
                 if keep.is_some() {
-                    // It was cut off because its leader was.
+                    // The snapshot was interrupted because its leader failed.
                     self.fail_over();
                 }
                 self.meet("image");
@@ -434,7 +434,8 @@ impl Sim {
         }
     }
 
-    /// What was appended is committed up to some point that nobody was told of; the rest is lost.
+    /// Commits an arbitrary prefix of the appended records without notifying clients. The rest is
+    /// lost.
     fn fail_over(&mut self) {
         let rng = &mut self.rng;
         self.world.die(|of| rng.below(of as u64 + 1) as usize);
@@ -472,7 +473,7 @@ impl Sim {
         self.clients.retain(|client| !client.gone);
         for client in &mut self.clients {
             client.silent_until = 0;
-            // Two with the same instance would put each other out for ever.
+            // Two clients with the same instance ID would fence each other forever.
             client.instance = None;
             client.stop();
         }
@@ -538,7 +539,7 @@ fn random_histories() {
             *met.entry(what).or_default() += times;
         }
     });
-    // No seed is hollow, taken together.
+    // Together, the seeds must cover every event.
     for what in [
         "assigned",
         "committed",

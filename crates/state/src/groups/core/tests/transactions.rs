@@ -1,4 +1,4 @@
-//! Offsets that count when a transaction is committed.
+//! Transactional offset commits.
 
 use super::world::{World, item, join, topics, tp};
 use crate::groups::core::api::{Answer, CommitItem, Input};
@@ -63,7 +63,7 @@ fn offsets_settle_whatever_became_of_their_members() {
         )
         .unwrap();
         assert_eq!(pending(&mut world), 6);
-        // The state is in images, and read again by the next coordinator.
+        // The state is included in snapshots and restored by the next coordinator.
         world.image(None);
         world.fail_over();
         assert_eq!(pending(&mut world), 6);
@@ -99,7 +99,8 @@ fn the_later_written_offset_wins() {
 fn of_two_transactions_the_later_written_offset_wins_whichever_ends_first() {
     for first_ends_first in [true, false] {
         let mut world = World::new(topics(1, &[("t", 1, 6)]));
-        // The later one has the lower producer id: an image must keep the order all the same.
+        // The later transaction has the lower producer ID. A snapshot must still preserve their
+        // order.
         let (first, second) = (transaction(9, 1), transaction(7, 1));
         pend(&mut world, None, first, vec![item(tp(1, 0), 10)]).unwrap();
         pend(&mut world, None, second, vec![item(tp(1, 0), 20)]).unwrap();

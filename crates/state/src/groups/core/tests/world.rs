@@ -1,4 +1,4 @@
-//! A core with a log that commits when told, and members that are told what comes out.
+//! A coordinator test harness with a manually committed log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::groups::subscription::Subscription;
 use crate::groups::topics::{TopicView, Topics};
 use crate::machine::{Machine, Output};
 
-/// What came out at once.
+/// The output of one step.
 pub(super) struct Appended {
     /// Each record, and whether it belongs to the one before.
     records: Vec<(Vec<u8>, bool)>,
@@ -27,13 +27,13 @@ pub(super) struct World {
     pub(super) settings: Arc<Settings>,
     pub(super) topics: Arc<Topics>,
     pub(super) core: Groups,
-    /// Committed.
+    /// The committed records.
     pub(super) log: Vec<Vec<u8>>,
-    /// Appended, with the effects that wait for each.
+    /// Uncommitted records, with the effects that wait for them.
     pub(super) pending: Vec<Appended>,
-    /// Reads all that is appended.
+    /// Replays every appended record.
     reader: Replay,
-    /// Said and not taken yet.
+    /// Messages sent and not yet consumed.
     pub(super) told: BTreeMap<Link, Vec<Message>>,
     pub(super) answers: BTreeMap<Call, Answer>,
     next: u64,
@@ -125,7 +125,7 @@ impl World {
         self.next
     }
 
-    /// An input, nothing committed yet.
+    /// Applies an input without committing its records.
     pub(super) fn input(&mut self, input: Input) {
         self.core.input(self.now, input);
         self.core.tick(self.now);
@@ -144,7 +144,7 @@ impl World {
         }
     }
 
-    /// Whoever reads the log knows what the coordinator knows, as far as that is kept.
+    /// Checks that replaying the log yields the coordinator's persistent state.
     pub(super) fn check_log(&self) {
         let (inconsistent, count) = self.reader.inconsistencies();
         assert_eq!(count, 0, "{inconsistent:?}");
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    /// Commits all that is appended, and says what waited for it.
+    /// Commits all appended records and delivers the effects that waited for them.
     pub(super) fn commit(&mut self) {
         for Appended { records, effects } in std::mem::take(&mut self.pending) {
             self.log.extend(records.into_iter().map(|(bytes, _)| bytes));
@@ -212,7 +212,8 @@ impl World {
         });
     }
 
-    /// Everybody applies what it is told until nothing more comes; what each holds then.
+    /// Has all members apply their assignments until the group is stable. Returns each member's
+    /// assignment.
     pub(super) fn settle(&mut self, links: &[Link]) -> BTreeMap<Link, (i64, Parts)> {
         let mut held = BTreeMap::new();
         for _ in 0..40 {
@@ -274,7 +275,8 @@ impl World {
         }
     }
 
-    /// The coordinator dies when some of what it appended is committed, which nobody was told: as many records as `choose` says of so many.
+    /// Crashes the coordinator after `choose` of its pending records were committed but not
+    /// acknowledged.
     pub(super) fn die(&mut self, choose: impl FnOnce(usize) -> usize) {
         let pending = std::mem::take(&mut self.pending);
         let mut records: Vec<_> = pending.into_iter().flat_map(|one| one.records).collect();
@@ -305,9 +307,9 @@ impl World {
         replay
     }
 
-    /// An image, and the log cut behind it; `keep` of its records, if it is cut off.
+    /// Writes a snapshot and trims the log, or writes only its first `keep` records.
     pub(super) fn image(&mut self, keep: Option<usize>) {
-        // It comes behind all that it has.
+        // The snapshot follows all records that it covers.
         self.commit();
         let mut image = vec![Record::ImageBegin.encode(false)];
         self.core
@@ -329,7 +331,7 @@ fn read(replay: &mut Replay, bytes: &[u8]) {
     replay.apply(record, in_image);
 }
 
-/// All that an image has, by what it is about.
+/// The snapshot's records, by subject.
 pub(super) fn kept(groups: &Groups) -> BTreeMap<String, Record> {
     let mut all = BTreeMap::new();
     groups.each_record(|record| {
