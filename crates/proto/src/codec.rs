@@ -1,8 +1,8 @@
-//! How messages become bytes on a stream: as `tonic_prost` does it, but into a buffer of the right size.
+//! A codec like `tonic_prost`'s that sizes its buffer before encoding.
 //!
-//! The buffer of tonic's own encoder grows while a message is written, and each growth copies what is there: with batches
-//! of a MiB that was the largest part of a broker's CPU time. And a stream begins with small buffers: tonic's own take 16 KiB of
-//! each, which ten thousand members of groups that say little would never use.
+//! tonic's encoder copies its buffer each time it grows, which dominates CPU time with 1 MiB
+//! batches. This codec also starts with small buffers, because tonic's 16 KiB per stream is wasted
+//! on thousands of mostly idle group members.
 
 use std::marker::PhantomData;
 
@@ -11,10 +11,9 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-/// Of a stream's buffer before its first message, bytes: what an idle stream holds, twice. Both directions reserve what a
-/// message takes.
+/// Initial size of each of a stream's two buffers. They grow to fit each message.
 const FIRST_BYTES: usize = 256;
-/// Encoded messages that leave together, bytes.
+/// Encoded messages are coalesced up to this size.
 const TOGETHER_BYTES: usize = 32 << 10;
 
 fn buffers() -> BufferSettings {
@@ -50,7 +49,7 @@ where
     }
 }
 
-/// Reserves, then writes.
+/// An encoder that reserves the message's size first.
 #[derive(Debug)]
 pub struct SizedEncoder<T>(PhantomData<T>);
 

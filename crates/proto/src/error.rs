@@ -1,6 +1,8 @@
-//! Error reasons and their two carriers: `tonic::Status` with `google.rpc.ErrorInfo`, and the in-band [`ItemError`].
+//! Error reasons and their two carriers: `tonic::Status` with `google.rpc.ErrorInfo`, and the
+//! in-band [`ItemError`].
 //!
-//! Clients act on the *reason*, never on the code alone. Reasons are stable: one may be added, none changes its meaning.
+//! Clients act on the *reason*, never on the code alone. Reasons are stable: one may be added, none
+//! changes its meaning.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,7 +18,7 @@ pub const DOMAIN: &str = "timberline";
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])* $variant:ident = $text:literal, $code:ident, $retry:literal, $next:literal;)*) => {
-        /// Why something was refused or failed.
+        /// The reason a request failed.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Reason { $($(#[doc = $doc])* $variant,)* }
@@ -28,18 +30,18 @@ macro_rules! reasons {
             /// The stable text, e.g. `NOT_LEADER`.
             pub fn as_str(self) -> &'static str { match self { $(Reason::$variant => $text,)* } }
 
-            /// The gRPC status code that goes with it.
+            /// The corresponding gRPC status code.
             pub fn code(self) -> Code { match self { $(Reason::$variant => Code::$code,)* } }
 
             /// Whether the same call may succeed later without being changed.
             pub fn is_retriable(self) -> bool { match self { $(Reason::$variant => $retry,)* } }
 
-            /// What it means, one sentence or two: the variant's own documentation.
+            /// A short description: the variant's documentation.
             pub fn meaning(self) -> &'static str {
                 match self { $(Reason::$variant => concat!($($doc),*).trim_ascii(),)* }
             }
 
-            /// What a person should do next, one sentence.
+            /// The recommended action.
             pub fn advice(self) -> &'static str { match self { $(Reason::$variant => $next,)* } }
 
             /// The reason with this text.
@@ -51,143 +53,147 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// This broker does not lead the partition; the metadata names the one that does.
+    /// This broker is not the partition's leader. The error metadata names the leader.
     NotLeader = "NOT_LEADER", Unavailable, true, "Clients switch to the new leader automatically; see `timberline topic describe`.";
-    /// No broker leads the partition now.
+    /// The partition currently has no leader.
     NoLeader = "NO_LEADER", Unavailable, true, "Wait for an election. If the error persists, check `timberline cluster info`.";
-    /// The broker can't start without other brokers, which the message names.
+    /// The broker cannot start without other brokers, which the message names.
     NoCluster = "NO_CLUSTER", Unavailable, true, "Start the brokers that are missing. A new cluster needs all of cluster.seeds to reach each other, and an existing one needs a majority of its brokers. If they are running, check their logs.";
     /// The broker is starting, draining or stopping.
     Draining = "DRAINING", Unavailable, true, "Retry on another broker, or once this one is back.";
-    /// A queue or byte bound is full.
+    /// A queue or memory limit has been reached.
     Overloaded = "OVERLOADED", ResourceExhausted, true, "Retry after the delay given in the error.";
-    /// No space is left to reserve: writes are refused, reads are served.
+    /// The disk is full. The broker rejects writes but still serves reads.
     StorageFull = "STORAGE_FULL", ResourceExhausted, true, "Free space on the data directory's disk or shorten retention. Writes then resume automatically.";
-    /// The disk has refused a write. After a failed sync the directory is read-only until a restart.
+    /// A disk write failed. After a failed sync, the data directory is read-only until the broker
+    /// restarts.
     StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` recommends it. Reads are still served.";
-    /// The range asked for is damaged on this replica and has no other copy.
+    /// The requested records are damaged on this replica, and no other copy exists.
     DataDamaged = "DATA_DAMAGED", DataLoss, false, "Resume reading after the damaged range given in the error metadata. `timberline verify log` lists all damage.";
-    /// No topic of this name or id.
+    /// No topic has this name or ID.
     UnknownTopic = "UNKNOWN_TOPIC", NotFound, false, "List topics with `timberline topic list`, or create it with `timberline topic create`.";
     /// The topic has no such partition.
     UnknownPartition = "UNKNOWN_PARTITION", NotFound, false, "See the partitions with `timberline topic describe`.";
     /// A topic of this name exists, or its name differs only by `.` and `_`.
     TopicExists = "TOPIC_EXISTS", AlreadyExists, false, "Choose another name, or use the topic that exists.";
-    /// The caller has to say who it is, or what it showed proves nothing.
+    /// Authentication is required, or the credentials are invalid.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, false, "Log in: `timberline` takes --user with the password in TIMBERLINE_PASSWORD, or a certificate; see docs/security.md.";
-    /// No rule lets the caller do this, or one forbids it.
+    /// No ACL allows this operation, or an ACL denies it.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied, false, "An administrator can grant access with `timberline acl add`. `timberline acl explain` shows which ACL applies.";
     /// An argument is malformed or out of range; `BadRequest` names the field.
     InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, false, "Correct the named field.";
     /// The topic's name is not allowed.
     InvalidTopicName = "INVALID_TOPIC_NAME", InvalidArgument, false, "Use 1 to 249 characters of a-z, A-Z, 0-9, '.', '_' and '-'.";
-    /// An unknown configuration key, one not served yet, or a value out of range.
+    /// A configuration key is unknown or unsupported, or its value is out of range.
     InvalidConfig = "INVALID_CONFIG", InvalidArgument, false, "See the keys with `timberline explain`.";
-    /// More replicas asked for than there are brokers.
+    /// The replication factor exceeds the number of brokers.
     InvalidReplicationFactor = "INVALID_REPLICATION_FACTOR", InvalidArgument, false, "Use a replication factor no larger than the number of brokers.";
-    /// No broker of this id is registered.
+    /// No broker with this ID is registered.
     UnknownBroker = "UNKNOWN_BROKER", NotFound, false, "See the brokers with `timberline cluster brokers`.";
-    /// Another broker with this id lives.
+    /// Another broker with this ID is running.
     BrokerIdInUse = "BROKER_ID_IN_USE", FailedPrecondition, false, "Give each broker a unique ID, or stop the other broker first.";
-    /// The broker is draining, being decommissioned, or in another state that the call does not fit.
+    /// The broker's state, such as draining or decommissioning, does not allow this operation.
     BrokerState = "BROKER_STATE", FailedPrecondition, false, "See the brokers' states with `timberline cluster brokers`; `timberline broker undrain` makes one active again.";
     /// Too few other brokers are active to take the replicas.
     NotEnoughBrokers = "NOT_ENOUGH_BROKERS", FailedPrecondition, false, "Add a broker first, or undrain one.";
-    /// The partition's replicas are being moved already.
+    /// The partition is already being reassigned.
     ReassignmentInProgress = "REASSIGNMENT_IN_PROGRESS", FailedPrecondition, false, "Wait for the reassignment to finish, or cancel it.";
-    /// A majority of the partition's replicas is alive: nothing has to be given up.
+    /// A majority of the partition's replicas is alive, so unclean recovery is unnecessary.
     MajorityAlive = "MAJORITY_ALIVE", FailedPrecondition, false, "Wait for an election, or restart the broker that is blocking it; see docs/unclean-recovery.md.";
-    /// No replica is left that could go on.
+    /// No surviving replica can be used for recovery.
     NoSurvivor = "NO_SURVIVOR", FailedPrecondition, false, "Restore a broker that has a replica, or delete and recreate the topic.";
-    /// Replicas that are left have different histories, or the one that should go on lacks what another knows to be committed.
+    /// The surviving replicas have diverged, or the chosen one lacks records that another knows to
+    /// be committed.
     SurvivorsDiverge = "SURVIVORS_DIVERGE", FailedPrecondition, false, "Compare the replicas with `timberline verify log`, and choose one with --take.";
-    /// The data directory was given up when the cluster was recovered by force.
+    /// The data directory was abandoned during an unclean recovery of the cluster.
     DirectoryGivenUp = "DIRECTORY_GIVEN_UP", FailedPrecondition, false, "Keep the directory in case you need its data, and start this broker with an empty one; see docs/unclean-recovery.md.";
-    /// The data directory went back to an older copy of itself.
+    /// The data directory was restored from an older copy.
     DirectoryIsOlder = "DIRECTORY_IS_OLDER", FailedPrecondition, true, "No action is needed. The broker's replicas rejoin once they have been repaired from other brokers.";
-    /// The replica has not caught up, or its broker is not connected: it can't lead.
+    /// The replica cannot become leader, because it is lagging or its broker is disconnected.
     NotInSync = "NOT_IN_SYNC", FailedPrecondition, true, "Wait until the replica is in sync; see `timberline topic describe`.";
-    /// No operation of this id is known.
+    /// No operation with this ID is known.
     UnknownOperation = "UNKNOWN_OPERATION", NotFound, false, "Only the last 100 finished operations are retained; list them with `timberline broker operations`.";
     /// The batch or record is larger than the topic's `max.message.bytes`.
     RecordTooLarge = "RECORD_TOO_LARGE", InvalidArgument, false, "Send smaller records, or raise the topic's max.message.bytes.";
-    /// A call is larger than this broker receives.
+    /// The request exceeds the broker's size limit.
     MessageTooLarge = "MESSAGE_TOO_LARGE", ResourceExhausted, false, "Send smaller requests, or raise limits.message_bytes_max.";
     /// The batch fails its checksum or its structure is wrong.
     CorruptBatch = "CORRUPT_BATCH", InvalidArgument, false, "The client or the network damaged the batch; send it again from intact data.";
-    /// The producer's sequence leaves a gap, or an earlier batch of it was refused.
+    /// The producer's sequence numbers have a gap, or one of its earlier batches was rejected.
     OutOfOrderSequence = "OUT_OF_ORDER_SEQUENCE", FailedPrecondition, false, "Resend from the missing batch, or get a new epoch with InitProducer.";
-    /// The batch is a duplicate of one older than the last five.
+    /// The batch duplicates one that is older than the producer's last five batches.
     DuplicateSequence = "DUPLICATE_SEQUENCE", FailedPrecondition, false, "The batch was already written, but its offset is no longer known.";
     /// A newer epoch of this producer exists.
     ProducerFenced = "PRODUCER_FENCED", FailedPrecondition, false, "Another instance has taken over this producer ID; stop this instance.";
-    /// The broker does not know this producer id.
+    /// The broker does not know this producer ID.
     UnknownProducer = "UNKNOWN_PRODUCER", FailedPrecondition, false, "Get a new producer ID with InitProducer.";
-    /// The partition is not part of the producer's transaction, or that one has ended.
+    /// The partition is not part of the producer's transaction, or the transaction has ended.
     NotInTransaction = "NOT_IN_TRANSACTION", FailedPrecondition, true, "Resend the batch. If that fails, abort the transaction and begin another.";
 
-    /// The transaction is not in a state in which this can be done.
+    /// The transaction's state does not allow this operation.
     InvalidTransactionState = "INVALID_TRANSACTION_STATE", FailedPrecondition, false, "Abort the transaction and begin another.";
 
-    /// The last transaction of this transactional id is still being ended.
+    /// The previous transaction with this transactional ID is still completing.
     ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Unavailable, true, "Retry shortly. If the error persists, one of that transaction's partitions has no leader.";
 
-    /// No producer has this transactional id.
+    /// No producer has this transactional ID.
     UnknownTransactionalId = "UNKNOWN_TRANSACTIONAL_ID", NotFound, false, "Start a new producer with this transactional ID.";
 
-    /// The offset is below the log start or behind the end; the metadata has the valid range.
+    /// The offset is before the start or after the end of the log. The error metadata gives the
+    /// valid range.
     OffsetOutOfRange = "OFFSET_OUT_OF_RANGE", OutOfRange, false, "Start from `earliest` or `latest`, or from an offset in the valid range.";
-    /// The leader can't tell yet whether the offset is valid.
+    /// The leader cannot yet determine whether the offset is valid.
     OffsetNotAvailable = "OFFSET_NOT_AVAILABLE", Unavailable, true, "Retry shortly.";
-    /// This broker does not coordinate the group; the metadata names the one that does.
+    /// This broker is not the coordinator of the group or transactional ID. The error metadata
+    /// names the coordinator.
     NotCoordinator = "NOT_COORDINATOR", Unavailable, true, "Clients find the coordinator automatically; see `timberline group describe`.";
-    /// The group has no coordinator now, or its coordinator still reads the group's log.
+    /// No coordinator is available, or the coordinator is still loading its log.
     NoCoordinator = "NO_COORDINATOR", Unavailable, true, "Wait for an election. If the error persists, check `timberline cluster info`.";
-    /// No group of this id has members or committed offsets.
+    /// No group with this ID has members or committed offsets.
     UnknownGroup = "UNKNOWN_GROUP", NotFound, false, "List groups with `timberline group list`. A group is created by its first member or commit.";
-    /// The caller is not a member of the group any more, or a newer epoch of it exists.
+    /// The caller is no longer a member of the group, or its member epoch is stale.
     MemberFenced = "MEMBER_FENCED", FailedPrecondition, false, "Stop consuming the assigned partitions and rejoin as a new member. The message explains why the member was removed.";
-    /// Another consumer joined with the same instance id.
+    /// Another consumer joined with the same instance ID.
     InstanceFenced = "INSTANCE_FENCED", FailedPrecondition, false, "Give each static member a unique instance ID, or stop this consumer.";
-    /// The application did not ask for records within its maximum poll interval.
+    /// The application did not poll within its maximum poll interval.
     PollTimeout = "POLL_TIMEOUT", FailedPrecondition, false, "Poll more often, handle fewer records at a time, or raise max_poll_interval_ms; then join again.";
-    /// The member does not hold this partition.
+    /// The partition is not assigned to this member.
     NotAssigned = "NOT_ASSIGNED", FailedPrecondition, false, "Commit only assigned partitions, with the assignment's epoch. The partition may have moved to another member.";
-    /// The offset is lower than the one committed, and nobody asked for that.
+    /// The offset is lower than the committed offset, and the request did not ask to rewind.
     CommitBehind = "COMMIT_BEHIND", FailedPrecondition, false, "A delayed older commit can be ignored. To move back deliberately, set rewind or use `timberline group seek`.";
     /// The group has members.
     GroupNotEmpty = "GROUP_NOT_EMPTY", FailedPrecondition, false, "Stop the group's consumers first; `timberline group describe` lists them.";
-    /// The group has as many members as it may, or the coordinator as many groups.
+    /// The group has reached its member limit, or the coordinator its group limit.
     GroupFull = "GROUP_FULL", ResourceExhausted, false, "Stop members or delete groups, or raise the limit under [groups].";
     /// The group's members use another assignor.
     InconsistentAssignor = "INCONSISTENT_ASSIGNOR", FailedPrecondition, false, "Use the assignor that the group has, or stop its members first.";
-    /// The caller takes part in a round of the group that is over, or that never was.
+    /// The request's generation is not the group's current generation.
     IllegalGeneration = "ILLEGAL_GENERATION", FailedPrecondition, false, "Rejoin the group. Clients do this automatically.";
-    /// The group's members gather for the next round.
+    /// The group is rebalancing.
     RebalanceInProgress = "REBALANCE_IN_PROGRESS", FailedPrecondition, true, "Rejoin the group. Clients do this automatically.";
-    /// A subscription's pattern is not a regular expression, or one that would cost too much.
+    /// The subscription pattern is not a valid regular expression, or is too complex.
     InvalidPattern = "INVALID_PATTERN", InvalidArgument, false, "Use a shorter or simpler regular expression; syntax is that of the Rust `regex` crate.";
     /// The stream's first message was not a hello, or a later one was.
     HandshakeRequired = "HANDSHAKE_REQUIRED", FailedPrecondition, false, "Send exactly one hello, as the first message.";
     /// The peer's protocol version is not supported.
     UnsupportedVersion = "UNSUPPORTED_VERSION", FailedPrecondition, false, "Upgrade the older side.";
-    /// A broker of another cluster.
+    /// The other broker belongs to a different cluster.
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, false, "Point the seeds at brokers of this cluster; a data directory cannot change clusters. If another cluster now uses a stopped broker's address, start that broker at a new address.";
-    /// Another data directory is registered, or connected, under this broker id.
+    /// Another data directory is registered or connected under this broker ID.
     DuplicateBroker = "DUPLICATE_BROKER", AlreadyExists, false, "Give each broker its own ID and data directory.";
-    /// The broker that was dialed is not the one that was meant.
+    /// A connection reached a different broker than intended.
     WrongReceiver = "WRONG_RECEIVER", FailedPrecondition, true, "Check the intended broker's listen.peer_advertise: that address leads to another broker.";
-    /// A message between brokers breaks its format.
+    /// A message between brokers is malformed.
     MalformedMessage = "MALFORMED_MESSAGE", InvalidArgument, false, "The network or the sender corrupted the message; check the sender's log.";
-    /// Another broker can't be reached.
+    /// Another broker cannot be reached.
     PeerUnreachable = "PEER_UNREACHABLE", Unavailable, true, "Check that the broker is running and its peer listener is reachable; `timberline cluster brokers` shows both.";
-    /// This part is not built yet.
+    /// The feature is not implemented, or requires newer brokers or a higher feature level.
     NotSupported = "NOT_SUPPORTED", Unimplemented, false, "If the message names a version or feature level, upgrade all brokers and check `timberline cluster level`. Otherwise, see the limits in the README.";
-    /// The call took too long; its outcome is unknown.
+    /// The request timed out; its outcome is unknown.
     Timeout = "TIMEOUT", DeadlineExceeded, true, "Retry. Changes carry a request ID and are applied only once.";
-    /// A defect of the broker.
+    /// An internal error, which indicates a bug in the broker.
     Internal = "INTERNAL", Internal, false, "Check the broker's log and report the bug.";
-    /// A copied batch does not begin at the end of the log; the metadata has that end.
+    /// A copied batch does not start at the log end offset, which the error metadata gives.
     OffsetMismatch = "OFFSET_MISMATCH", FailedPrecondition, false, "Compare the partition with its source, and resume copying at its end offset.";
 }
 
@@ -197,16 +203,16 @@ impl fmt::Display for Reason {
     }
 }
 
-/// An error on its way to or from a peer: reason, message, metadata and, if it helps to wait, a delay.
+/// An API error: reason, message, metadata and an optional retry delay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
-    /// What went wrong; `None` when the peer is newer and sent a reason unknown here.
+    /// The reason; `None` if the peer sent none or one that this version does not know.
     pub reason: Option<Reason>,
     /// The gRPC code.
     pub code: Code,
-    /// One sentence for a person.
+    /// A human-readable description.
     pub message: String,
-    /// Facts for a program, e.g. `leader_id`.
+    /// Machine-readable details, such as `leader_id`.
     pub metadata: HashMap<String, String>,
     /// How long to wait before trying again.
     pub retry_after: Option<Duration>,
@@ -234,7 +240,7 @@ impl ApiError {
         error
     }
 
-    /// Adds one fact.
+    /// Adds a metadata entry.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl ToString) -> Self {
         self.metadata.insert(key.to_owned(), value.to_string());
@@ -255,7 +261,7 @@ impl ApiError {
         self
     }
 
-    /// The in-band form.
+    /// Converts to an in-band error.
     pub fn to_item(&self) -> ItemError {
         let mut metadata = self.metadata.clone();
         if let Some(field) = &self.field {
@@ -270,7 +276,7 @@ impl ApiError {
         }
     }
 
-    /// Reads the in-band form.
+    /// Converts from an in-band error.
     pub fn from_item(item: &ItemError) -> Self {
         let mut metadata = item.metadata.clone();
         ApiError {
@@ -285,7 +291,8 @@ impl ApiError {
         }
     }
 
-    /// The status form, with `ErrorInfo` and, where they apply, `RetryInfo` and `BadRequest`.
+    /// Converts to a gRPC status with `ErrorInfo` and, where they apply, `RetryInfo` and
+    /// `BadRequest`.
     pub fn to_status(&self) -> Status {
         let mut details = ErrorDetails::new();
         if let Some(reason) = self.reason {
@@ -300,7 +307,8 @@ impl ApiError {
         Status::with_error_details(self.code, self.message.clone(), details)
     }
 
-    /// Reads a status; one without our `ErrorInfo` keeps its code and has no reason.
+    /// Converts from a gRPC status. A status without Timberline's `ErrorInfo` keeps its code and
+    /// has no reason.
     pub fn from_status(status: &Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info().filter(|info| info.domain == DOMAIN);

@@ -1,7 +1,8 @@
-//! Code generated from `/proto` by the program in `generate`, how its messages become bytes and come back (`codec`, `pieces`), and the reasons of errors (`error`).
+//! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and error
+//! reasons (`error`).
 //!
-//! No rules of the product, no I/O. `storage` and `consensus` do not use it, so that the formats on
-//! disk and between replicas do not depend on the API's.
+//! Contains no broker logic or I/O. `storage` and `consensus` do not use it, which keeps the disk
+//! and replication formats independent of the API.
 #![forbid(unsafe_code)]
 
 pub mod codec;
@@ -11,7 +12,7 @@ pub mod pieces;
 pub use packages::internal::v1 as internal;
 pub use packages::v1;
 
-/// Modules nested as the packages are: generated code names its neighbours by `super`.
+/// Mirrors the package nesting, because generated code refers to other packages through `super`.
 mod packages {
     /// The client-facing API, package `timberline.v1`.
     #[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
@@ -20,7 +21,7 @@ mod packages {
     }
 
     pub(super) mod internal {
-        /// What brokers write for themselves and say to each other, package `timberline.internal.v1`.
+        /// Internal records and inter-broker messages, package `timberline.internal.v1`.
         #[allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
         pub mod v1 {
             include!("generated/timberline.internal.v1.rs");

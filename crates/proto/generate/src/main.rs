@@ -1,8 +1,8 @@
-//! Writes the code that the `.proto` files become:
+//! Generates Rust code from the `.proto` files:
 //!
 //! ```text
-//! cargo run --manifest-path crates/proto/generate/Cargo.toml              after a change of /proto
-//! cargo run --manifest-path crates/proto/generate/Cargo.toml -- --check   exit code 1 when something differs
+//! cargo run --manifest-path crates/proto/generate/Cargo.toml              after changing /proto
+//! cargo run --manifest-path crates/proto/generate/Cargo.toml -- --check   exits with 1 if outdated
 //! ```
 
 use std::error::Error;
@@ -31,7 +31,7 @@ const FILES: &[&str] = &[
 fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     fs::create_dir_all(out)?;
     let descriptors = protox::compile(FILES, [proto])?;
-    // What brokers say to each other is no client's business.
+    // Hide the inter-broker API from server reflection.
     let mut of_clients = descriptors.clone();
     of_clients
         .file

@@ -1,4 +1,4 @@
-//! Messages as they come in.
+//! Decodes incoming messages.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -13,10 +13,10 @@ use http_body::Body;
 use prost::Message;
 use tonic::{Code, Status};
 
-/// A flag and a length.
+/// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 
-/// What was received and not decoded, in the frames that it came in.
+/// Received frames that have not been decoded.
 #[derive(Debug, Default)]
 struct Received {
     frames: VecDeque<Bytes>,
@@ -54,7 +54,7 @@ impl Buf for Received {
         }
     }
 
-    /// By reference where the bytes lie in one frame.
+    /// Avoids copying if the bytes are within one frame.
     fn copy_to_bytes(&mut self, len: usize) -> Bytes {
         assert!(len <= self.len, "there are {} bytes", self.len);
         if let Some(first) = self.frames.front().filter(|first| first.len() >= len) {
@@ -72,7 +72,7 @@ impl Buf for Received {
     }
 }
 
-/// The messages of a body.
+/// Decodes gRPC messages from an HTTP body.
 #[derive(Debug)]
 pub struct Incoming<B, T> {
     body: B,
@@ -100,7 +100,7 @@ where
         }
     }
 
-    /// The messages of a request, each of `bytes_max` at most.
+    /// Decodes a request body, limiting each message to `bytes_max`.
     pub fn of_request(body: B, bytes_max: usize) -> Incoming<B, T> {
         Incoming::new(body, StatusCode::OK, bytes_max)
     }
@@ -108,7 +108,7 @@ where
     /// The next message; `None` at the end.
     ///
     /// # Errors
-    /// What the other side ends the stream with, or how it broke.
+    /// The peer's error status, or a transport error.
     pub async fn message(&mut self) -> Result<Option<T>, Status> {
         poll_fn(|cx| self.poll_message(cx)).await
     }
@@ -149,7 +149,7 @@ where
         }
     }
 
-    /// The body is over, and nobody said how it went.
+    /// Handles a body that ended without a gRPC status.
     fn ended(&self) -> Result<Option<T>, Status> {
         let why = format!(
             "the stream ended without a status (HTTP status {})",
@@ -169,7 +169,7 @@ where
         })
     }
 
-    /// The next message, if all of it is here.
+    /// Decodes the next message if it has been fully received.
     fn decode(&mut self) -> Result<Option<T>, Status> {
         if self.received.len < PREFIX_BYTES {
             return Ok(None);

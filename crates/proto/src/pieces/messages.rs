@@ -1,4 +1,5 @@
-//! The messages with large fields. Each is written by hand as prost would, but that the large fields stand last: their order is free.
+//! Encoders for messages with large fields. They match prost, except that large fields come last,
+//! which Protobuf permits.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,13 +13,13 @@ use crate::v1::{
 
 /// A message that may have large fields.
 pub trait Pieces: Message + Sized {
-    /// Encodes it, the large fields by reference.
+    /// Encodes the message, referencing large fields without copying.
     fn gather(self, into: &mut Gathered) {
         into.message(&self);
     }
 }
 
-/// Bytes of a field with these contents, whose number is below 16.
+/// Encoded size of a length-delimited field with a number below 16.
 fn len_of_field(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }
@@ -126,7 +127,7 @@ mod tests {
         (0..len).map(|at| at as u8).collect()
     }
 
-    /// As it goes over the wire, without its prefix.
+    /// The message's wire encoding, without the gRPC prefix.
     fn sent(message: impl Pieces) -> Vec<u8> {
         let len = message.encoded_len();
         let mut gathered = Gathered::default();

@@ -1,8 +1,7 @@
-//! gRPC streams whose large fields are not copied: slices of segment files go to the socket as they are, and what comes in stays
-//! where it was read.
+//! gRPC streams that do not copy large fields, so that segment slices go directly to the socket.
 //!
-//! tonic writes each message into one buffer, and puts what it receives together in another. Here a message leaves as several
-//! pieces ([`Outgoing`]), and is decoded from the frames that it came in ([`Incoming`]); on the wire both are what tonic speaks.
+//! tonic copies each message through one buffer. [`Outgoing`] instead sends a message as several
+//! buffers, and [`Incoming`] decodes it from the received frames. The wire format is unchanged.
 
 mod incoming;
 mod messages;
@@ -23,13 +22,13 @@ pub use incoming::Incoming;
 pub use messages::Pieces;
 pub use outgoing::{Gathered, Outgoing};
 
-/// The content type of both directions.
+/// The content type of requests and responses.
 pub const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Opens a stream in both directions. A message that comes in has `bytes_max` at most.
+/// Opens a bidirectional stream. `bytes_max` limits incoming messages.
 ///
 /// # Errors
-/// What the other side answers instead, or why it can't be reached.
+/// The server's error status, or a connection error.
 pub async fn exchange<C, B, S, M, T>(
     channel: &mut C,
     uri: Uri,

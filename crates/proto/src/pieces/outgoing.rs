@@ -1,4 +1,4 @@
-//! Messages on their way out.
+//! Encodes outgoing messages.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,22 +14,23 @@ use tonic::Status;
 
 use super::Pieces;
 
-/// Fields from here on are pieces of their own. Below, a copy costs less than another frame.
+/// Fields of at least this size get their own buffer. Copying smaller ones is cheaper than another
+/// frame.
 const PIECE_BYTES: usize = 64 << 10;
-/// Small messages that leave together, bytes.
+/// Small messages are coalesced up to this size.
 const TOGETHER_BYTES: usize = 32 << 10;
 
-/// Encoded messages that wait for the socket.
+/// Encoded messages waiting to be sent.
 #[derive(Debug, Default)]
 pub struct Gathered {
     ready: VecDeque<Bytes>,
     small: BytesMut,
-    /// Within [`Gathered::checksum_of`]: of what was written so far.
+    /// The running checksum during [`Gathered::checksum_of`].
     checksum: Option<u32>,
 }
 
 impl Gathered {
-    /// A message, but for the fields that were taken out of it.
+    /// Encodes a message whose large fields have been removed.
     pub(super) fn message(&mut self, message: &impl Message) {
         self.small.reserve(message.encoded_len());
         self.write(|small| message.encode_raw(small));
@@ -50,7 +51,7 @@ impl Gathered {
         }
     }
 
-    /// A field's number and length. Its bytes must follow.
+    /// Writes a field's number and length. The caller must write its contents next.
     pub(super) fn begin(&mut self, number: u32, len: usize) {
         self.write(|small| {
             encode_varint(u64::from(number << 3 | 2), small);
@@ -58,7 +59,7 @@ impl Gathered {
         });
     }
 
-    /// A field of bytes.
+    /// Writes a `bytes` field.
     pub(super) fn field(&mut self, number: u32, bytes: Bytes) {
         self.begin(number, bytes.len());
         if bytes.len() < PIECE_BYTES {
@@ -69,7 +70,7 @@ impl Gathered {
         }
     }
 
-    /// All that was gathered.
+    /// Takes all buffered output.
     #[cfg(test)]
     pub(super) fn pieces(&mut self) -> Vec<Bytes> {
         self.flush();
@@ -83,19 +84,19 @@ impl Gathered {
     }
 }
 
-/// The body of a request or an answer.
+/// A request or response body.
 #[derive(Debug)]
 pub struct Outgoing<S> {
     messages: S,
     gathered: Gathered,
-    /// What a server says in the end, when it is known.
+    /// The server's final status, once known.
     trailers: Option<HeaderMap>,
     is_over: bool,
     is_server: bool,
 }
 
 impl<S> Outgoing<S> {
-    /// An answer: it ends with a status.
+    /// A response body, which ends with a status.
     pub fn of_server(messages: S) -> Outgoing<S> {
         Outgoing {
             messages,
@@ -106,7 +107,7 @@ impl<S> Outgoing<S> {
         }
     }
 
-    /// A request.
+    /// Creates a request body.
     pub(super) fn of_client<M>(messages: S) -> Outgoing<impl Stream<Item = Result<M, Status>>>
     where
         S: Stream<Item = M>,
@@ -122,7 +123,7 @@ impl<S> Outgoing<S> {
         self.is_over = true;
         if self.is_server {
             let mut trailers = HeaderMap::new();
-            // One that has no place in a header is told without its words.
+            // If the status cannot be encoded as a header, send only its code.
             if status.add_header(&mut trailers).is_err() {
                 trailers.clear();
                 let _ = Status::new(status.code(), "").add_header(&mut trailers);
