@@ -1,8 +1,8 @@
-//! Errors as they go over the wire.
+//! Kafka's error codes.
 
 macro_rules! codes {
     ($($name:ident = $number:literal,)*) => {
-        /// An error, by Kafka's name.
+        /// A Kafka error code.
         #[allow(missing_docs, reason = "the names are Kafka's")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(i16)]
@@ -11,7 +11,7 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// All of them.
+            /// All codes.
             pub const ALL: &[Code] = &[$(Code::$name,)*];
         }
     };
@@ -99,7 +99,7 @@ codes! {
 }
 
 impl Code {
-    /// As it goes over the wire.
+    /// The code's value on the wire.
     pub fn number(self) -> i16 {
         self as i16
     }

@@ -1,5 +1,5 @@
-//! What consumers of the classic protocol tell each other through their group: what they want, and who gets what. Other kinds of members,
-//! such as Kafka Connect's, have forms of their own, which nobody else reads.
+//! The subscriptions and assignments that classic consumers exchange through their group. Other
+//! protocol types, such as Kafka Connect's, are opaque.
 #![allow(missing_docs, reason = "the fields are Kafka's")]
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use crate::wire::{Error, Input, Output, Wire};
 
 /// The protocol type of consumers.
 pub const TYPE: &str = "consumer";
-/// The newest version that is known here. Later ones only add fields at the end.
+/// The newest supported version. Later versions only append fields.
 const NEWEST: i16 = 3;
 
 structures! {
@@ -30,7 +30,7 @@ structures! {
     }
 }
 
-/// Reads one of both, with the version in front.
+/// Decodes a version-prefixed subscription or assignment.
 ///
 /// # Errors
 /// [`Error`].
@@ -45,7 +45,7 @@ pub fn read<T: Wire>(bytes: Bytes) -> Result<T, Error> {
     ))
 }
 
-/// Writes one of both.
+/// Encodes a subscription or assignment.
 pub fn write(what: &impl Wire) -> Bytes {
     let mut output = Output::new(NEWEST, false);
     NEWEST.write(&mut output);

@@ -1,23 +1,24 @@
-//! What stands around a message: its length, and a header that names call and version.
+//! Message framing: the length prefix and headers.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::wire::{Error, Input, Output, Wire, total};
 
-/// A call as the protocol has it.
+/// A Kafka API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Api {
-    /// Its number.
+    /// The API key.
     pub key: i16,
-    /// Its name.
+    /// The API's name.
     pub name: &'static str,
-    /// Lowest and highest version that is known here.
+    /// The lowest and highest versions with a schema.
     pub versions: (i16, i16),
-    /// The first flexible version, see [`crate::wire`]; the largest number: none is.
+    /// The first flexible version (see [`crate::wire`]), or `i16::MAX` if there is none.
     pub flexible_from: i16,
 }
 
-/// `ApiVersions`, whose answers have the oldest header in every version: they come before anything is agreed on.
+/// The key of `ApiVersions`, whose responses always use the oldest header because they precede
+/// version negotiation.
 const API_VERSIONS: i16 = 18;
 
 impl Api {
@@ -27,32 +28,33 @@ impl Api {
     }
 }
 
-/// A question that has an answer.
+/// A request type and its response.
 pub trait Request: Wire {
-    /// What it is called.
+    /// The request's API.
     const API: Api;
-    /// What it is answered with.
+    /// The response type.
     type Response: Wire;
 }
 
 /// The header of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Head {
-    /// Number of the call.
+    /// The API key.
     pub key: i16,
     /// Version of the message.
     pub version: i16,
-    /// Comes back with the answer.
+    /// Echoed in the response.
     pub correlation_id: i32,
-    /// What the client calls itself.
+    /// The client ID.
     pub client_id: Option<String>,
 }
 
 impl Head {
-    /// Bytes of call, version and correlation id, which every request begins with.
+    /// Size of the API key, version and correlation ID that start every request.
     pub const FIXED: usize = 8;
 
-    /// What a frame begins with, and what follows it. Of a call or a version that `api` does not know, only that much can be read.
+    /// Splits a frame into header and body. For an unknown API or version, reads only the fixed
+    /// fields.
     ///
     /// # Errors
     /// [`Error`].
@@ -85,7 +87,7 @@ impl Head {
     }
 }
 
-/// A request with all that stands around it.
+/// Encodes a request with its header and length prefix.
 pub fn request<R: Request>(
     request: &R,
     version: i16,
@@ -107,7 +109,7 @@ pub fn request<R: Request>(
     with_length(output)
 }
 
-/// An answer with all that stands around it.
+/// Encodes a response with its header and length prefix.
 pub fn response<R: Request>(
     response: &R::Response,
     version: i16,
@@ -123,7 +125,7 @@ pub fn response<R: Request>(
     with_length(output)
 }
 
-/// Reads what [`response`] made, without its length.
+/// Decodes the output of [`response`], without the length prefix.
 ///
 /// # Errors
 /// [`Error`].
@@ -136,7 +138,7 @@ pub fn read_response<R: Request>(frame: Bytes, version: i16) -> Result<(i32, R::
     Ok((correlation_id, Wire::read(&mut input)?))
 }
 
-/// Reads a request's message, behind its [`Head`].
+/// Decodes the request body that follows the [`Head`].
 ///
 /// # Errors
 /// [`Error`].

@@ -1,10 +1,12 @@
-//! Kafka's wire protocol: bytes to typed messages and back. It knows no socket, no broker and no log.
+//! Encodes and decodes Kafka's wire protocol. Performs no I/O.
 //!
-//! - `wire`: what values look like in each version, and the table form in which messages are declared. `messages`: the messages.
-//!   `frame`: headers and lengths around them. `code`: errors. `consumer`: what consumers tell each other through their group.
+//! - `wire`: value encodings and the macros that declare messages. `messages`: the schemas.
+//! - `frame`: headers and length prefixes. `code`: error codes.
+//! - `consumer`: subscriptions and assignments of the classic consumer protocol.
 //!
-//! **Invariants.** Whatever comes in, a count or a length is held against the bytes that are left, and what a message may take in memory is
-//! bounded ([`wire::ROOM`]). Records are never copied: they are slices of the frame that they came in, and go out as the slices they are.
+//! **Invariants.** Every count and length is checked against the remaining input, and a decoded
+//! message's memory is bounded ([`wire::ROOM`]). Records are decoded as slices of their frame and
+//! sent as slices, without copying.
 #![forbid(unsafe_code)]
 
 pub mod code;

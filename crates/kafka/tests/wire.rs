@@ -1,4 +1,4 @@
-//! Every call: what is written is read again in each version, and bytes that nobody meant end in an error, quickly and without much memory.
+//! Every API round-trips in every version, and invalid bytes fail quickly with bounded memory.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -9,14 +9,15 @@ use timberline_kafka::messages::*;
 use timberline_kafka::wire::{Error, Input, Output, Wire};
 use timberline_kafka::{Api, Head, Records, Request, consumer, frame};
 
-/// What can be done with a call without knowing it.
+/// Type-erased operations on one API.
 struct Call {
     api: Api,
-    /// Reads any bytes as a request, and as an answer.
+    /// Decodes arbitrary bytes as a request and as a response.
     read: fn(Bytes, i16) -> (bool, bool),
-    /// Has a message that is all defaults go there and back.
+    /// Round-trips a default message.
     round: fn(i16),
-    /// Reads any bytes as a request, and has what they say go there and back: as it is written, or nothing if they are none.
+    /// Decodes arbitrary bytes as a request and round-trips it. Returns its encoding, or `None` if
+    /// it is invalid.
     again: fn(Bytes, i16) -> Option<Bytes>,
 }
 
@@ -108,7 +109,7 @@ fn env(name: &str, default: u64) -> u64 {
     value.map_or(default, |value| value.parse().expect(name))
 }
 
-/// Changes bytes as senders with mistakes do: a bit, a length, a piece that is missing, doubled or of another message.
+/// Corrupts a bit or a length, or removes, duplicates or splices in a range of bytes.
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
     let at = rng.random_range(0..=bytes.len());
     let end = rng.random_range(at..=bytes.len().min(at + 16));
@@ -126,8 +127,8 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
     }
 }
 
-/// Requests that are changed again and again; those that still say something are changed further. `FUZZ_ROUNDS=100000000 FUZZ_SEED=2` runs
-/// for longer, another way.
+/// Mutates requests repeatedly, keeping those that still decode. Set
+/// `FUZZ_ROUNDS=100000000 FUZZ_SEED=2` for a longer, different run.
 #[test]
 fn changed_requests_are_refused_or_go_there_and_back() {
     const KEPT: usize = 64;

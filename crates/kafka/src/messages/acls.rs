@@ -1,4 +1,4 @@
-//! Who may do what.
+//! ACLs, SASL, SCRAM credentials and quotas.
 
 use crate::wire::schema::api;
 

@@ -1,4 +1,4 @@
-//! What a cluster speaks, who its brokers are, and what they lead.
+//! API versions, cluster metadata and coordinator discovery.
 
 use crate::wire::schema::api;
 

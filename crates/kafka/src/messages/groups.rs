@@ -1,4 +1,4 @@
-//! Consumer groups, by both protocols, and their offsets.
+//! Messages for both consumer group protocols and for committed offsets.
 
 use crate::wire::schema::api;
 

@@ -1,5 +1,5 @@
-//! The messages, a module for each call with its `Request` and `Response`. Names are those of Kafka's protocol. Behind a field stand the
-//! versions that have it: `[3]` from 3 on, `[0 to 2]`, `[tag 1 from 12]` for one that may be left out; none: all of them.
+//! Message schemas: one module per API, with Kafka's names. Brackets after a field give its
+//! versions: `[]` all, `[3]` 3 and later, `[0 to 2]` a range, `[tag 1 from 12]` a tagged field.
 #![allow(missing_docs, reason = "the fields are Kafka's")]
 
 mod acls;

@@ -1,4 +1,4 @@
-//! Where replicas and leaderships are.
+//! Log directories, reassignments, elections and the metadata quorum.
 
 use crate::wire::schema::api;
 

@@ -1,4 +1,4 @@
-//! Writing and reading records, and where they are.
+//! Producing, fetching and offset lookups.
 
 use crate::wire::schema::api;
 

@@ -1,17 +1,17 @@
-//! Bytes that somebody sent.
+//! Decodes untrusted bytes.
 
 use bytes::{Buf, Bytes};
 
 use super::Error;
 
-/// What the structures of one message may take in memory, beside the bytes it came in.
+/// Memory limit for a decoded message, excluding its frame.
 pub const ROOM: usize = 64 << 20;
-/// Optional fields of one structure.
+/// Maximum tagged fields per structure.
 const TAGS_MAX: usize = 10_000;
-/// Elements of one list, as in Kafka.
+/// Maximum elements per array, as in Kafka.
 const ELEMENTS_MAX: usize = 1_000_000;
 
-/// A message, or what is left of it.
+/// The unread part of a message.
 #[derive(Debug)]
 pub struct Input {
     bytes: Bytes,
@@ -21,7 +21,7 @@ pub struct Input {
 }
 
 impl Input {
-    /// A message of this version.
+    /// Creates a reader for a message of the given version.
     pub fn new(bytes: Bytes, version: i16, flexible: bool) -> Input {
         Input {
             bytes,
@@ -31,22 +31,22 @@ impl Input {
         }
     }
 
-    /// Of the message.
+    /// The message version.
     pub fn version(&self) -> i16 {
         self.version
     }
 
-    /// See the module.
+    /// Whether the version uses the flexible encoding.
     pub fn is_flexible(&self) -> bool {
         self.flexible
     }
 
-    /// Bytes that are left.
+    /// The number of unread bytes.
     pub fn left(&self) -> usize {
         self.bytes.len()
     }
 
-    /// So many bytes, not copied.
+    /// Takes `len` bytes without copying.
     ///
     /// # Errors
     /// [`Error::Short`].
@@ -84,7 +84,7 @@ impl Input {
         Err(Error::Number)
     }
 
-    /// The length of something; `None`: null.
+    /// Reads a length prefix; `None` for null.
     pub(super) fn length(&mut self, short: bool) -> Result<Option<usize>, Error> {
         if self.flexible {
             return Ok((self.varint()? as usize).checked_sub(1));
@@ -93,7 +93,7 @@ impl Input {
             true => i32::from(i16::from_be_bytes(self.array()?)),
             false => i32::from_be_bytes(self.array()?),
         };
-        // Only -1 means null; what else is negative means nothing.
+        // Only -1 means null; other negative lengths are invalid.
         match length {
             -1 => Ok(None),
             length => usize::try_from(length)
@@ -102,7 +102,8 @@ impl Input {
         }
     }
 
-    /// Holds a count of elements that take `each` in memory against the bytes that are left, and against the message's room.
+    /// Checks `count` against the remaining input and charges `each` bytes per element to the
+    /// memory budget.
     pub(super) fn claim(&mut self, count: usize, each: usize) -> Result<(), Error> {
         let left = self.left();
         if count > left {
@@ -115,7 +116,7 @@ impl Input {
         Ok(())
     }
 
-    /// The optional fields at the end of a structure. Those that `take` does not know are passed over.
+    /// Reads a structure's tagged fields, skipping those that `take` ignores.
     pub(crate) fn tags(
         &mut self,
         mut take: impl FnMut(u32, &mut Input) -> Result<(), Error>,

@@ -1,5 +1,5 @@
-//! Values on the wire. An [`Input`] and an [`Output`] know the version of their message, and whether it is a *flexible* one: lengths are
-//! varints then, and optional fields with numbers of their own follow at the end of each structure.
+//! Value encodings. [`Input`] and [`Output`] know the message version and whether it is *flexible*,
+//! which means varint lengths and tagged fields at the end of each structure.
 
 mod input;
 mod output;
@@ -10,50 +10,50 @@ pub use input::{Input, ROOM};
 pub use output::{Output, total};
 pub use values::Records;
 
-/// Why bytes are no message.
+/// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// It ends in the middle of a value.
+    /// The message is truncated.
     #[error("the message ends {0} bytes too soon")]
     Short(usize),
-    /// More elements than there are bytes.
+    /// An element count exceeds the number of remaining bytes.
     #[error("{count} elements cannot fit in the remaining {left} bytes")]
     Count {
-        /// Elements.
+        /// The declared element count.
         count: usize,
-        /// Bytes.
+        /// The remaining bytes.
         left: usize,
     },
-    /// A length below zero where something must be.
+    /// A required value has a negative length.
     #[error("a required value is missing")]
     Missing,
-    /// Not UTF-8.
+    /// A string is not valid UTF-8.
     #[error("a string is not UTF-8")]
     Text,
-    /// A varint without an end.
+    /// An overlong varint.
     #[error("a varint exceeds 32 bits")]
     Number,
-    /// It would take more memory than a message may.
+    /// The decoded message would exceed the memory limit.
     #[error("the message has too many elements")]
     Parts,
 }
 
-/// What can be read and written.
+/// A value with a wire encoding.
 pub trait Wire: Sized {
-    /// Takes a value off the front.
+    /// Decodes a value.
     ///
     /// # Errors
     /// [`Error`].
     fn read(input: &mut Input) -> Result<Self, Error>;
 
-    /// Appends it.
+    /// Encodes the value.
     fn write(&self, output: &mut Output);
 }
 
-/// What has a form of its own for nothing.
+/// A type with an encoding for null.
 pub trait Nullable: Sized {
-    /// As [`Wire::read`]; `None`: null.
+    /// Like [`Wire::read`], but returns `None` for null.
     ///
     /// # Errors
     /// [`Error`].

@@ -1,11 +1,11 @@
-//! Bytes that are to be sent: small values gathered, records as they are.
+//! Encodes messages: small values are buffered, and records are referenced without copying.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What is smaller is copied: a piece of its own costs more.
+/// Smaller slices are copied, which is cheaper than a separate buffer.
 const PIECE_MIN: usize = 1024;
 
-/// A message that is written.
+/// A message being encoded.
 #[derive(Debug)]
 pub struct Output {
     version: i16,
@@ -14,13 +14,13 @@ pub struct Output {
     open: BytesMut,
 }
 
-/// Bytes of all pieces.
+/// The total length of `pieces` in bytes.
 pub fn total(pieces: &[Bytes]) -> usize {
     pieces.iter().map(Bytes::len).sum()
 }
 
 impl Output {
-    /// A message of this version.
+    /// Creates a writer for a message of the given version.
     pub fn new(version: i16, flexible: bool) -> Output {
         Output {
             version,
@@ -30,12 +30,12 @@ impl Output {
         }
     }
 
-    /// Of the message.
+    /// The message version.
     pub fn version(&self) -> i16 {
         self.version
     }
 
-    /// See the module `wire`.
+    /// Whether the version uses the flexible encoding.
     pub fn is_flexible(&self) -> bool {
         self.flexible
     }
@@ -45,7 +45,7 @@ impl Output {
         self.open.put_slice(bytes);
     }
 
-    /// Appends bytes as they are.
+    /// Appends bytes, without copying unless they are small.
     pub fn piece(&mut self, bytes: Bytes) {
         if bytes.len() < PIECE_MIN {
             return self.put(&bytes);
@@ -69,7 +69,7 @@ impl Output {
         self.open.put_u8(value as u8);
     }
 
-    /// The length of something; `None`: null.
+    /// Writes a length prefix; `None` for null.
     pub(super) fn length(&mut self, length: Option<usize>, short: bool) {
         match (self.flexible, short) {
             (true, _) => self.varint(length.map_or(0, |length| length as u32 + 1)),
@@ -78,12 +78,12 @@ impl Output {
         }
     }
 
-    /// An empty one, for a part whose length comes first.
+    /// An empty output for a length-prefixed field.
     pub(crate) fn part(&self) -> Output {
         Output::new(self.version, self.flexible)
     }
 
-    /// The optional fields at the end of a structure, in the order of their numbers.
+    /// Writes a structure's tagged fields, which must be sorted by tag.
     pub(crate) fn tags(&mut self, tags: Vec<(u32, Output)>) {
         if !self.flexible {
             return;
@@ -97,7 +97,7 @@ impl Output {
         }
     }
 
-    /// What was written, in order.
+    /// Returns the encoded buffers in order.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.close();
         self.pieces

@@ -1,7 +1,6 @@
-//! The table form in which messages are declared: a line for each field, with the versions that have it. Reading, writing and defaults
-//! follow from it.
+//! Macros that generate decoding, encoding and defaults from a list of fields and their versions.
 
-/// Whether a field of this description stands in its place in this version. One with a tag never does.
+/// Whether a field is encoded inline in this version. Tagged fields never are.
 macro_rules! is_there {
     ($version:expr;) => {
         true
@@ -110,7 +109,7 @@ macro_rules! structures {
     )*};
 }
 
-/// A call: its number, name and versions, then its structures, `Request` and `Response` among them.
+/// Declares an API: its key, name, versions and structures, including `Request` and `Response`.
 macro_rules! api {
     (
         $module:ident = $key:literal, $name:literal, $from:literal to $to:literal

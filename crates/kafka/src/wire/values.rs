@@ -1,4 +1,4 @@
-//! Numbers, texts, bytes, lists.
+//! Encodings of numbers, strings, bytes and arrays.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -6,10 +6,10 @@ use uuid::Uuid;
 use super::output::total;
 use super::{Error, Input, Nullable, Output, Wire};
 
-/// Longest text of a message that is not flexible.
+/// Maximum string length in non-flexible versions.
 const TEXT_MAX: usize = i16::MAX as usize;
 
-/// Batches of records, one behind the other.
+/// A sequence of record batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records(pub Vec<Bytes>);
 
@@ -48,7 +48,7 @@ impl Wire for Uuid {
     }
 }
 
-/// As much of a text as fits where its length has 16 bits.
+/// Truncates a string to fit a 16-bit length.
 fn shortened(text: &str) -> &str {
     let mut end = text.len().min(TEXT_MAX);
     while !text.is_char_boundary(end) {
