@@ -1,4 +1,4 @@
-//! A broker's certificate: shown to clients and other brokers, and by its own calls.
+//! A broker's TLS configuration, for its listeners and its outgoing connections.
 
 use std::io;
 use std::ops::Range;
@@ -20,27 +20,27 @@ use crate::files::{self, Stamp};
 use crate::visitors::Visitors;
 use crate::{ClientTls, Error, provider};
 
-/// Whether clients are asked for certificates.
+/// Whether the broker requests client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientsShow {
-    /// They are not: one of another CA disturbs nobody.
+    /// No certificate is requested, so one from another CA causes no failure.
     No,
-    /// They may log in with one.
+    /// Clients may authenticate with a certificate.
     May,
-    /// Nobody comes in without.
+    /// Clients must present a certificate.
     Must,
 }
 
-/// PEM files.
+/// A broker's PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerFiles {
-    /// The certificate, and those between it and the CA.
+    /// The certificate and any intermediates.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// CAs of the certificates that others show, other brokers always.
+    /// The CAs that verify client and broker certificates.
     pub ca: Option<PathBuf>,
-    /// Whether clients show one, too.
+    /// The client certificate policy.
     pub clients: ClientsShow,
     /// Names and addresses by which others reach this broker.
     pub hosts: Vec<String>,
@@ -54,12 +54,12 @@ impl BrokerFiles {
     }
 }
 
-/// Who comes to a listener.
+/// A listener's purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Clients by gRPC.
+    /// gRPC clients.
     Grpc,
-    /// Clients by Kafka's protocol.
+    /// Kafka clients.
     Kafka,
     /// Browsers, probes, Prometheus.
     Http,
@@ -70,7 +70,7 @@ pub enum Purpose {
 impl Purpose {
     const ALL: [Purpose; 4] = [Purpose::Grpc, Purpose::Kafka, Purpose::Http, Purpose::Peer];
 
-    /// What is agreed on in the handshake (ALPN).
+    /// The ALPN protocols.
     fn protocols(self) -> Vec<Vec<u8>> {
         match self {
             Purpose::Grpc | Purpose::Peer => vec![b"h2".to_vec()],
@@ -80,18 +80,18 @@ impl Purpose {
     }
 }
 
-/// What the files say now.
+/// The configuration loaded from the current files.
 struct Loaded {
-    /// By purpose, in the order of [`Purpose::ALL`].
+    /// One configuration per purpose, in the order of [`Purpose::ALL`].
     servers: [Arc<ServerConfig>; 4],
-    /// Looks at the certificates that visitors show by HTTP; `None`: nobody comes in without one that is right, or none is asked for.
+    /// Verifies optional HTTP client certificates. `None` if they are mandatory or not requested.
     visitors: Option<Arc<dyn ClientCertVerifier>>,
     caller: ClientTls,
     chain: Vec<CertificateDer<'static>>,
     roots: Arc<RootCertStore>,
 }
 
-/// One broker's TLS.
+/// A broker's TLS configuration.
 pub struct BrokerTls {
     files: BrokerFiles,
     loaded: ArcSwap<Loaded>,
@@ -118,24 +118,25 @@ impl BrokerTls {
         })
     }
 
-    /// What others would object to now, if they know the same CAs: that the time of the certificate is over, or that it is for other hosts.
+    /// The error that peers with the same CAs would get, such as an expired certificate or wrong
+    /// host name.
     pub fn objection(&self) -> Option<Error> {
         let loaded = self.loaded.load();
         let mut hosts = self.files.hosts.iter();
         hosts.find_map(|host| loaded.check(&self.files, host).err())
     }
 
-    /// From when until when the certificate is valid, in seconds since the epoch.
+    /// The certificate's validity period, in seconds since the Unix epoch.
     pub fn validity_s(&self) -> Option<Range<i64>> {
         let loaded = self.loaded.load();
         files::validity_s(loaded.chain.first()?)
     }
 
-    /// Reads them again if one has changed. New connections go by what they say now; true: it is something new. A certificate that others
-    /// would refuse does not take the place of one that they take.
+    /// Reloads changed files for new connections, and returns whether it did. Never replaces a
+    /// valid certificate with one that peers would reject.
     ///
     /// # Errors
-    /// [`Error`]: what was read before still holds, and the files are read again when they change next.
+    /// [`Error`]. The previous configuration stays in effect until the files change again.
     pub fn reload(&self) -> Result<bool, Error> {
         let stamps = self.files.stamps();
         if std::mem::replace(&mut *self.stamps.lock(), stamps.clone()) == stamps {
@@ -151,16 +152,16 @@ impl BrokerTls {
         Ok(true)
     }
 
-    /// Shakes hands with somebody who has connected.
+    /// Starts the server side of a handshake.
     pub(crate) fn accept(&self, purpose: Purpose, stream: TcpStream) -> Accept<TcpStream> {
         let server = &self.loaded.load().servers[purpose as usize];
         TlsAcceptor::from(Arc::clone(server)).accept(stream)
     }
 
-    /// The name in a certificate that was shown in a handshake.
+    /// The identity in the peer's certificate.
     ///
     /// # Errors
-    /// It does not fit the purpose: a client's certificate makes nobody a broker.
+    /// Fails if a client certificate is used on the inter-broker listener.
     pub(crate) fn check_shown(
         &self,
         purpose: Purpose,
@@ -185,7 +186,7 @@ impl BrokerTls {
         Ok(Some(named))
     }
 
-    /// For this broker's own calls: it shows its certificate.
+    /// The configuration for outgoing connections, which presents this broker's certificate.
     pub fn caller(&self) -> ClientTls {
         self.loaded.load().caller.clone()
     }
@@ -200,7 +201,8 @@ impl Loaded {
         };
         let roots = Arc::new(match &files.ca {
             Some(_) => files::roots(files.ca.as_ref())?,
-            // For this broker's own calls, where its certificate is a public one.
+            // Use the system CAs for outgoing connections, in case brokers have public
+            // certificates.
             None => files::roots(None).unwrap_or_else(|_| RootCertStore::empty()),
         });
         let verifier = |must_show: bool| {
@@ -236,7 +238,8 @@ impl Loaded {
                 .map_err(|error| unusable(&error))?;
             config.alpn_protocols = purpose.protocols();
             if purpose == Purpose::Peer {
-                // Brokers connect after a restart, when they have no session to resume: each that is kept would hold a chain for nobody.
+                // Disable resumption: brokers reconnect after restarts, without a session, so
+                // stored sessions would only waste memory.
                 config.session_storage = Arc::new(NoServerSessionStorage {});
                 config.send_tls13_tickets = 0;
             }
@@ -255,7 +258,7 @@ impl Loaded {
         })
     }
 
-    /// Whether somebody who knows the same CAs takes the certificate for this host.
+    /// Checks that a peer with the same CAs would accept the certificate for this host.
     fn check(&self, files: &BrokerFiles, host: &str) -> Result<(), Error> {
         let refused = |error: &dyn std::fmt::Display| {
             let file = files.certificate.display();
@@ -290,7 +293,7 @@ mod tests {
         }
     }
 
-    /// It would lock out everybody who comes from then on.
+    /// Loading such a certificate would make all new connections fail.
     #[test]
     fn a_certificate_that_others_refuse_takes_no_place() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Whom a client trusts, and as whom it comes.
+//! A client's trusted CAs and certificate.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Error, Outgoing, files, provider};
 
-/// A client's TLS. Clones are cheap.
+/// A client's TLS configuration. Cloning is cheap.
 #[derive(Clone)]
 pub struct ClientTls {
     config: Arc<ClientConfig>,
@@ -25,7 +25,8 @@ impl std::fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Trusts the CAs of a file, or those of the system. `certificate`: what brokers are shown that ask for one, and its key.
+    /// Trusts the CAs in a file, or else the system's. `certificate` is the client certificate and
+    /// its key.
     ///
     /// # Errors
     /// [`Error`].
@@ -50,7 +51,7 @@ impl ClientTls {
         Ok(builder.with_root_certificates(roots))
     }
 
-    /// For HTTP/2, which all calls are made by.
+    /// Configures ALPN for HTTP/2.
     pub(crate) fn of(mut config: ClientConfig) -> ClientTls {
         config.alpn_protocols = vec![b"h2".to_vec()];
         ClientTls {
@@ -58,10 +59,11 @@ impl ClientTls {
         }
     }
 
-    /// As [`ClientTls::shake_hands`], for one request of HTTP/1.1 and no runtime.
+    /// A blocking variant of [`ClientTls::shake_hands`] for one HTTP/1.1 request. The first write
+    /// performs the handshake.
     ///
     /// # Errors
-    /// A name that is none. The handshake comes with the first write.
+    /// Fails for an invalid host name.
     pub fn wrap(
         &self,
         address: &str,
@@ -74,10 +76,10 @@ impl ClientTls {
         Ok(StreamOwned::new(connection, stream))
     }
 
-    /// Shakes hands with whom was dialed at HOST:PORT, whose certificate must be of that host.
+    /// Performs the handshake with HOST:PORT and verifies that the certificate is for that host.
     ///
     /// # Errors
-    /// What is wrong with the certificate, or that it speaks no TLS.
+    /// Fails if the certificate is invalid or the server does not use TLS.
     pub async fn shake_hands<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         address: &str,
@@ -92,16 +94,17 @@ impl ClientTls {
     }
 }
 
-/// How the message of a failed handshake begins.
+/// The prefix of handshake error messages.
 pub const TLS_FAILED: &str = "TLS: ";
-/// The message where a plain connection came to somebody who takes TLS only.
+/// The error message for a plaintext connection to a TLS-only listener.
 pub const TLS_ONLY: &str = "TLS: the server requires TLS, but this connection is plaintext";
 
 fn explained(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
 }
 
-/// An error of a connection whose handshake has succeeded here. The other side may look at certificates only then (TLS 1.3).
+/// Explains an error after the handshake. In TLS 1.3, the server may reject a client certificate
+/// only then.
 pub(crate) fn after_handshake(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match inner {
@@ -110,7 +113,7 @@ pub(crate) fn after_handshake(error: io::Error) -> io::Error {
     }
 }
 
-/// Why a handshake failed, for people.
+/// A readable description of a handshake failure.
 fn cause(error: &io::Error) -> String {
     use rustls::{AlertDescription, CertificateError, Error};
 
@@ -132,7 +135,7 @@ fn cause(error: &io::Error) -> String {
     }
 }
 
-/// Whose certificate it must be at HOST:PORT.
+/// The server name to verify for HOST:PORT.
 fn name_of(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']).to_owned();

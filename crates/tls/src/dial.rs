@@ -1,10 +1,10 @@
-//! TCP connections to HOST:PORT, by whichever of the name's addresses answers.
+//! Connects to the first responding address of a HOST:PORT.
 //!
-//! A name may have an address that nobody answers at, such as an IPv6 one on a network without a way for it. The next one is tried beside it
-//! soon (RFC 8305). While names can't be resolved, the addresses count that a name had last.
+//! Some addresses may be unreachable, such as IPv6 without a route, so attempts overlap (RFC 8305).
+//! If DNS fails, the last resolved addresses are used.
 //!
-//! This host's own addresses come last: a name that has others too may be another host's, with an address that every host has, such as that
-//! of Docker's bridge.
+//! Local addresses are tried last, because another host's name may include an address that every
+//! host has, such as Docker's bridge.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,27 +17,28 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
-/// Before the next address is tried beside those that have not answered, and the last ones of a name that is still being resolved.
+/// Delay before also trying the next address, or before using cached addresses during a slow
+/// lookup.
 const NEXT_AFTER: Duration = Duration::from_millis(250);
-/// Names whose addresses are remembered.
+/// Maximum number of cached names.
 const KNOWN_MAX: usize = 1024;
 
-/// The addresses that names had last.
+/// Each name's last resolved addresses.
 static KNOWN: LazyLock<Mutex<HashMap<String, Vec<SocketAddr>>>> = LazyLock::new(Mutex::default);
 
-/// Connects to HOST:PORT. The name is resolved anew each time, as long as that is possible.
+/// Connects to HOST:PORT. The host name is resolved again for each connection when possible.
 ///
 /// # Errors
-/// It can't be resolved, or the last of its addresses can't be reached.
+/// The name cannot be resolved, or none of its addresses is reachable.
 pub async fn dial(address: &str) -> io::Result<TcpStream> {
     dial_prepared(address, None, |_| Ok(())).await
 }
 
-/// As [`dial`], with something done to each socket before it connects. `own` is where the caller listens, if it wants to reach another:
-/// of several addresses, those that lead there are left out.
+/// Like [`dial`], calling `prepare` on each socket first. Addresses that lead to the caller's own
+/// listener `own` are skipped if remote ones exist.
 ///
 /// # Errors
-/// As [`dial`], and those of `prepare`.
+/// Any error from [`dial`] or `prepare`.
 pub async fn dial_prepared(
     address: &str,
     own: Option<SocketAddr>,
@@ -47,25 +48,26 @@ pub async fn dial_prepared(
     first_of(addresses, prepare).await
 }
 
-/// Whether an address is one of this host's, also a second one of an interface. Nothing is sent.
+/// Whether an address is local, including an interface's secondary addresses. Sends no packets.
 pub fn is_this_host(address: SocketAddr) -> bool {
     let mut any_port = address;
     any_port.set_port(0);
-    // With `ip_nonlocal_bind` every address can be bound, but no route leads from one of another host.
+    // With `ip_nonlocal_bind`, any address can be bound, but there is no route from another host's
+    // address.
     address.ip().is_loopback()
         || UdpSocket::bind(any_port).is_ok_and(|socket| socket.connect(address).is_ok())
 }
 
-/// The addresses of HOST:PORT, or those that it had last.
+/// Resolves HOST:PORT, falling back to cached addresses.
 ///
 /// # Errors
-/// It can't be resolved, and never was.
+/// Fails if the lookup fails and nothing is cached.
 pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
     let name = address.to_owned();
-    // It goes on when nobody waits for it: whoever dials next has what it finds.
+    // The lookup continues in the background and updates the cache for later calls.
     let mut lookup = tokio::spawn(async move {
         let found: Vec<_> = lookup_host(&name).await?.collect();
         let mut known = KNOWN.lock();
@@ -120,7 +122,7 @@ async fn first_of(
     }
 }
 
-/// The addresses that are tried, in their order.
+/// Returns the addresses to try, in order.
 fn ordered(
     addresses: Vec<SocketAddr>,
     own: Option<SocketAddr>,
@@ -137,7 +139,7 @@ fn ordered(
     [in_turn(elsewhere), in_turn(here)].concat()
 }
 
-/// The addresses of both versions of IP in turn, as far as there are some, in their order.
+/// Alternates between IPv4 and IPv6 addresses, preserving the order of each.
 fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let is_first = addresses.first().map(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses
@@ -168,7 +170,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_is_silent_holds_nobody_up() {
-        // Its queue is full: what comes is not answered.
+        // With a full backlog, the listener ignores new connections.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let silent = socket.listen(0).unwrap();
@@ -197,7 +199,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_cant_be_resolved_any_more_has_the_addresses_that_it_had() {
-        // Nobody has to be asked: no name is so long.
+        // The name is too long, so resolution fails without a DNS query.
         let name = &format!("{}:7", "n".repeat(300));
         let unknown = resolve(name).await;
         assert!(unknown.is_err(), "{unknown:?}");
@@ -215,7 +217,7 @@ mod tests {
         assert_eq!(tried(Some(any)), [other]);
         assert_eq!(tried(Some(bridge)), [other]);
         assert_eq!(tried(Some(beside)), [other, bridge]);
-        // Whoever reaches only itself is told so by the answer.
+        // A caller that can reach only itself learns that from the response.
         let own = ordered(vec![bridge, other], Some(any), |_| true);
         assert_eq!(own, [bridge, other]);
     }

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::Error;
 
-/// Whether a file is the one that was read, with the rights that it had.
+/// File attributes that reveal a change of content or permissions.
 pub(crate) type Stamp = Option<(SystemTime, u64, (i64, i64))>;
 
 pub(crate) fn stamp(file: &Path) -> Stamp {
@@ -40,7 +40,7 @@ fn invalid(file: &Path, why: impl ToString) -> Error {
     }
 }
 
-/// At least one certificate.
+/// Reads a file's certificates. Fails if there are none.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let text = read(file)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -79,7 +79,7 @@ fn check_mode(_: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// The CAs of a file, or the system's.
+/// Loads CA certificates from `file`, or from the system if it is `None`.
 pub(crate) fn roots(file: Option<&PathBuf>) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
     match file {
@@ -100,19 +100,19 @@ pub(crate) fn roots(file: Option<&PathBuf>) -> Result<RootCertStore, Error> {
     Ok(roots)
 }
 
-/// From when until when a certificate is valid, in seconds since the epoch.
+/// A certificate's validity period, in seconds since the Unix epoch.
 pub(crate) fn validity_s(certificate: &CertificateDer<'_>) -> Option<Range<i64>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let validity = parsed.validity();
     Some(validity.not_before.timestamp()..validity.not_after.timestamp())
 }
 
-/// Whom a certificate is for.
+/// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Named {
     /// The common name (CN), if it has exactly one.
     pub(crate) name: Option<Arc<str>>,
-    /// It says that it is for servers.
+    /// Whether the extended key usage includes serverAuth.
     pub(crate) is_server: bool,
 }
 

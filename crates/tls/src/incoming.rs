@@ -1,4 +1,5 @@
-//! A connection that came in. Its first byte says whether it is plain: a listener can take both while clients move.
+//! Accepted connections. The first byte distinguishes TLS from plaintext, so a listener can accept
+//! both while clients migrate.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,37 +14,38 @@ use tokio_rustls::server::TlsStream;
 use crate::files::Named;
 use crate::{BrokerTls, Purpose};
 
-/// What every handshake begins with (RFC 8446, section 5.1); no request of another protocol does.
+/// The first byte of a TLS handshake (RFC 8446, section 5.1). No other supported protocol starts
+/// with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// What a message about errors begins with.
+/// The first byte of a TLS alert.
 const ALERT: u8 = 0x15;
 
-/// What somebody is told who speaks plainly where that is not taken.
+/// The response to a plaintext request on a TLS-only listener.
 const PLAIN: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
     This port takes TLS only.\n";
 
-/// Whether somebody who was spoken to plainly answers that he takes TLS only: by an alert, as servers of TLS do that know nothing else, or by
-/// words, as brokers and proxies do.
+/// Whether the response to a plaintext request demands TLS, with a TLS alert or with the HTTP error
+/// that brokers and proxies send.
 pub fn asks_for_tls(answer: &[u8]) -> bool {
     let says = |word: &[u8]| answer.windows(word.len()).any(|at| at == word);
     answer.starts_with(&[ALERT, 3])
         || answer.starts_with(b"HTTP/1") && (says(b"TLS") || says(b"HTTPS"))
 }
 
-/// How a listener takes connections.
+/// A listener's TLS settings.
 #[derive(Clone, Debug)]
 pub struct Takes {
     /// The broker's certificate.
     pub tls: Arc<BrokerTls>,
-    /// Who comes.
+    /// The listener's purpose.
     pub purpose: Purpose,
-    /// Plain ones, too.
+    /// Whether plaintext connections are accepted too.
     pub plain: bool,
 }
 
-/// What a handshake has shown; nothing before it, and of a plain connection.
+/// The result of a handshake. Empty before the handshake and for plaintext connections.
 #[derive(Clone, Debug, Default)]
 pub struct Shown(Arc<OnceLock<Option<Named>>>);
 
@@ -53,34 +55,34 @@ impl Shown {
         self.0.get().is_some()
     }
 
-    /// The name in the certificate that the other side has shown.
+    /// The common name in the peer's certificate.
     pub fn name(&self) -> Option<&Arc<str>> {
         self.0.get()?.as_ref()?.name.as_ref()
     }
 
-    /// Whether it has shown a certificate for servers, as brokers do.
+    /// Whether the peer presented a server certificate, as brokers do.
     pub fn is_server(&self) -> bool {
         let named = self.0.get().and_then(Option::as_ref);
         named.is_some_and(|named| named.is_server)
     }
 }
 
-/// See the module.
+/// An accepted plaintext or TLS connection.
 pub enum Incoming {
-    /// As it came.
+    /// A plaintext connection.
     Plain(TcpStream),
-    /// It has said nothing yet.
+    /// Waiting for the first byte.
     New(TcpStream, Takes, Shown),
-    /// Hands are being shaken.
+    /// The handshake is in progress.
     Shaking(Box<Accept<TcpStream>>, Takes, Shown),
-    /// By TLS.
+    /// An established TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
-    /// It did not come to that.
+    /// The connection was rejected or its handshake failed.
     Failed,
 }
 
 impl Incoming {
-    /// A connection of a listener without TLS, or with it. `shown` is told what the handshake shows.
+    /// Wraps an accepted connection. `shown` receives the result of any handshake.
     pub fn new(stream: TcpStream, takes: Option<&Takes>, shown: &Shown) -> Incoming {
         match takes {
             None => Incoming::Plain(stream),
@@ -88,7 +90,7 @@ impl Incoming {
         }
     }
 
-    /// Whether it can be read and written.
+    /// Drives protocol detection and the handshake to completion.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match self {
@@ -113,7 +115,7 @@ impl Incoming {
                         false if takes.plain || is_over => Incoming::Plain(stream),
                         false => {
                             if takes.purpose != Purpose::Kafka {
-                                // If it fits, it goes; nobody waits for it.
+                                // Best effort, without blocking.
                                 let _ = stream.try_write(PLAIN);
                             }
                             let why = "the connection is plaintext, but this listener requires TLS";
@@ -196,7 +198,7 @@ impl AsyncWrite for Incoming {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Who never said anything is not waited for.
+        // Do not wait for a peer that has sent nothing.
         match self.get_mut() {
             Incoming::Plain(stream) | Incoming::New(stream, ..) => {
                 Pin::new(stream).poll_shutdown(context)

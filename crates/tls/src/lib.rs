@@ -1,10 +1,11 @@
-//! TLS for brokers and clients, and how they dial.
+//! TLS and TCP connection setup for brokers and clients.
 //!
-//! - `files`: certificates and keys, as they lie on disk. `broker`: one broker's certificate, for those who call it and for its own calls.
-//!   `client`: whom a client trusts, and as whom it comes. `incoming`: a connection that is plain or not, as its first byte says. `outgoing`:
-//!   one that was dialed. `dial`: by which of a name's addresses. `visitors`: certificates that are shown by HTTP.
+//! - `files`: PEM files. `broker`, `client`: TLS configurations.
+//! - `incoming`, `outgoing`: plaintext or TLS connections. `dial`: address selection.
+//! - `visitors`: optional client certificates on the HTTP listener.
 //!
-//! **Invariants.** A name is checked whenever a certificate is. A key that everybody on the host may read is refused.
+//! **Invariants.** Verifying a server's certificate always includes its name. World-readable keys
+//! are rejected.
 #![forbid(unsafe_code)]
 
 mod broker;
@@ -23,7 +24,7 @@ pub use dial::{dial, dial_prepared, is_this_host, resolve};
 pub use incoming::{Incoming, Shown, Takes, asks_for_tls};
 pub use outgoing::Outgoing;
 
-/// What encrypts, signs and hashes.
+/// The cryptography provider.
 #[allow(
     deprecated,
     reason = "ring builds with a C compiler in seconds; post-quantum key exchange would require aws-lc"
@@ -32,27 +33,27 @@ fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
     std::sync::Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Why there is no TLS.
+/// A TLS configuration error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A file can't be read.
+    /// A file cannot be read.
     #[error("{}: {source}", file.display())]
     Read {
         /// The file.
         file: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// A file holds something else.
+    /// A file has invalid contents.
     #[error("{}: {why}", file.display())]
     Invalid {
         /// The file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         why: String,
     },
-    /// Certificate, key and CA do not go together, or the system has no CAs.
+    /// The certificate, key and CA do not match, or the system has no CA certificates.
     #[error("{0}")]
     Unusable(String),
 }

@@ -1,4 +1,4 @@
-//! A connection that was dialed, plain or not.
+//! Outgoing connections.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,12 +9,12 @@ use tokio_rustls::client::TlsStream;
 
 use crate::client::after_handshake;
 
-/// See the module.
+/// An outgoing plaintext or TLS connection.
 #[derive(Debug)]
 pub enum Outgoing<S> {
-    /// As it is.
+    /// A plaintext connection.
     Plain(S),
-    /// By TLS.
+    /// A TLS connection.
     Tls(Box<TlsStream<S>>),
 }
 

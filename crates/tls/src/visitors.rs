@@ -1,5 +1,5 @@
-//! Certificates that browsers and scrapers show by HTTP. One that is of another CA, or old, keeps nobody out who has a password, or needs no
-//! login: it counts as none.
+//! Optional client certificates on the HTTP listener. An untrusted or expired one is ignored, so
+//! that it does not block password or anonymous access.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// Checks in the handshake only that the visitor has the certificate's key. Whether the certificate is right must be asked behind it, before
-/// its name is believed.
+/// Verifies only possession of the key during the handshake. The certificate must be validated
+/// afterwards, before its name is trusted.
 #[derive(Debug)]
 pub(crate) struct Visitors(Arc<dyn ClientCertVerifier>);
 
@@ -24,7 +24,7 @@ impl ClientCertVerifier for Visitors {
         false
     }
 
-    /// Browsers bother people only who have a certificate of these CAs.
+    /// Browsers prompt only users who have a certificate from these CAs.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
