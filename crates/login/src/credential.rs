@@ -1,17 +1,17 @@
-//! What is kept of a password.
+//! Stored SCRAM credentials.
 
 use std::num::NonZeroU32;
 
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{digest, hmac, pbkdf2};
 
-/// How often a password is hashed unless somebody says otherwise, and at most: each login costs the broker so much.
+/// The default PBKDF2 iteration count.
 pub const ITERATIONS: u32 = 4096;
-/// See [`ITERATIONS`].
+/// The maximum iteration count, which bounds the broker's cost of checking a password.
 pub const ITERATIONS_MAX: u32 = 16_384;
 const SALT_BYTES: usize = 16;
 
-/// The hash that a proof is made with.
+/// A SCRAM mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Mechanism {
     /// SCRAM-SHA-256.
@@ -21,10 +21,10 @@ pub enum Mechanism {
 }
 
 impl Mechanism {
-    /// Both.
+    /// All mechanisms.
     pub const ALL: [Mechanism; 2] = [Mechanism::Sha256, Mechanism::Sha512];
 
-    /// As clients name it.
+    /// The SASL mechanism name.
     pub fn name(self) -> &'static str {
         match self {
             Mechanism::Sha256 => "SCRAM-SHA-256",
@@ -59,16 +59,16 @@ impl Mechanism {
         hmac::sign(&key, text).as_ref().to_vec()
     }
 
-    /// Bytes of a hash.
+    /// The hash length in bytes.
     pub fn hash_bytes(self) -> usize {
         self.hmac().digest_algorithm().output_len()
     }
 }
 
-/// Bytes that nobody can guess.
+/// Cryptographically secure random bytes.
 pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    // It fails where the system has no source of randomness at all: then nothing here can be trusted.
+    // Fails only if the system has no source of randomness, which makes authentication unsafe.
     assert!(
         SystemRandom::new().fill(&mut bytes).is_ok(),
         "the system's random number generator failed"
@@ -76,43 +76,43 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Whether both are the same, in a time that does not say where they differ.
+/// Compares in constant time.
 pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
     let differing = a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b));
     a.len() == b.len() && differing == 0
 }
 
-/// What a password is checked with.
+/// The stored values that verify a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// The hash.
+    /// The SCRAM mechanism.
     pub mechanism: Mechanism,
-    /// How often it was applied.
+    /// The PBKDF2 iteration count.
     pub iterations: u32,
-    /// What the password was mixed with.
+    /// The salt.
     pub salt: Vec<u8>,
-    /// Proves the client.
+    /// Verifies the client's proof.
     pub stored_key: Vec<u8>,
-    /// Proves the server.
+    /// Signs the server's proof.
     pub server_key: Vec<u8>,
 }
 
 impl std::fmt::Debug for Credential {
-    /// Without what a password could be guessed by.
+    /// Omits the values that would allow guessing the password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} x {}", self.mechanism.name(), self.iterations)
     }
 }
 
 impl Credential {
-    /// Of a new password.
+    /// Derives a credential from a password, with a random salt.
     pub fn new(mechanism: Mechanism, password: &str, iterations: u32) -> Credential {
         let salt = random::<SALT_BYTES>().to_vec();
         let salted = salt_password(mechanism, password, &salt, iterations);
         Credential::of_salted(mechanism, iterations, salt, &salted)
     }
 
-    /// Of a password that a client has salted.
+    /// Derives a credential from a password that the client has already salted.
     pub fn of_salted(
         mechanism: Mechanism,
         iterations: u32,
@@ -128,7 +128,7 @@ impl Credential {
         }
     }
 
-    /// One that no password fits, the same for a name each time.
+    /// A fake credential that matches no password and is stable for each name.
     pub(crate) fn of_nobody(mechanism: Mechanism, secret: &[u8], name: &str) -> Credential {
         let mut salt = mechanism.sign(secret, name.as_bytes());
         salt.truncate(SALT_BYTES);
@@ -141,14 +141,14 @@ impl Credential {
         }
     }
 
-    /// Whether this is the password. Takes about a millisecond, whatever the outcome.
+    /// Verifies a password. Takes about a millisecond, whatever the outcome.
     pub fn fits(&self, password: &str) -> bool {
         let salted = salt_password(self.mechanism, password, &self.salt, self.iterations);
         let key = self.mechanism.sign(&salted, b"Client Key");
         same(&self.mechanism.hash(&key), &self.stored_key)
     }
 
-    /// Takes as long as [`Credential::fits`] of a user's, for a user that does not exist.
+    /// Spends the same time as [`Credential::fits`], for a user that does not exist.
     pub fn fits_nobody(password: &str) -> bool {
         Credential::of_nobody(Mechanism::Sha512, &[], "").fits(password)
     }

@@ -1,45 +1,45 @@
-//! The server's side of a proof: two messages of the client, two answers.
+//! The server side of SCRAM: two client messages and two responses.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::credential::{Credential, Mechanism, random, same};
 
-/// Longest message that is looked at.
+/// Maximum message size.
 const MESSAGE_BYTES_MAX: usize = 4096;
 pub(crate) const NONCE_BYTES: usize = 18;
 
-/// Why somebody is not let in. What is said is the same for a wrong password and an unknown user.
+/// An authentication failure. A wrong password and an unknown user are indistinguishable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The message is none of this protocol.
+    /// The message is not valid SCRAM.
     #[error("malformed authentication message: {0}")]
     Malformed(&'static str),
-    /// It proves nothing.
+    /// The proof is wrong.
     #[error("unknown user or wrong password")]
     Wrong,
 }
 
-/// What a client says first.
+/// The client's first message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct First {
-    /// Who it wants to be.
+    /// The claimed user name.
     pub user: String,
     nonce: String,
-    /// As it was sent, without its header.
+    /// The message without its GS2 header.
     bare: String,
-    /// As it comes back in the second message.
+    /// The GS2 header, which the client's final message repeats.
     header: String,
 }
 
-/// What the client is asked, and what its answer is held against.
+/// The server's challenge, and the state needed to verify the reply.
 pub struct Challenge {
     credential: Credential,
-    /// The client's part of the nonce, and the nonce of both.
+    /// The client's nonce; `nonce` is the combined one.
     client_nonce: String,
     nonce: String,
     header: String,
-    /// Both messages so far, joined as they are signed.
+    /// The first two messages, concatenated for signing.
     signed: String,
     asked: String,
 }
@@ -50,7 +50,7 @@ pub(crate) fn attribute<'a>(text: Option<&'a str>, key: &str) -> Result<&'a str,
     value.ok_or(Refused::Malformed("an attribute is missing"))
 }
 
-/// A name, in which `=2C` is a comma and `=3D` an equals sign.
+/// Unescapes a user name: `=2C` is a comma and `=3D` an equals sign.
 fn unescape(name: &str) -> Result<String, Refused> {
     let mut parts = name.split('=');
     let mut whole = parts.next().unwrap_or_default().to_owned();
@@ -111,7 +111,8 @@ impl First {
         })
     }
 
-    /// Asks for the proof. `known`: what is kept of the user's password; `secret` makes up the same for a user that is not there each time.
+    /// Creates the challenge. `known` is the user's credential. For an unknown user, a stable fake
+    /// one is derived from `secret`.
     pub fn challenge(
         self,
         mechanism: Mechanism,
@@ -137,12 +138,12 @@ impl First {
 }
 
 impl Challenge {
-    /// What the client is sent.
+    /// The message to send to the client.
     pub fn message(&self) -> &str {
         &self.asked
     }
 
-    /// Checks the client's second message, and gives what proves the server.
+    /// Verifies the client's final message and returns the server's signature.
     ///
     /// # Errors
     /// [`Refused`].
@@ -158,7 +159,7 @@ impl Challenge {
                 "the header differs from the first message",
             ));
         }
-        // librdkafka before 2.6.1 sends its own part twice. All of it is signed.
+        // librdkafka before 2.6.1 repeats the client nonce. The signature covers the whole value.
         let nonce = attribute(fields.next(), "r")?;
         let once = nonce.strip_prefix(&self.client_nonce);
         if nonce != self.nonce && once != Some(&self.nonce) {
@@ -202,12 +203,12 @@ mod tests {
             let own = challenge.finish(right.as_bytes()).unwrap();
             assert_eq!(prover.check(own.as_bytes()), Ok(()));
             assert_eq!(prover.check(b"v=AAAA"), Err(Refused::Wrong));
-            // The same message again, for another challenge.
+            // Replay the message against another challenge.
             let (_, challenge, _) = ask("a,b=c", "pencil", Some(&kept));
             assert_eq!(challenge.finish(right.as_bytes()), Err(Refused::Wrong));
             let (_, challenge, wrong) = ask("a", "pen", Some(&kept));
             assert_eq!(challenge.finish(wrong.as_bytes()), Err(Refused::Wrong));
-            // Somebody who is not there is asked the same each time, and refused alike.
+            // An unknown user gets a stable salt and the same error.
             let salt = |asked: &str| asked.split(',').nth(1).unwrap().to_owned();
             let (_, challenge, guess) = ask("nobody", "pencil", None);
             let (_, again, _) = ask("nobody", "pencil", None);
@@ -232,7 +233,7 @@ mod tests {
             let last = challenge.finish(answer.unwrap().as_bytes());
             assert_eq!(last.is_ok(), fits);
         }
-        // Another one's does not do.
+        // Another client's nonce is rejected.
         let mut prover = Prover::new(mechanism, "a", "pencil");
         let first = First::read(prover.first().as_bytes()).unwrap();
         let challenge = first.challenge(mechanism, Some(&kept), b"");

@@ -1,9 +1,10 @@
-//! Tokens, and passwords: what is kept of them, and how somebody proves to know one without sending it (SCRAM, RFC 5802).
+//! Authentication with passwords (SCRAM, RFC 5802) and signed tokens.
 //!
-//! - `credential`: what is kept. `exchange`: the server's side of a proof, `prover`: the client's. `proven`: passwords that come with every
-//!   call. `token`: what somebody else has signed.
+//! - `credential`: stored credentials. `cache`: recently verified passwords.
+//! - `exchange`, `prover`: the server and client sides of SCRAM. `token`: JWT validation.
 //!
-//! **Invariants.** Nobody learns from an answer, or from the time it took, whether a user exists. A password is neither kept nor shown.
+//! **Invariants.** Neither a response nor its timing reveals whether a user exists. Passwords are
+//! never stored or displayed.
 #![forbid(unsafe_code)]
 
 mod credential;

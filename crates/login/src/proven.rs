@@ -1,14 +1,14 @@
-//! Passwords that were proven lately: a client that sends its own with each call is not hashed each time.
+//! Caches verified passwords, so that a password sent with every call is not rehashed each time.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
 use crate::credential::{Credential, Mechanism, random};
 
-/// Passwords that are remembered; beyond, all are forgotten.
+/// Cache capacity. A full cache is cleared.
 const REMEMBERED_MAX: usize = 10_000;
 
-/// Remembers neither names nor passwords, only that two belong together.
+/// Stores only a keyed hash of each user and password pair.
 pub struct Proven {
     secret: [u8; 32],
     seen: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
@@ -29,13 +29,13 @@ impl Proven {
         Mechanism::Sha256.sign(&self.secret, text.as_bytes())
     }
 
-    /// Whether this password was proven for what is still kept of the user's.
+    /// Whether this password was verified against the user's current credential.
     pub fn knows(&self, kept: &Credential, user: &str, password: &str) -> bool {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         seen.get(&self.mark(user, password)) == Some(&kept.stored_key)
     }
 
-    /// Remembers a password that fits.
+    /// Caches a verified password.
     pub fn remember(&self, kept: &Credential, user: &str, password: &str) {
         let mark = self.mark(user, password);
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);

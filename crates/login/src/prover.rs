@@ -1,4 +1,4 @@
-//! The client's side of a proof.
+//! The client side of SCRAM.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,18 +6,18 @@ use base64::engine::general_purpose::STANDARD;
 use crate::credential::{ITERATIONS_MAX, Mechanism, random, salt_password, same};
 use crate::exchange::{NONCE_BYTES, Refused, attribute, text};
 
-/// Knows a password, and proves it.
+/// A SCRAM client.
 pub struct Prover {
     mechanism: Mechanism,
     password: String,
     nonce: String,
     bare: String,
-    /// What the server has to prove in turn, once it was answered.
+    /// The expected server signature, set after responding to the challenge.
     expected: Vec<u8>,
 }
 
 impl Prover {
-    /// For one login.
+    /// Starts an exchange.
     pub fn new(mechanism: Mechanism, user: &str, password: &str) -> Prover {
         let nonce = STANDARD.encode(random::<NONCE_BYTES>());
         let user = user.replace('=', "=3D").replace(',', "=2C");
@@ -35,15 +35,15 @@ impl Prover {
         format!("n,,{}", self.bare)
     }
 
-    /// Answers what the server asks.
+    /// Responds to the server's challenge.
     ///
     /// # Errors
-    /// [`Refused::Malformed`], also for a server that would have the password hashed for ever.
+    /// [`Refused::Malformed`], including for an excessive iteration count.
     pub fn answer(&mut self, asked: &[u8]) -> Result<String, Refused> {
         self.answer_as(asked, str::to_owned)
     }
 
-    /// As [`Prover::answer`], with what a client makes of the nonce.
+    /// Like [`Prover::answer`], with a function that transforms the nonce.
     pub(crate) fn answer_as(
         &mut self,
         asked: &[u8],
@@ -73,7 +73,7 @@ impl Prover {
         Ok(format!("{before},p={}", STANDARD.encode(proof)))
     }
 
-    /// Whether the server knows the password, too.
+    /// Verifies the server's signature.
     ///
     /// # Errors
     /// [`Refused::Wrong`].

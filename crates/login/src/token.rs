@@ -1,33 +1,34 @@
-//! Tokens that somebody else has signed (JWT, RFC 7519), and the keys they are checked with (JWKS, RFC 7517).
+//! Validates signed tokens (JWT, RFC 7519) against a key set (JWKS, RFC 7517).
 //!
-//! **Invariants.** How a token is checked is said by the key, not by the token. Issuer and audience are always checked.
+//! **Invariants.** The key determines the algorithm, never the token. Issuer and audience are
+//! always checked.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature;
 use serde::Deserialize;
 
-/// Longest token that is looked at.
+/// Maximum token size.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
-/// What clocks may differ by.
+/// Tolerated clock skew.
 pub const LEEWAY_S: i64 = 60;
 
-/// Why a token proves nothing.
+/// The reason a token is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
-    /// It is none.
+    /// The token cannot be parsed.
     #[error("the token is malformed")]
     Malformed,
-    /// No key that is known has signed it.
+    /// No known key matches the token.
     #[error("the token is signed with an unknown key or algorithm")]
     UnknownKey,
-    /// The signature is of something else.
+    /// The signature does not match.
     #[error("the token's signature is wrong")]
     Signature,
-    /// Its time is over, or has not come.
+    /// The token has expired or is not yet valid.
     #[error("the token is not valid at this time")]
     Time,
-    /// It is not from the issuer, or not for here.
+    /// The issuer or audience does not match.
     #[error("the token is from another issuer or for another audience")]
     NotForHere,
 }
@@ -61,7 +62,7 @@ struct Key {
     kind: Kind,
 }
 
-/// Public keys of who signs tokens.
+/// The issuer's public keys.
 pub struct TokenKeys(Vec<Key>);
 
 fn decode(text: &str) -> Option<Vec<u8>> {
@@ -69,7 +70,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 impl Jwk {
-    /// `None` for keys that sign nothing here.
+    /// Returns `None` for unsupported and non-signing keys.
     fn read(self) -> Option<Key> {
         if self.purpose.is_some_and(|purpose| purpose != "sig") {
             return None;
@@ -90,7 +91,7 @@ impl Jwk {
 }
 
 impl Key {
-    /// As tokens name it.
+    /// The key's `alg` value.
     fn algorithm(&self) -> &'static str {
         match self.kind {
             Kind::Rsa { .. } => "RS256",
@@ -118,7 +119,7 @@ impl Key {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// What has to be understood, and is not.
+    /// Critical extensions, none of which are supported.
     crit: Option<serde_json::Value>,
 }
 
@@ -138,29 +139,29 @@ struct Claims {
     sub: String,
 }
 
-/// Whom a token is from, and for whom.
+/// The required issuer and audience.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expected {
     /// The claim `iss`.
     pub issuer: String,
-    /// What has to be in the claim `aud`.
+    /// The value required in the claim `aud`.
     pub audience: String,
 }
 
-/// As whom a token lets somebody in.
+/// The identity from a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bearer {
     /// The claim `sub`.
     pub user: String,
-    /// Seconds since 1970 until when.
+    /// Expiry time in seconds since the Unix epoch.
     pub until_s: i64,
 }
 
 impl TokenKeys {
-    /// Reads a JWK set. Keys of kinds that are not known here are left out.
+    /// Parses a JWK set, skipping unsupported keys.
     ///
     /// # Errors
-    /// It is none, or has no key that can be used.
+    /// Fails if the set is malformed or has no usable key.
     pub fn read(text: &str) -> Result<TokenKeys, String> {
         let set: JwkSet = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let keys: Vec<Key> = set.keys.into_iter().filter_map(Jwk::read).collect();
@@ -170,7 +171,7 @@ impl TokenKeys {
         }
     }
 
-    /// Checks a token at a time in seconds since 1970.
+    /// Validates a token at `now_s`, in seconds since the Unix epoch.
     ///
     /// # Errors
     /// [`BadToken`].
