@@ -1,7 +1,7 @@
-//! The way back: from a shard to the stream or the call that waits for an answer.
+//! Delivers produce responses from a shard to the waiting stream or call.
 //!
-//! A stream's answers go through one [`AckSink`], whose length is bounded by what the stream lets be in flight. The
-//! shard wakes a stream once for a burst, not once for a batch.
+//! A stream's responses go through one [`AckSink`], bounded by the stream's in-flight limit. The
+//! shard wakes a stream once per burst, not once per batch.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,22 +15,22 @@ use crate::metrics::Metrics;
 use crate::partition::{Outcome, Partition, Permit};
 use crate::trace::Way;
 
-/// An answer on its way to a stream.
+/// A produce response queued for a stream.
 #[derive(Debug)]
 pub struct Answer {
-    /// The number that the batch came with.
+    /// The correlation ID of the batch.
     pub correlation_id: u64,
-    /// The topic's id.
+    /// The topic ID.
     pub topic: uuid::Uuid,
     /// The partition's number.
     pub partition: i32,
-    /// Bytes that are not in flight any more.
+    /// Bytes that are no longer in flight.
     pub bytes: u64,
-    /// What became of the batch.
+    /// The result of appending the batch.
     pub outcome: Outcome,
 }
 
-/// Where the answers of one produce stream collect.
+/// The response queue of one produce stream.
 #[derive(Debug, Default)]
 pub struct AckSink {
     answers: Mutex<Vec<Answer>>,
@@ -38,7 +38,7 @@ pub struct AckSink {
 }
 
 impl AckSink {
-    /// Moves what is there into `into`; `Pending` if there is nothing.
+    /// Moves all queued responses into `into`. Returns `Pending` if there are none.
     pub fn poll(&self, context: &mut Context<'_>, into: &mut Vec<Answer>) -> Poll<()> {
         self.waker.register(context.waker());
         let mut answers = self.answers.lock();
@@ -49,7 +49,7 @@ impl AckSink {
         Poll::Ready(())
     }
 
-    /// Whether this is the first since the stream looked, so that somebody must wake it.
+    /// Returns true if the queue was empty, in which case the caller must wake the stream.
     fn push(&self, answer: Answer) -> bool {
         let mut answers = self.answers.lock();
         answers.push(answer);
@@ -57,7 +57,7 @@ impl AckSink {
     }
 }
 
-/// Streams to wake when a burst is done. Bounded by the streams there are: each is in it once.
+/// Streams to wake at the end of a burst. Each stream appears at most once.
 #[derive(Default)]
 pub(crate) struct Wakes {
     sinks: Vec<Arc<AckSink>>,
@@ -79,19 +79,19 @@ enum To {
     Call(oneshot::Sender<Outcome>),
 }
 
-/// A batch's claim to an answer, with the bytes it holds of the bounds.
+/// The pending response to a batch, with its permit for in-flight bytes.
 pub(crate) struct Ticket {
     to: To,
     permit: Permit,
     bytes: u64,
-    /// Of a client; `None`: the broker writes for itself, which no metric of clients counts.
+    /// The record count. `None` for internal writes, which client metrics exclude.
     records: Option<u64>,
     started: Instant,
     way: Way,
 }
 
 impl Ticket {
-    /// For a batch of a stream.
+    /// Creates a ticket for a batch received on a stream.
     pub(crate) fn for_stream(
         sink: &Arc<AckSink>,
         correlation_id: u64,
@@ -113,7 +113,7 @@ impl Ticket {
         }
     }
 
-    /// For a batch of a unary call.
+    /// Creates a ticket for a batch received in a unary call.
     pub(crate) fn for_call(
         sender: oneshot::Sender<Outcome>,
         permit: Permit,
@@ -130,7 +130,7 @@ impl Ticket {
         }
     }
 
-    /// For what the broker writes for itself.
+    /// Creates a ticket for an internal write.
     pub(crate) fn of_broker(
         sender: oneshot::Sender<Outcome>,
         permit: Permit,
@@ -142,13 +142,13 @@ impl Ticket {
         }
     }
 
-    /// With what is noted of the batch's way.
+    /// Attaches the batch's trace.
     pub(crate) fn traced(mut self, way: Way) -> Ticket {
         self.way = way;
         self
     }
 
-    /// What is noted of its way.
+    /// The batch's trace.
     pub(crate) fn way(&mut self) -> &mut Way {
         &mut self.way
     }
@@ -158,7 +158,7 @@ impl Ticket {
         self.permit.partition()
     }
 
-    /// Answers; a stream is woken by the end of the burst.
+    /// Queues the response. A stream is woken at the end of the burst.
     pub(crate) fn complete(self, outcome: Outcome, metrics: &Metrics, wakes: &mut Wakes) {
         if let Some(records) = self.records {
             let code = match &outcome {
@@ -177,7 +177,7 @@ impl Ticket {
         }
     }
 
-    /// Answers at once, from outside a shard.
+    /// Responds immediately, from outside a shard.
     pub(crate) fn complete_now(self, outcome: Outcome) {
         if let Some(sink) = self.deliver(outcome) {
             sink.waker.wake();

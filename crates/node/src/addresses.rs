@@ -1,6 +1,8 @@
-//! By which address others reach this broker, where it listens on all that its host has and the configuration names none.
+//! Chooses the advertised address when the broker listens on a wildcard address and none is
+//! configured.
 //!
-//! In a cluster it is the one from which the seeds are reached. A broker that is alone tells each client the address by which that one came.
+//! In a cluster, this is the source address of the route to the seeds. A standalone broker
+//! advertises to each client the address that the client connected to.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -12,26 +14,27 @@ use timberline_tls::{dial_prepared, resolve};
 
 use crate::config::{BrokerConfig, ConfigError};
 
-/// How long the seeds' names may take to be looked up.
+/// Timeout for resolving a seed's name.
 const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
-/// Between two looks whether the host still has its address.
+/// Interval between checks that the host still has its address.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Between two looks for a better one, while that works.
+/// Interval between searches for a better address while the current one works.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
-/// Routes of an IPv4 host, as the kernel tells them: gateways are hexadecimal, in the order of the bytes.
+/// The kernel's IPv4 routing table. Gateways are hexadecimal, with their bytes swapped.
 const ROUTES: &str = "/proc/net/route";
-/// Addresses of an IPv6 host, a line each: address, interface, length of the prefix, scope and flags, all hexadecimal.
+/// Lists the host's IPv6 addresses, one per line: address, interface, prefix length, scope and
+/// flags, all in hexadecimal.
 const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
 
-/// The host's address that others are told.
+/// The host address that this broker advertises.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OwnHost(Option<IpAddr>);
 
 impl OwnHost {
-    /// Finds it, if a broker of a cluster needs it.
+    /// Detects the address, if the broker is part of a cluster and needs one.
     ///
     /// # Errors
-    /// [`ConfigError::Conflict`] naming the key that is missing.
+    /// [`ConfigError::Conflict`] naming the missing key.
     pub async fn find(config: &BrokerConfig) -> Result<OwnHost, ConfigError> {
         let listen = &config.listen;
         let keys = [
@@ -96,8 +99,9 @@ impl OwnHost {
         }
     }
 
-    /// Ends when a seed answers this host at another address, and that is the better one: the host has lost this one or is not reached by it,
-    /// as after a new lease or when an interface has come up late; or only the other one is a seed's.
+    /// Completes when a seed is reachable from a better address. An address is better if the
+    /// current one is lost or unreachable (after a new lease, or when an interface came up late),
+    /// or if only the new one is listed as a seed.
     pub async fn changed(self, config: &BrokerConfig, is_unreached: impl Fn() -> bool) -> IpAddr {
         let Some(own) = self.0 else {
             return std::future::pending().await;
@@ -125,14 +129,15 @@ impl OwnHost {
             if works && (is_seed(config, own).await || !is_seed(config, new).await) {
                 continue;
             }
-            // A route alone proves nothing: while a switch restarts, the default route of another network is left. It may be back by now.
+            // A route alone proves nothing: while a switch restarts, another network's default
+            // route remains. The original route may be back by now.
             if a_seed_answers(config).await && found().await == Some(new) {
                 return new;
             }
         }
     }
 
-    /// What others are told to connect to: what is configured, or what was bound.
+    /// The address to advertise: the configured one, or else the bound one.
     pub fn advertised(self, configured: &str, bound: SocketAddr) -> String {
         match self.0.filter(|_| is_missing(configured)) {
             Some(host) if bound.ip().is_unspecified() => {
@@ -143,13 +148,13 @@ impl OwnHost {
         }
     }
 
-    /// The address, if there was need of it.
+    /// The detected address, if detection was needed.
     pub fn ip(self) -> Option<IpAddr> {
         self.0
     }
 }
 
-/// Whether this broker is a seed by an address of its host.
+/// Whether the seed list includes this broker under the address `host`.
 async fn is_seed(config: &BrokerConfig, host: IpAddr) -> bool {
     let own = SocketAddr::new(host, config.listen.peer.port());
     let seeds = config.cluster.seeds.0.iter().map(|seed| resolve(seed));
@@ -160,7 +165,7 @@ async fn is_seed(config: &BrokerConfig, host: IpAddr) -> bool {
         .any(|addresses| addresses.contains(&own))
 }
 
-/// Whether any seed takes a connection.
+/// Whether any seed accepts a connection.
 async fn a_seed_answers(config: &BrokerConfig) -> bool {
     let seeds = config.cluster.seeds.0.iter();
     let dial = |seed| dial_prepared(seed, Some(config.listen.peer), |_| Ok(()));
@@ -171,18 +176,19 @@ async fn a_seed_answers(config: &BrokerConfig) -> bool {
         .any(|dialed| matches!(dialed, Ok(Ok(_))))
 }
 
-/// Whether a configured address names no host.
+/// Whether a configured address lacks a specific host.
 fn is_missing(told: &str) -> bool {
     told.is_empty() || names_no_host(told).is_some()
 }
 
-/// The port of an address whose host is that of all addresses.
+/// Returns the port if the address is a wildcard address.
 fn names_no_host(told: &str) -> Option<u16> {
     let address: SocketAddr = told.parse().ok()?;
     address.ip().is_unspecified().then_some(address.port())
 }
 
-/// What a caller is told that came by the address `reached`: a host, in any case.
+/// The address to advertise to a client that connected to `reached`, which replaces a wildcard
+/// host.
 pub(crate) fn as_reached(told: &str, reached: Option<IpAddr>) -> String {
     match names_no_host(told).zip(reached) {
         Some((port, host)) => SocketAddr::new(host, port).to_string(),
@@ -190,8 +196,8 @@ pub(crate) fn as_reached(told: &str, reached: Option<IpAddr>) -> String {
     }
 }
 
-/// The address of this host: a seed that is itself, at its port, or else that from which seeds are reached, in the best case others'.
-/// `seeds` has the addresses of each one's name.
+/// Chooses this host's address: a seed that matches this host and port, or else the source address
+/// for reaching the seeds, preferably remote ones. `seeds` holds each seed's resolved addresses.
 fn among(
     seeds: &[Vec<SocketAddr>],
     port: u16,
@@ -203,7 +209,8 @@ fn among(
             .iter()
             .filter_map(|to| Some((*to, source_for(*to)?)));
         let (here, elsewhere): (Vec<_>, Vec<_>) = routed.partition(|(to, from)| to.ip() == *from);
-        // A name with addresses of other hosts may have one that every host has, such as that of Docker's bridge.
+        // A name that also resolves to other hosts may include an address that every host has, such
+        // as that of Docker's bridge.
         if elsewhere.is_empty() {
             own.extend(
                 here.iter()
@@ -227,7 +234,8 @@ fn among(
     reaches_others.or(own.first()).or_else(best_source).copied()
 }
 
-/// Instead of a temporary IPv6 address, which the host prefers for its calls and gives up within days, the one that stays in the same network.
+/// Replaces a temporary IPv6 address, which the host prefers for outgoing connections but drops
+/// within days, with the stable address in the same network.
 fn lasting(host: IpAddr, table: &str) -> IpAddr {
     // From linux/if_addr.h.
     const TEMPORARY: u128 = 0x01;
@@ -244,19 +252,20 @@ fn lasting(host: IpAddr, table: &str) -> IpAddr {
     if !rows().any(|(address, flags)| address == found && flags & TEMPORARY != 0) {
         return host;
     }
-    // Temporary addresses are made in networks of 64 bits.
+    // Temporary addresses are generated within /64 networks.
     let mut same_network = rows().filter(|(address, _)| address >> 64 == found >> 64);
     same_network
         .find(|(_, flags)| flags & (TEMPORARY | DEPRECATED_OR_TENTATIVE) == 0)
         .map_or(host, |(address, _)| Ipv6Addr::from_bits(address).into())
 }
 
-/// Whether an address is not this host's, for certain: a host that is short of descriptors can't tell.
+/// Whether the host definitely lacks this address. Other errors, such as running out of file
+/// descriptors, do not count.
 fn is_lost(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
-/// From which address of this host another one is reached. Nothing is sent.
+/// The source address for reaching `to`. Sends no packets.
 fn source_for(to: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -268,8 +277,8 @@ fn source_for(to: SocketAddr) -> Option<IpAddr> {
     (!source.is_unspecified()).then_some(source)
 }
 
-/// The address by which a client has come; `None` when it came through the gateway, as through a published port of a container: it does
-/// not know that address.
+/// The local address that a client connected to. `None` if the client came through the gateway, as
+/// with a container's published port, and so does not know that address.
 pub(crate) fn reached_by(peer: SocketAddr, local: SocketAddr) -> Option<IpAddr> {
     static GATEWAYS: LazyLock<Vec<IpAddr>> =
         LazyLock::new(|| gateways(&std::fs::read_to_string(ROUTES).unwrap_or_default()));
@@ -297,13 +306,13 @@ mod tests {
         let seeds = ["10.0.0.1:7072", "10.0.0.2:7072", "10.0.0.2:7172"];
         let seeds = seeds.map(|seed| vec![seed.parse().unwrap()]);
         let own: IpAddr = "10.0.0.2".parse().unwrap();
-        // It has another address, from which the first seed is reached.
+        // The host reaches the first seed from a different source address.
         let source = |to: SocketAddr| match to.ip() == own {
             true => Some(own),
             false => Some("192.168.0.2".parse().unwrap()),
         };
         assert_eq!(among(&seeds, 7172, source), Some(own));
-        // It is no seed.
+        // The broker is not a seed.
         let source = |_| Some("10.0.0.9".parse().unwrap());
         assert_eq!(among(&seeds, 7072, source), source(seeds[0][0]));
         assert_eq!(among(&seeds, 7072, |_| None), None);
@@ -316,7 +325,7 @@ mod tests {
             addresses.map(|ip| SocketAddr::from((ip, 7072))).to_vec()
         };
         let bridge = name(0)[0].ip();
-        // The second seed, and a broker that is none.
+        // The second seed, and a broker that is not a seed.
         for host in [2, 4] {
             let own = name(host)[1].ip();
             let source = |to: SocketAddr| Some(if to.ip() == bridge { bridge } else { own });
@@ -385,7 +394,7 @@ mod tests {
         config.listen.peer_advertise = "b1:7072".to_owned();
         assert_eq!(OwnHost::find(&config).await.unwrap().ip(), None, "named");
         config.listen.peer_advertise.clear();
-        // An IPv4 listener has no address of IPv6.
+        // An IPv4 listener has no IPv6 address.
         config.cluster.seeds.0 = vec!["[::1]:7072".to_owned()];
         let refused = OwnHost::find(&config).await.unwrap_err().to_string();
         assert!(refused.contains("listen.peer_advertise"), "{refused}");

@@ -1,6 +1,7 @@
-//! What the canary writes to: an internal topic with as many partitions as there are brokers, made when it is needed.
+//! The canary's internal topic, created on demand with one partition per broker.
 //!
-//! Each broker is the preferred leader of a partition, its *home*. The canary itself is a client, and comes in like any other.
+//! Each broker is the preferred leader of one partition, its *home* partition. The canary itself
+//! connects as an ordinary client.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,50 +17,50 @@ use timberline_state::metadata::plan::{self, NewTopic};
 use timberline_state::metadata::table::{Broker, Table, Topic};
 use timberline_state::topic::name::CANARY;
 
-/// What is written is read at once: little is kept.
+/// Records are read immediately, so retention is short.
 const CONFIG: [(&str, &str); 3] = [
     ("retention.ms", "600000"),
     ("segment.bytes", "1048576"),
     ("segment.ms", "300000"),
 ];
 
-/// Has the controller make the topic, or more partitions of it.
+/// Requests that the controller create the topic or add partitions.
 pub(crate) const MAKE: &str = "internal.MakeCanary";
 
-/// What the canary looks at, and where it counts.
+/// The canary's access to its topic and metrics.
 #[derive(Clone)]
 pub struct CanaryTopic(Arc<Core>);
 
 impl CanaryTopic {
-    /// Of this broker.
+    /// Creates the handle for this broker.
     pub fn of(node: &Node) -> CanaryTopic {
         CanaryTopic(Arc::clone(&node.core))
     }
 
-    /// Sees to it that there is a partition for every broker.
+    /// Ensures that there is a partition for every broker.
     ///
     /// # Errors
-    /// Those of a change of the metadata.
+    /// The metadata change failed.
     pub async fn ensure(&self) -> Result<(), ApiError> {
         ensure(&self.0).await
     }
 
-    /// This broker.
+    /// This broker's ID.
     pub fn me(&self) -> i32 {
         self.0.cluster.me()
     }
 
-    /// All brokers.
+    /// The IDs of all brokers.
     pub fn brokers(&self) -> BTreeSet<i32> {
         self.0.cluster.brokers().keys().copied().collect()
     }
 
-    /// Topic and partition that a broker is to lead, or else one that nobody in particular is: the same for all who ask.
+    /// The partition whose preferred leader is `broker`, or else a deterministic fallback.
     pub fn home(&self, broker: i32) -> Option<(Uuid, i32)> {
         home(&self.0.metadata.table(), broker)
     }
 
-    /// HOST:PORT of whoever leads a partition.
+    /// The gRPC address (HOST:PORT) of a partition's leader.
     ///
     /// # Errors
     /// `NO_LEADER`.
@@ -67,7 +68,7 @@ impl CanaryTopic {
         self.led_by(topic, partition, |broker| broker.grpc.clone())
     }
 
-    /// As [`CanaryTopic::leader`], for Kafka's clients.
+    /// Like [`CanaryTopic::leader`], but returns the Kafka address.
     ///
     /// # Errors
     /// `NO_LEADER`.
@@ -88,27 +89,27 @@ impl CanaryTopic {
         Ok(address(brokers.get(&leader).ok_or_else(none)?))
     }
 
-    /// What was measured of a broker: times there and back, and seconds without.
+    /// A broker's canary metrics: round-trip times and seconds of unavailability.
     pub fn figures(&self, broker: i32) -> (Histogram, Counter) {
         self.0.metrics.canary(broker)
     }
 
-    /// A broker is no more: nor are its figures.
+    /// Drops the metrics of a removed broker.
     pub fn forget(&self, broker: i32) {
         self.0.metrics.forget_canary(broker);
     }
 }
 
-/// Whether there is a partition for everybody.
+/// Whether there is a partition for every broker.
 fn is_large_enough(table: &Table) -> bool {
     let topic = table.topic_named(CANARY);
     topic.is_some_and(|topic| topic.partitions.len() >= table.brokers().len())
 }
 
-/// Sees to it that there is a partition for every broker.
+/// Ensures that there is a partition for every broker.
 ///
 /// # Errors
-/// Those of a change of the metadata.
+/// The metadata change failed.
 async fn ensure(core: &Core) -> Result<(), ApiError> {
     if is_large_enough(&core.metadata.table()) {
         return Ok(());
@@ -120,10 +121,10 @@ async fn ensure(core: &Core) -> Result<(), ApiError> {
     made.await.map(drop)
 }
 
-/// Makes the topic, or more partitions of it, at the controller.
+/// Creates the topic or adds partitions. Runs on the controller.
 ///
 /// # Errors
-/// Those of a change of the metadata.
+/// The metadata change failed.
 pub(crate) async fn make(core: &Core) -> Result<(), ApiError> {
     let live = core.cluster.live_brokers();
     let config = CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -149,7 +150,7 @@ pub(crate) async fn make(core: &Core) -> Result<(), ApiError> {
             Some(topic) => plan::more_partitions(table, topic, wanted, &live, bounds),
         }
     };
-    // Another broker's canary may have asked for the same a moment ago.
+    // Another broker's canary may have just requested the same change.
     let idle = |error: &ApiError| error.reason == Some(Reason::TopicExists);
     match core.metadata.change("", plan).await {
         Err(error) if !idle(&error) && !is_large_enough(&core.metadata.table()) => Err(error),
@@ -157,7 +158,7 @@ pub(crate) async fn make(core: &Core) -> Result<(), ApiError> {
     }
 }
 
-/// The partition that a broker is to lead, or else one that nobody in particular is: the same for all who ask.
+/// The partition whose preferred leader is `broker`, or else a deterministic fallback.
 fn home(table: &Table, broker: i32) -> Option<(Uuid, i32)> {
     let topic = table.topic_named(CANARY)?;
     let number = preferred(topic, broker).or_else(|| {

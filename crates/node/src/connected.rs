@@ -1,27 +1,27 @@
-//! Who is connected by Kafka's protocol: what the clients call themselves, and how many connections each has.
+//! Tracks connected Kafka clients and their connection counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Characters of a client's words that are kept.
+/// Maximum characters kept of a client-supplied string.
 const TEXT_MAX: usize = 64;
 
-/// A client, as it names itself.
+/// A client's self-reported identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedClient {
-    /// Its `client.id`.
+    /// The client's `client.id`.
     pub client_id: String,
-    /// Its library; empty for old ones, which do not say.
+    /// The client library. Empty if the client does not report it.
     pub software: String,
     /// The library's version.
     pub version: String,
-    /// Where it calls from.
+    /// The client's address.
     pub host: String,
 }
 
-/// What is kept of a client's words.
+/// Truncates a client-supplied string and removes control characters.
 pub(crate) fn shown(text: &str) -> String {
     let shown = text.chars().filter(|one| !one.is_control());
     shown.take(TEXT_MAX).collect()
@@ -38,11 +38,11 @@ impl ConnectedClient {
     }
 }
 
-/// All of them. As many as connections, at most.
+/// All connected clients. Bounded by the number of connections.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectedClients(Mutex<BTreeMap<ConnectedClient, usize>>);
 
-/// Counts a connection as long as it lives.
+/// A guard that counts a connection until it is dropped.
 #[derive(Debug)]
 pub struct CountedConnection {
     all: Arc<ConnectedClients>,
@@ -64,7 +64,7 @@ impl ConnectedClients {
         all.keys().any(|client| client.client_id == client_id)
     }
 
-    /// The first so many with their connections, and how many there are.
+    /// The first `most` clients with their connection counts, and the total number of clients.
     pub(crate) fn first(&self, most: usize) -> (Vec<(ConnectedClient, usize)>, usize) {
         let all = self.0.lock();
         let first = all.iter().take(most);

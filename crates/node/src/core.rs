@@ -1,4 +1,4 @@
-//! What a running broker consists of, below its coordinators and its doors.
+//! The components of a running broker that its coordinators and listeners share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,19 +30,19 @@ use timberline_state::topic::config::{Defaults, TopicConfig};
 /// How long the creation of a topic waits for the first leaders of its partitions.
 const LEADERS_WAIT: Duration = Duration::from_secs(2);
 
-/// When a reader asks again for what is damaged here: by then another replica leads, or this one was mended.
+/// Retry delay for a read of damaged data, to allow for a leader change or repair.
 const RETRY_DAMAGED: Duration = Duration::from_millis(100);
 
-/// How long a broker may know of no controller and count as ready.
+/// How long a broker remains ready without a known controller.
 const CONTROLLER_GRACE: Duration = Duration::from_secs(5);
 
-/// Long polls that one broker hands on at a time.
+/// Maximum concurrent forwarded long polls.
 pub(crate) const POLLS_ELSEWHERE_MAX: usize = 64;
 
-/// What a broker that nobody connects to says of itself.
+/// The status message of a broker that no peer connects to.
 pub(crate) const UNREACHED: &str = "this broker reaches other brokers, but none of them connects to it: see listen.peer_advertise, and this host's firewall";
 
-/// See the module.
+/// The shared components of a running broker.
 pub(crate) struct Core {
     pub(crate) config: BrokerConfig,
     pub(crate) defaults: Defaults,
@@ -51,36 +51,36 @@ pub(crate) struct Core {
     pub(crate) clock: Arc<Clock>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) metadata: Arc<Frontend>,
-    /// Who leads and who lives; not in the metadata log.
+    /// Partition leaders and broker liveness, which are not in the metadata log.
     pub(crate) cluster: Arc<Cluster>,
-    /// Who may do what.
+    /// Authorization.
     pub(crate) access: AccessControl,
-    /// Its certificate, if a listener has TLS.
+    /// The broker's certificate, if any listener uses TLS.
     pub(crate) tls: Option<Arc<BrokerTls>>,
-    /// The cluster's id, before the metadata has it too.
+    /// The cluster ID, available even before it is recorded in the metadata.
     pub(crate) cluster_id: String,
     pub(crate) budget: Arc<Budget>,
-    /// This start of the data directory.
+    /// Identifies the current boot of the data directory.
     pub(crate) boot: Boot,
-    /// Whether this start was compared with those that the metadata know.
+    /// Whether this boot has been checked against the metadata.
     pub(crate) judged: AtomicBool,
-    /// Other brokers answer this one, and none of them connects to it.
+    /// Whether peers respond to this broker but none of them connects to it.
     pub(crate) is_unreached: AtomicBool,
-    /// When the feature level was last tried to be raised for groups.
+    /// The time of the last attempt to raise the feature level for groups.
     pub(crate) level_tried: tokio::sync::Mutex<Option<tokio::time::Instant>>,
-    /// Which replicas lack something.
+    /// Damaged replicas.
     pub(crate) damage: Damage,
-    /// Places for long polls that wait at another broker, where each holds a stream that others need as well.
+    /// Permits for forwarded long polls, each of which occupies a shared peer stream.
     pub(crate) polls_elsewhere: Semaphore,
-    /// Snapshots on their way to others.
+    /// Outgoing snapshot transfers.
     pub(crate) sends: Sends,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) tracing: Tracing,
-    /// Kafka's clients.
+    /// Connected Kafka clients.
     pub(crate) connected: Arc<ConnectedClients>,
     pub(crate) started: Instant,
-    /// HOST:PORT that clients are told.
+    /// HOST:PORT advertised to clients.
     pub(crate) grpc_address: String,
     pub(crate) http_address: String,
     pub(crate) kafka_addresses: KafkaAddresses,
@@ -96,7 +96,7 @@ impl Core {
         }
     }
 
-    /// A partition that is led here.
+    /// Returns a partition that this broker leads.
     ///
     /// # Errors
     /// `UNKNOWN_PARTITION`, `UNKNOWN_TOPIC`, `NOT_LEADER`, `NO_LEADER`.
@@ -113,11 +113,11 @@ impl Core {
         }
     }
 
-    /// As [`Core::led`], for reading: what is committed can be read from a directory or a log that takes no more writes, as
-    /// long as nobody else leads.
+    /// Like [`Core::led`], but for reads. Committed records remain readable from a read-only data
+    /// directory or log as long as no other broker is the leader.
     ///
     /// # Errors
-    /// As [`Core::led`].
+    /// Same as [`Core::led`].
     pub(crate) fn readable(
         &self,
         topic: &TopicHandle,
@@ -132,7 +132,7 @@ impl Core {
         }
     }
 
-    /// What a reader is told of an error: damage is told as such only where no other replica can help.
+    /// Turns a damage error into a retriable one if another replica may have the data.
     pub(crate) fn damage_first(&self, partition: &Partition, error: ApiError) -> ApiError {
         if error.reason != Some(Reason::DataDamaged) {
             return error;
@@ -150,10 +150,10 @@ impl Core {
         ApiError::new(Reason::NoLeader, why).with_retry_after(RETRY_DAMAGED)
     }
 
-    /// Whether readers may stay.
+    /// Checks that consumers may keep reading the partition from this broker.
     ///
     /// # Errors
-    /// As [`Core::led`].
+    /// Same as [`Core::led`].
     pub(crate) fn check_readable(&self, partition: &Partition) -> Result<(), ApiError> {
         match self.check_led(partition) {
             Err(error) if error.reason == Some(Reason::StoragePoisoned) => Ok(()),
@@ -171,7 +171,8 @@ impl Core {
         })
     }
 
-    /// When nobody leads while this broker's directory takes no more writes, it is not an election that would help.
+    /// Replaces `NO_LEADER` with `STORAGE_POISONED` if local storage has failed, because an
+    /// election would not help.
     pub(crate) fn poisoned_first(&self, error: ApiError) -> ApiError {
         match self.store.poisoned() {
             Some(why) if error.reason == Some(Reason::NoLeader) => {
@@ -181,7 +182,7 @@ impl Core {
         }
     }
 
-    /// Whether a partition has a leader, or enough replicas that are there to elect one.
+    /// Whether a partition has a leader, or enough live replicas to elect one.
     pub(crate) fn can_be_led(&self, topic: &str, number: i32) -> bool {
         let live = self.cluster.live_brokers();
         let table = self.metadata.table();
@@ -195,7 +196,7 @@ impl Core {
         })
     }
 
-    /// Waits, not for ever, until every partition of a topic has a leader that this broker knows.
+    /// Waits, up to a timeout, until this broker knows a leader for every partition of a topic.
     pub(crate) async fn all_led(&self, topic: Uuid) {
         let mut changes = self.cluster.changes();
         let all = changes.wait_for(|_| {
@@ -219,7 +220,7 @@ impl Core {
         ))
     }
 
-    /// Why a broker that serves and may write is not ready, if it is not.
+    /// The reason, if any, why a serving, writable broker is not ready.
     pub(crate) fn not_ready_while_serving(&self) -> Option<String> {
         match self.is_unreached.load(Ordering::Relaxed) {
             true => Some(UNREACHED.to_owned()),
@@ -227,7 +228,7 @@ impl Core {
         }
     }
 
-    /// Why the broker is not ready, if it is not.
+    /// The reason, if any, why the broker is not ready.
     pub(crate) fn not_ready(&self) -> Option<String> {
         use crate::lifecycle::Phase;
         match self.lifecycle.phase() {

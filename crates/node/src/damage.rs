@@ -1,4 +1,5 @@
-//! Which replicas are damaged: here, as readers and looks at files met it, and elsewhere, as their brokers tell the controller.
+//! Tracks damaged replicas: local ones found by reads and scans, and remote ones reported to the
+//! controller.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -9,15 +10,15 @@ use timberline_storage::ReplicaId;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-/// How long a reader is told to ask again, because what it wants is being mended.
+/// How long readers get a retriable error while a repair is pending.
 const HOPE_MAX: Duration = Duration::from_secs(30);
-/// The pause before what could not be mended is tried again, doubled each time.
+/// Backoff after a failed repair, doubled each time.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 const TRY_AGAIN_MAX: Duration = Duration::from_secs(60);
-/// What a broker told of itself counts for so long.
+/// How long a damage report stays valid.
 const TOLD_FOR: Duration = Duration::from_secs(5);
 
-/// What is known of damage. One entry for each replica at most.
+/// Known replica damage, with at most one entry per replica.
 #[derive(Default)]
 pub(crate) struct Damage {
     here: Mutex<HashMap<ReplicaId, Met>>,
@@ -27,7 +28,7 @@ pub(crate) struct Damage {
 
 struct Met {
     since: Instant,
-    /// Nobody could give what is missing.
+    /// No peer could supply the missing data.
     hopeless: bool,
     try_at: Instant,
     pause: Duration,
@@ -46,13 +47,13 @@ impl Met {
 }
 
 impl Damage {
-    /// Somebody met damage in a replica here.
+    /// Records damage in a local replica.
     pub(crate) fn meet(&self, replica: ReplicaId) {
         self.here.lock().entry(replica).or_insert_with(Met::new);
         self.met.notify_one();
     }
 
-    /// Whether whoever met it may expect to find it mended soon.
+    /// Records damage and returns whether a repair can be expected soon.
     pub(crate) fn is_hopeful(&self, replica: ReplicaId) -> bool {
         self.meet(replica);
         let here = self.here.lock();
@@ -60,7 +61,7 @@ impl Damage {
             .is_some_and(|met| !met.hopeless && met.since.elapsed() < HOPE_MAX)
     }
 
-    /// Ends when damage is met that may not be known.
+    /// Completes when damage is recorded.
     pub(crate) async fn was_met(&self) {
         self.met.notified().await;
     }
@@ -69,7 +70,7 @@ impl Damage {
         self.here.lock().contains_key(&replica)
     }
 
-    /// Whether it is time to try to mend it.
+    /// Whether a repair attempt is due.
     pub(crate) fn is_due(&self, replica: ReplicaId) -> bool {
         let mut here = self.here.lock();
         let met = here.entry(replica).or_insert_with(Met::new);
@@ -80,7 +81,7 @@ impl Damage {
         self.here.lock().remove(&replica);
     }
 
-    /// Nobody is there who could help.
+    /// Postpones the repair because no peer is available.
     pub(crate) fn postpone(&self, replica: ReplicaId) {
         let mut here = self.here.lock();
         let met = here.entry(replica).or_insert_with(Met::new);
@@ -96,7 +97,7 @@ impl Damage {
         met.pause = (met.pause * 2).min(TRY_AGAIN_MAX);
     }
 
-    /// What a broker tells the controller.
+    /// Records a broker's damage report on the controller.
     pub(crate) fn hear(&self, damaged: pb::DamagedReplicas) {
         let now = Instant::now();
         let mut told = self.told.lock();
@@ -110,7 +111,7 @@ impl Damage {
         }
     }
 
-    /// Whether a broker said of its replica that it is damaged. Known at the controller.
+    /// Whether the broker reported its replica as damaged. Known only on the controller.
     pub(crate) fn is_told(&self, topic: Uuid, number: i32, broker: i32) -> bool {
         let told = self.told.lock();
         told.get(&(topic, number, broker))

@@ -1,7 +1,7 @@
-//! What a broker says of itself to whoever looks for a fault: its configuration without secrets, its last log lines, and how its
-//! replicas stand in their groups.
+//! Diagnostics: the configuration without secrets, recent log lines and the Raft state of replicas.
 //!
-//! Served on the HTTP listener as `/debug/config`, `/debug/log` and `/debug/replicas`; `timberline debug bundle` collects them.
+//! Served on the HTTP listener as `/debug/config`, `/debug/log` and `/debug/replicas`.
+//! `timberline debug bundle` collects them.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -16,22 +16,23 @@ use crate::core::Core;
 use crate::partition::METADATA;
 use crate::partition::Partition;
 
-/// Bytes of log lines that are kept.
+/// Maximum bytes of log output retained.
 const LOG_BYTES_MAX: usize = 256 << 10;
-/// Replicas that are described at most.
+/// Maximum number of replicas described.
 const REPLICAS_MAX: usize = 1000;
-/// Keys with these words in their names hold what nobody else is to know.
+/// Values of keys that contain these words are redacted.
 const SECRET: &[&str] = &["password", "secret", "token", "credential", "private_key"];
 
-/// The process's last log lines; a process has one log.
+/// The most recent log lines. This is global because logging is process-wide.
 static LOG: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
-/// Keeps the last 256 KiB of what is written to it, in whole lines. One call writes one line or more.
+/// A writer that retains the last 256 KiB of output, in whole lines. Each write contains one or
+/// more lines.
 #[derive(Clone, Copy, Debug)]
 pub struct LogTail;
 
 impl LogTail {
-    /// A writer, as a subscriber makes one for each line.
+    /// Creates a writer. The tracing subscriber calls this for each line.
     pub fn writer() -> LogTail {
         LogTail
     }
@@ -48,7 +49,8 @@ impl io::Write for LogTail {
     }
 }
 
-/// Makes room first: a queue that once held more would keep twice the memory, and use all of it in turn.
+/// Evicts before appending, because exceeding the capacity once would double the queue's memory
+/// permanently.
 fn keep(log: &mut VecDeque<u8>, bytes: &[u8]) {
     if bytes.len() > LOG_BYTES_MAX {
         return;
@@ -61,12 +63,12 @@ fn keep(log: &mut VecDeque<u8>, bytes: &[u8]) {
     log.extend(bytes);
 }
 
-/// The lines that are kept.
+/// The retained log lines.
 pub fn log() -> Vec<u8> {
     LOG.lock().iter().copied().collect()
 }
 
-/// A line for the metadata log's replica and for each one here whose partition has no leader that is known here.
+/// Describes the metadata replica and each local replica without a known leader, one per line.
 pub(crate) async fn replicas(core: &Core) -> String {
     let metadata = core.cluster.hosted(METADATA.0, METADATA.1);
     let topics = core.directory.topics();
@@ -93,7 +95,7 @@ pub(crate) async fn replicas(core: &Core) -> String {
     text
 }
 
-/// Every key with its value, as a configuration file, but for secrets.
+/// Formats all keys and values as a configuration file, with secrets hidden.
 pub fn config(config: &BrokerConfig) -> String {
     let mut text = format!("# timberline {}\n", env!("CARGO_PKG_VERSION"));
     for (key, value) in config.values() {
@@ -106,12 +108,12 @@ pub fn config(config: &BrokerConfig) -> String {
     text
 }
 
-/// Whether a key might hold a secret, if there ever is one that does.
+/// Whether a key's name suggests a secret. This is a precaution for future keys.
 pub(crate) fn is_secret(key: &str) -> bool {
     SECRET.iter().any(|word| key.contains(word))
 }
 
-/// Of `scheme://USER:PASSWORD@host` only the host is shown.
+/// Hides the credentials in `scheme://USER:PASSWORD@host`.
 pub(crate) fn without_userinfo(value: &str) -> String {
     let Some((scheme, rest)) = value.split_once("://") else {
         return value.to_owned();
@@ -138,7 +140,7 @@ mod tests {
         let text = String::from_utf8(log.iter().copied().collect()).unwrap();
         assert!(text.lines().all(|line| line.len() == 999));
         assert!(text.lines().last().unwrap().starts_with("0999"));
-        // A line that is longer than all that is kept is left out.
+        // A line longer than the whole buffer is dropped.
         keep(&mut log, &[b'y'; 2 * LOG_BYTES_MAX]);
         assert_eq!((log.len(), log.capacity()), (text.len(), LOG_BYTES_MAX));
     }

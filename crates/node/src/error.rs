@@ -1,31 +1,31 @@
-//! Why a broker does not start, or stops.
+//! Errors that stop a broker or prevent it from starting.
 
 use std::net::SocketAddr;
 
-/// Errors of a broker as a whole; what a client sees are `ApiError`s.
+/// Broker-level errors. Clients receive `ApiError`s instead.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] crate::config::ConfigError),
-    /// A listener can't be opened.
+    /// A listener cannot be opened.
     #[error("cannot listen on {address} ({key}): {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// The configuration key that names it.
+        /// The configuration key that sets the address.
         key: &'static str,
-        /// What the system says.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The broker's certificate can't be used.
+    /// The broker's certificate cannot be used.
     #[error("TLS: {0}")]
     Tls(#[from] timberline_tls::Error),
-    /// The data directory can't be opened or written.
+    /// The data directory cannot be opened or written.
     #[error(transparent)]
     Storage(#[from] timberline_storage::Error),
-    /// The metadata log can't be read or understood. Nothing was changed.
+    /// The metadata log cannot be read or decoded. Nothing was changed.
     #[error("the metadata log: {0}")]
     Metadata(String),
     /// The data directory belongs to another broker.
@@ -33,34 +33,34 @@ pub enum Error {
         "the data directory belongs to broker {found}, this is broker {configured}: choose another --data-dir. Alternatively, only if broker {found} is not running elsewhere, start it with --broker-id {found}"
     )]
     WrongBroker {
-        /// Who wrote it.
+        /// The broker ID in the data directory.
         found: i32,
-        /// Who is starting.
+        /// The configured broker ID.
         configured: i32,
     },
-    /// The data directory is of a cluster that this broker was removed from.
+    /// The data directory belongs to a cluster from which this broker was removed.
     #[error(
         "broker {broker} was removed from the cluster that its data directory belongs to; it can rejoin with an empty directory"
     )]
     Removed {
-        /// Who is starting.
+        /// The configured broker ID.
         broker: i32,
     },
-    /// What was asked for would do harm, or can't be done. Nothing was changed.
+    /// The operation is unsafe or impossible. Nothing was changed.
     #[error("{0}")]
     Refused(String),
-    /// A change that starting needs was refused.
+    /// A change required for startup was rejected.
     #[error("starting: {0}")]
     Start(String),
-    /// The cluster refuses this broker, for a reason that waiting does not change.
+    /// The cluster rejected this broker with a permanent error.
     #[error("starting: {0}")]
     NotLetIn(Box<timberline_proto::error::ApiError>),
-    /// A thread or a registry can't be made.
+    /// A thread or a registry cannot be created.
     #[error("{what}: {why}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What came of it.
+        /// The cause.
         why: String,
     },
 }

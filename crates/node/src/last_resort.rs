@@ -1,12 +1,14 @@
-//! The last resort of a whole cluster: the metadata group's majority is lost for good, and what one broker has of the metadata
-//! goes on. Offline, on the data directory of a broker that does not run.
+//! Unclean recovery of a cluster whose metadata group has permanently lost its majority. One
+//! broker's copy of the metadata becomes authoritative. Runs offline, on the data directory of a
+//! stopped broker.
 //!
-//! What is written is two entries at the end of the metadata log, in a term that nobody was in: the command that begins the
-//! next generation and says what is given up, and a membership of this broker's replica alone, under another id. Both go
-//! in one cycle of the journal together with term and commit index, so that a crash leaves all of it or nothing.
+//! Two entries are appended to the metadata log in an unused term: a command that begins the next
+//! generation and lists the abandoned directories, and a membership containing only this broker's
+//! replica, under a new ID. Both are written in one group commit with the term and commit index, so
+//! the change is atomic.
 //!
-//! Not here: partitions. Those that have no majority either are recovered one by one, by `ForceRecoverPartition`, when the
-//! cluster has a controller again.
+//! Partitions that also lost their majority are recovered individually with `ForceRecoverPartition`
+//! once the cluster has a controller again.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,91 +32,92 @@ use timberline_state::metadata::placement::majority;
 use timberline_state::metadata::plan::next_term;
 use timberline_state::metadata::table::{Rejected, Table, id_bytes};
 
-/// What every data directory has.
+/// A file that every data directory contains.
 const IDENTITY: &str = "identity";
-/// How long the one cycle may take.
+/// Timeout for the group commit.
 const SYNC_WITHIN: Duration = Duration::from_secs(60);
 
-/// What one data directory has of the metadata.
+/// The state of the metadata replica in one data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataReplica {
-    /// The cluster's id.
+    /// The cluster ID.
     pub cluster_id: String,
-    /// The broker whose directory it is; `None` when the metadata do not know it.
+    /// The broker that owns the directory, or `None` if the directory is not in the metadata.
     pub broker_id: Option<i32>,
-    /// The data directory's id.
+    /// The data directory ID.
     pub directory: Uuid,
-    /// How often the metadata were recovered by force so far.
+    /// The number of unclean recoveries so far.
     pub generation: u32,
-    /// Its last entry: the higher term, then the higher index has more.
+    /// Index of the last entry. Replicas are compared by last term, then by this index.
     pub last_index: u64,
     /// Term of the last entry.
     pub last_term: u64,
-    /// The term it is in.
+    /// The current term.
     pub term: u64,
-    /// What it knows to be committed.
+    /// The highest index known to be committed.
     pub commit_index: u64,
-    /// The digest over all its entries.
+    /// The hash chain over all entries of the metadata log.
     pub chain: u64,
-    /// Why it can't be taken, if it can't.
+    /// The reason why the log is unverified and cannot be used, if any.
     pub unproven: Option<String>,
-    /// Every broker that it knows.
+    /// All brokers registered in the metadata log.
     pub brokers: Vec<KnownBroker>,
-    /// Topics and their partitions.
+    /// The number of topics.
     pub topics: usize,
-    /// Partitions of all topics.
+    /// Total number of partitions across all topics.
     pub partitions: usize,
 }
 
-/// A broker, as a metadata log knows it.
+/// A broker as recorded in a metadata log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownBroker {
-    /// Its id.
+    /// The broker ID.
     pub id: i32,
-    /// Its rack.
+    /// The broker's rack.
     pub rack: String,
-    /// HOST:PORT of its clients' listener.
+    /// HOST:PORT of the broker's gRPC listener.
     pub grpc: String,
-    /// Whether it votes on the metadata.
+    /// Whether the broker is a voter in the metadata group.
     pub votes: bool,
-    /// Whether its directory was given up in an earlier recovery.
+    /// Whether the broker's directory was abandoned in an earlier recovery.
     pub given_up: bool,
 }
 
-/// What was done, or would be.
+/// The result of a recovery or dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// What the directory had.
+    /// The replica's state before the recovery.
     pub before: MetadataReplica,
-    /// The generation that begins.
+    /// The new generation.
     pub generation: u32,
-    /// Its first term; those of before are below.
+    /// The generation's first term, higher than all earlier terms.
     pub term: u64,
-    /// Brokers whose directories are given up.
+    /// Brokers whose directories are abandoned.
     pub lost: Vec<i32>,
-    /// Brokers that follow again when they are started.
+    /// Brokers that rejoin as followers when they are started.
     pub others: Vec<i32>,
-    /// Partitions that have no majority outside of what is given up.
+    /// The number of partitions without a majority on the remaining brokers.
     pub partitions_without_majority: usize,
-    /// Of these, partitions of which nothing is left outside of what is given up.
+    /// The number of those partitions without any remaining replica.
     pub partitions_gone: usize,
 }
 
-/// Looks at what a directory has of the metadata. It is opened as by a start of the broker, which recovers it, and not
-/// otherwise changed. Blocking.
+/// Inspects a directory's metadata replica. Runs normal crash recovery but changes nothing else.
+/// Blocking.
 ///
 /// # Errors
-/// [`Error::Storage`] when a broker runs on it, or it can't be opened; [`Error::Metadata`] when it is of no cluster.
+/// [`Error::Storage`] if the directory is in use or cannot be opened; [`Error::Metadata`] if it
+/// belongs to no cluster.
 pub fn inspect(disk: Arc<dyn Disk>, dir: &Path) -> Result<MetadataReplica, Error> {
     Ok(Opened::new(disk, dir)?.describe())
 }
 
-/// Makes this directory's metadata the cluster's. `lost` are the brokers that are gone for good; their directories take no
-/// part any more. With `dry_run` everything is checked and nothing written. Blocking.
+/// Makes this directory's metadata authoritative and abandons the directories of the `lost`
+/// brokers. `dry_run` runs all checks without writing. Blocking.
 ///
 /// # Errors
-/// As [`inspect`]; [`Error::Refused`] when the brokers that are not lost have a majority, when one that is named is not
-/// known, or is this one, and when the log can't prove what it has.
+/// See [`inspect`]. Also [`Error::Refused`] if the remaining brokers have a majority, if `lost`
+/// names this broker or an unknown one, or if the log cannot be verified.
 pub fn force_recover(
     disk: Arc<dyn Disk>,
     dir: &Path,
@@ -133,7 +136,8 @@ fn refused(why: impl Into<String>) -> Error {
     Error::Refused(why.into())
 }
 
-/// A data directory, and the table that its metadata log says in sum, what is not known to be committed included.
+/// An open data directory and the table built from its whole metadata log, including possibly
+/// uncommitted entries.
 struct Opened {
     store: Store,
     log: Arc<Log>,
@@ -142,7 +146,7 @@ struct Opened {
     table: Table,
 }
 
-/// What is to be written.
+/// The changes that unclean recovery will write.
 struct Plan {
     told: Recovered,
     begin: pb::BeginGeneration,
@@ -152,7 +156,7 @@ struct Plan {
 impl Opened {
     fn new(disk: Arc<dyn Disk>, dir: &Path) -> Result<Opened, Error> {
         let entries = disk.list(dir).unwrap_or_default();
-        // Opening makes a directory of what is none.
+        // Opening would initialize a new data directory.
         if entries.iter().all(|entry| entry.name != IDENTITY) {
             return Err(Error::Metadata(format!(
                 "{} is not a data directory",
@@ -167,7 +171,7 @@ impl Opened {
             log.ok_or_else(|| Error::Metadata("the directory belongs to no cluster".into()))?;
         log.set_config(metadata_log_config());
         let commit_index = log.commit_index();
-        // What may have been committed is: nobody else is left who could say.
+        // Treat every entry as committed, because no majority remains to decide.
         log.commit_to(log.last_index());
         let (_, payload) = log.last_membership();
         let entry = ConfigEntry::decode(&payload);
@@ -301,7 +305,7 @@ impl Opened {
         })
     }
 
-    /// Partitions that have no majority any more, and those of which nothing is left.
+    /// Counts the partitions that have lost their majority, and those that have lost all replicas.
     fn partitions_hit(&self, lost: &BTreeSet<i32>) -> (usize, usize) {
         let (mut without, mut gone) = (0, 0);
         for (_, _, partition) in self.table.partitions() {
@@ -315,7 +319,7 @@ impl Opened {
         (without, gone)
     }
 
-    /// One cycle: both entries, the term, the commit index.
+    /// Writes both entries, the term and the commit index in one group commit.
     fn write(self, plan: &Plan) -> Result<(), Error> {
         let command = pb::MetadataCommand {
             command: Some(Command::BeginGeneration(plan.begin.clone())),
@@ -351,7 +355,7 @@ impl Opened {
     }
 }
 
-/// The table of a whole log.
+/// Builds the metadata table by replaying the whole log.
 fn replay(log: &Arc<Log>) -> Result<Table, Error> {
     let mut table = Table::default();
     let mut failed = None;
@@ -378,7 +382,7 @@ fn replay(log: &Arc<Log>) -> Result<Table, Error> {
     }
 }
 
-/// Nobody waits for what becomes durable but the one who looks.
+/// Ignores notifications, because the caller polls for durability.
 struct Deaf;
 
 impl Listener for Deaf {

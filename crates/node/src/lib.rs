@@ -1,31 +1,39 @@
-//! One broker's part of a cluster: it leads, replicates, coordinates groups, and answers [`Session`]s.
+//! One broker of a cluster: leads and replicates partitions, coordinates groups and serves
+//! [`Session`]s.
 //!
 //! ```text
 //!  session ─ produce ─► shard (sequences, proposals) ─► group ─► storage ─► followers
 //!     ▲                    │                              commit ◄── durable on a majority
-//!     └──── answers ◄──────┴── high watermark ──► waiting readers
+//!     └─── responses ◄─────┴── high watermark ──► waiting readers
 //!  directory ◄── metadata backend ◄── committed commands of the metadata log
 //! ```
 //!
-//! From the ways in down to what they rest on; a room uses those below it:
+//! The modules, from the entry points down. Each layer uses the layers below it:
 //!
-//! - `start`: from a configuration to a broker that could serve, and back. `reception`: what other brokers say to this one.
-//! - `session`: the one way in for callers. `pages`: metrics, as scrapes get them. `live`, `debug`: for whoever looks for a fault.
-//! - `coordinators`: consumer groups. `transactions`: what their coordinators and the leaders of partitions do for them. `machines`: what
-//!   both rest on. `canary`: what the canary writes to. `positions`: where partitions end, asked of their leaders.
-//! - `cluster`: finding each other, the controller's rounds, moving, copying and mending replicas.
-//! - `core`: what a broker consists of. `metadata`: the cluster's own log, followed and changed.
-//! - `shard`: threads that own the write side of partitions. `ack`: the way back to who wrote.
-//! - `access`: who may do what, by the configuration and the metadata; the audit trail.
-//! - `leadership`: who leads and who lives. `peer`: connections between brokers. `partition`: what all threads share of one.
-//! - `addresses`, `metrics`, `events`, `trace`, `damage`, `clock`, `lifecycle`, `warnings`, `listen`, `refusals`, `quiet`, `config`: used by all of them.
-//! - `last_resort`: a cluster whose metadata lost their majority for good, offline.
+//! - `start`: startup and shutdown. `reception`: messages from other brokers.
+//! - `session`: the only entry point for clients. `pages`: metrics pages. `live`, `debug`:
+//!   diagnostics.
+//! - `coordinators`: consumer groups. `transactions`: the coordinator and partition leader sides of
+//!   transactions. `machines`: the replicated state machines that both use. `canary`: the canary
+//!   topic. `positions`: end offsets, fetched from partition leaders.
+//! - `cluster`: discovery, the controller's reconciliation, and moving, copying and repairing
+//!   replicas.
+//! - `core`: the broker's components. `metadata`: applying and changing the metadata log.
+//! - `shard`: threads that own the write side of partitions. `ack`: acknowledgements to producers.
+//! - `access`: authorization, based on the configuration and the metadata, and the audit trail.
+//! - `leadership`: partition leaders and broker liveness. `peer`: connections between brokers.
+//!   `partition`: partition state shared by all threads.
+//! - `addresses`, `metrics`, `events`, `trace`, `damage`, `clock`, `lifecycle`, `warnings`,
+//!   `listen`, `refusals`, `quiet`, `config`: used by all layers.
+//! - `last_resort`: offline unclean recovery after the metadata log has permanently lost its
+//!   majority.
 //!
-//! **Invariants.** A record is acknowledged only after the stores of a majority say it is durable (INV-1, INV-5). Readers get
-//! nothing above the high watermark (INV-3). Every queue has a bound with a name (INV-12).
+//! **Invariants.** A record is acknowledged only after it is durable on a majority of replicas
+//! (INV-1, INV-5). Readers get nothing above the high watermark (INV-3). Every queue has a named
+//! bound (INV-12).
 //!
-//! What it is not: it speaks no client's protocol and shows no page (`broker`), knows no file format and makes no sync
-//! (`storage`), and has no rule of its own about topics, replicas and groups (`state`).
+//! Client protocols and web pages belong to `broker`, file formats and syncing to `storage`, and
+//! the rules for topics, replicas and groups to `state`.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -1,4 +1,4 @@
-//! Where the broker stands between start and stop, and how many calls are under way.
+//! The broker's lifecycle phase and its count of active calls.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,13 +13,13 @@ use crate::warnings::Warnings;
 pub enum Phase {
     /// Recovering; nothing is served yet.
     Starting,
-    /// Calls are served.
+    /// The broker is serving requests.
     Serving,
-    /// Not ready, and health checks are told so; calls are served while what is led here goes to others.
+    /// Health checks report not ready. Calls are still served while leadership is transferred.
     HandingOver,
-    /// New calls are refused, streams are told to go.
+    /// New calls are rejected and streams are asked to close.
     Draining,
-    /// Nothing is served any more.
+    /// The broker no longer serves requests.
     Stopped,
 }
 
@@ -28,27 +28,27 @@ pub struct Lifecycle {
     phase: watch::Sender<Phase>,
     active: AtomicUsize,
     idle: Notify,
-    /// Clients that write here and were not told that others lead.
+    /// The number of producers not yet notified of the new leaders.
     unaware: watch::Sender<usize>,
-    /// What a start waits for that only other brokers can bring.
+    /// What startup is waiting for from other brokers.
     waits_for: watch::Sender<Option<String>>,
-    /// Why the broker can't go on, although nobody stopped it.
+    /// The fatal error that is stopping the broker.
     given_up: watch::Sender<Option<String>>,
-    /// Which of its loops do not turn.
+    /// A description of the stalled threads.
     stalled: watch::Sender<Option<String>>,
-    /// What is amiss while it serves.
+    /// Current warnings.
     pub warnings: Warnings,
-    /// Rung once, when connections that are still open must go.
+    /// Signaled once, to close all remaining connections.
     pub hang_up: Notify,
-    /// Who writes down that a listener refused a connection, once there is somebody.
+    /// The callback that records rejected connections.
     refused: OnceLock<NoteRefused>,
 }
 
-/// Takes the key of the listener, who came, and why it was refused.
+/// Receives the listener's key, the client address and the reason for rejection.
 type NoteRefused = Box<dyn Fn(&'static str, SocketAddr, &str) + Send + Sync>;
 
 impl Lifecycle {
-    /// Before the start.
+    /// Creates a lifecycle in the starting phase.
     pub fn new() -> Arc<Lifecycle> {
         Arc::new(Lifecycle {
             phase: watch::Sender::new(Phase::Starting),
@@ -64,24 +64,24 @@ impl Lifecycle {
         })
     }
 
-    /// Names who writes down that a listener refused a connection.
+    /// Sets the callback that records rejected connections.
     pub(crate) fn note_refused(&self, note: NoteRefused) {
         let _ = self.refused.set(note);
     }
 
-    /// A listener refused a connection.
+    /// Records that a listener rejected a connection.
     pub(crate) fn connection_refused(&self, listener: &'static str, peer: SocketAddr, why: &str) {
         if let Some(note) = self.refused.get() {
             note(listener, peer, why);
         }
     }
 
-    /// Where it stands.
+    /// The current phase.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
-    /// Goes on to a phase; there is no way back.
+    /// Advances to `phase`. Never returns to an earlier phase.
     pub fn enter(&self, phase: Phase) {
         let later = self.phase.send_if_modified(|now| {
             let later = *now < phase;
@@ -93,7 +93,7 @@ impl Lifecycle {
         }
     }
 
-    /// Says what a start waits for that only other brokers can bring; `None`: nothing any more.
+    /// Sets what startup is waiting for from other brokers. `None` clears it.
     pub fn wait_for(&self, what: Option<String>) {
         self.waits_for.send_if_modified(|known| {
             let changed = *known != what;
@@ -102,25 +102,25 @@ impl Lifecycle {
         });
     }
 
-    /// What a start waits for that only other brokers can bring, in words.
+    /// Describes what startup is waiting for from other brokers.
     pub fn waits_for(&self) -> Option<String> {
         self.waits_for.borrow().clone()
     }
 
-    /// Ends when a start waits for other brokers.
+    /// Completes when startup is waiting for other brokers.
     pub async fn waits(&self) {
         let mut waits_for = self.waits_for.subscribe();
-        // The sender lives as long as this.
+        // The sender lives as long as `self`.
         let _ = waits_for.wait_for(Option::is_some).await;
     }
 
-    /// Ends when it does not wait for them any more.
+    /// Completes when startup is no longer waiting for other brokers.
     pub async fn waits_no_more(&self) {
         let mut waits_for = self.waits_for.subscribe();
         let _ = waits_for.wait_for(Option::is_none).await;
     }
 
-    /// Says which loops do not turn; `None`: all do.
+    /// Records the stalled threads. `None` if there are none.
     pub(crate) fn set_stalled(&self, now: Option<String>) {
         match (self.stalled.send_replace(now.clone()), now) {
             (None, Some(what)) => {
@@ -131,12 +131,12 @@ impl Lifecycle {
         }
     }
 
-    /// Which loops do not turn, in words.
+    /// Describes the stalled threads.
     pub(crate) fn stalled(&self) -> Option<String> {
         self.stalled.borrow().clone()
     }
 
-    /// The broker can't go on: clients are told to go, and whoever runs it hears why. Only the first reason counts.
+    /// Drains the broker because of a fatal error. Only the first reason is kept.
     pub fn give_up(&self, why: &str) {
         let first = self.given_up.send_if_modified(|known| {
             let first = known.is_none();
@@ -151,23 +151,23 @@ impl Lifecycle {
         }
     }
 
-    /// Why it gave up, if it did.
+    /// The fatal error, if any.
     pub fn why_given_up(&self) -> Option<String> {
         self.given_up.borrow().clone()
     }
 
-    /// Ends when the broker has given up.
+    /// Completes when a fatal error occurs.
     pub async fn gave_up(&self) {
         let mut given_up = self.given_up.subscribe();
-        // The sender lives as long as this.
+        // The sender lives as long as `self`.
         let _ = given_up.wait_for(Option::is_some).await;
     }
 
-    /// Ends when `phase` is reached. Owns what it needs, so that a stream can keep it.
+    /// Completes when `phase` is reached. The future borrows nothing, so a stream can store it.
     pub fn reached(&self, phase: Phase) -> impl Future<Output = ()> + Send + 'static {
         let mut receiver = self.phase.subscribe();
         async move {
-            // An error means that the broker is gone altogether: that is later than any phase.
+            // An error means that the broker was dropped, which counts as past every phase.
             let _ = receiver.wait_for(|now| *now >= phase).await;
         }
     }
@@ -178,20 +178,21 @@ impl Lifecycle {
         Active(Arc::clone(self))
     }
 
-    /// Counts a client that writes here, until the guard is dropped: the client is gone, or was told that others lead.
+    /// Counts a producer until the guard is dropped, when it disconnects or learns of the new
+    /// leaders.
     pub fn unaware(self: &Arc<Self>) -> Unaware {
         self.unaware.send_modify(|count| *count += 1);
         Unaware(Arc::clone(self))
     }
 
-    /// Ends when no client takes this broker for a leader any more.
+    /// Completes when no client still considers this broker a leader.
     pub async fn all_aware(&self) {
         let mut unaware = self.unaware.subscribe();
-        // The sender lives as long as this.
+        // The sender lives as long as `self`.
         let _ = unaware.wait_for(|count| *count == 0).await;
     }
 
-    /// Ends when no call is under way.
+    /// Completes when no call is in progress.
     pub async fn idle(&self) {
         loop {
             let notified = self.idle.notified();
@@ -203,7 +204,7 @@ impl Lifecycle {
     }
 }
 
-/// A call under way.
+/// A guard for a call in progress.
 pub struct Active(Arc<Lifecycle>);
 
 impl Drop for Active {
@@ -214,7 +215,7 @@ impl Drop for Active {
     }
 }
 
-/// A client that takes this broker for a leader.
+/// A client that still considers this broker a leader.
 pub struct Unaware(Arc<Lifecycle>);
 
 impl Drop for Unaware {

@@ -1,4 +1,4 @@
-//! Listeners: connections capped, peers that say nothing sent away.
+//! Listeners with connection limits and handshake timeouts.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,40 +26,41 @@ use crate::addresses::reached_by;
 use crate::lifecycle::Lifecycle;
 use crate::quiet::Quiet;
 
-/// Bytes of HTTP/2's connection preface (RFC 9113, section 3.4); an HTTP/1.1 request is not shorter.
+/// Bytes of HTTP/2's connection preface (RFC 9113, section 3.4); an HTTP/1.1 request is not
+/// shorter.
 const FIRST_BYTES: usize = 24;
-/// What the kernel does on a silent connection, so that firewalls between do not forget it, and hosts that are gone are noticed.
+/// TCP keepalive, which preserves firewall state for idle connections and detects dead hosts.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(60))
     .with_interval(Duration::from_secs(15));
-/// Pause after the system refused to accept, usually for want of file descriptors.
+/// Delay after `accept` fails, usually because file descriptors are exhausted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// A listening socket with its bounds.
+/// A listening socket and its connection limits.
 pub struct Listener {
     socket: TcpListener,
-    /// The key of its address.
+    /// The configuration key of the listen address.
     key: &'static str,
     slots: Arc<Semaphore>,
     handshake_timeout: Duration,
-    /// A peer that takes nothing for so long is hung up; `None`: the protocol sees to it.
+    /// Disconnects a peer that reads nothing for this long. `None` if the protocol handles that.
     write_timeout: Option<Duration>,
-    /// Bytes that a peer must send before its handshake counts.
+    /// Bytes that a peer must send for its handshake to count as complete.
     first_bytes: usize,
     connections: IntGauge,
     lifecycle: Arc<Lifecycle>,
-    /// Plain connections only, without it.
+    /// TLS settings. `None` for plaintext only.
     takes: Option<Takes>,
-    /// Handshakes that failed, by who tried and why.
+    /// Rate limiter for logging failures, by address and reason.
     failures: Arc<Failures>,
-    /// Descriptors from this number on are left to others.
+    /// File descriptors at or above this number are reserved for other uses.
     descriptors_below: usize,
-    /// Connections that one address may have; 0: as many as there are slots.
+    /// Maximum connections per IP address. With 0, only the listener's total limit applies.
     address_max: usize,
     by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// One of the connections that an address may have.
+/// Counts one connection against the per-address limit.
 struct AddressSlot {
     address: IpAddr,
     all: Arc<Mutex<HashMap<IpAddr, usize>>>,
@@ -80,7 +81,7 @@ impl Drop for AddressSlot {
 type Failures = Quiet<(IpAddr, String)>;
 
 impl Listener {
-    /// Binds the address of a configuration key; gives the one that was taken, too.
+    /// Binds the address set by a configuration key. Also returns the address actually bound.
     ///
     /// # Errors
     /// [`Error::Listen`], which names the key.
@@ -122,19 +123,20 @@ impl Listener {
         Ok((listener, bound))
     }
 
-    /// Hangs up on peers that take nothing of what is sent for so long.
+    /// Disconnects peers that read nothing for this long.
     pub fn with_write_timeout(mut self, timeout: Duration) -> Listener {
         self.write_timeout = Some(timeout);
         self
     }
 
-    /// Leaves descriptors of the process to others, from this number on: connections wait until a lower one is free.
+    /// Reserves file descriptors at or above `number` for other uses. Connections wait until a
+    /// lower descriptor is free.
     pub fn with_descriptors_below(mut self, number: usize) -> Listener {
         self.descriptors_below = number;
         self
     }
 
-    /// Waits as long as a connection takes one of the last descriptors.
+    /// Waits while the connection would use one of the reserved file descriptors.
     async fn leave_descriptors(&self, stream: &TcpStream) {
         let number = usize::try_from(stream.as_raw_fd()).unwrap_or(0);
         if number < self.descriptors_below {
@@ -150,13 +152,13 @@ impl Listener {
         }
     }
 
-    /// Takes no more than so many connections from one address; 0: that does not matter.
+    /// Limits connections per address. 0 means no limit.
     pub fn with_address_max(mut self, max: usize) -> Listener {
         self.address_max = max;
         self
     }
 
-    /// `None`: the address has as many as it may.
+    /// Returns `None` if the address is at its limit.
     fn slot_of(&self, address: IpAddr) -> Option<Option<AddressSlot>> {
         if self.address_max == 0 {
             return Some(None);
@@ -172,30 +174,32 @@ impl Listener {
         Some(Some(AddressSlot { address, all }))
     }
 
-    /// Takes connections by TLS, and plain ones if that is said.
+    /// Sets whether TLS and plaintext connections are accepted.
     pub fn with_tls(mut self, takes: Option<Takes>) -> Listener {
         self.takes = takes;
         self
     }
 
-    /// For protocols whose first message may be shorter than HTTP's.
+    /// Sets the minimum handshake size, for protocols whose first message may be shorter than
+    /// HTTP's.
     pub fn with_first_bytes(mut self, bytes: usize) -> Listener {
         self.first_bytes = bytes;
         self
     }
 
-    /// The next connection, once there is a slot for it. Errors of one connection are not the listener's.
+    /// Accepts the next connection once a slot is free. An error on one connection does not fail
+    /// the listener.
     pub async fn next(&self) -> Connection {
         let mut told = false;
         loop {
-            // Never closed, so this never fails.
+            // The semaphore is never closed, so this cannot fail.
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
                 std::future::pending::<()>().await;
                 continue;
             };
             match self.socket.accept().await {
                 Ok((stream, peer)) => {
-                    // Answers are small and awaited.
+                    // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
                     let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
                     self.leave_descriptors(&stream).await;
@@ -237,42 +241,43 @@ impl axum::serve::Listener for Listener {
     }
 }
 
-/// Where a request comes from: the extension that requests of HTTP have.
+/// The origin of a request, attached to HTTP requests as an extension.
 #[derive(Clone, Debug)]
 pub struct Origin {
-    /// Who connected.
+    /// The client's address.
     pub address: SocketAddr,
-    /// The key of the listener's address.
+    /// The configuration key of the listen address.
     pub listener: &'static str,
-    /// By which address of this host; `None`: by one that the other side does not know.
+    /// The local address that the client connected to. `None` if the client does not know it.
     pub reached: Option<IpAddr>,
-    /// What its handshake has shown.
+    /// The result of the TLS handshake.
     pub shown: Shown,
 }
 
-/// A connection that holds its slot, must say something soon, and can be hung up.
+/// A connection that holds a listener slot, has a handshake deadline and can be closed by the
+/// broker.
 pub struct Connection {
     stream: Incoming,
     shown: Shown,
     listener: &'static str,
     lifecycle: Arc<Lifecycle>,
-    /// Where it is said that the handshake failed.
+    /// Rate limiter for logging handshake failures.
     failures: Arc<Failures>,
     peer: SocketAddr,
     reached: Option<IpAddr>,
-    /// Until the first bytes have come.
+    /// The handshake deadline, set until the initial bytes have arrived.
     deadline: Option<Pin<Box<Sleep>>>,
-    /// Bytes that are missing until then.
+    /// Bytes still required before the handshake deadline.
     first_bytes: usize,
     write_timeout: Option<Duration>,
-    /// While the peer takes nothing.
+    /// The write deadline, set while writes are blocked.
     stalled: Option<Pin<Box<Sleep>>>,
     hang_up: Pin<Box<dyn Future<Output = ()> + Send>>,
     connections: IntGauge,
     _slot: Slot,
 }
 
-/// What a connection holds of the listener's bounds.
+/// The permits that count a connection against the listener's limits.
 type Slot = (OwnedSemaphorePermit, Option<AddressSlot>);
 
 impl Connection {
@@ -301,12 +306,12 @@ impl Connection {
 }
 
 impl Connection {
-    /// Who is on the other side.
+    /// The remote address.
     pub fn peer(&self) -> SocketAddr {
         self.peer
     }
 
-    /// Where it comes from, and what its handshake shows.
+    /// The connection's origin and the identity presented in its handshake.
     pub fn origin(&self) -> Origin {
         Origin {
             address: self.peer,
@@ -316,7 +321,7 @@ impl Connection {
         }
     }
 
-    /// Says why hands could not be shaken: the other side hears little of it.
+    /// Logs a handshake failure, of which the client learns few details.
     fn tell(&self, error: &io::Error) {
         let is_of_handshake = matches!(
             error.kind(),
@@ -333,13 +338,13 @@ impl Connection {
             .connection_refused(self.listener, self.peer, &why);
     }
 
-    /// Looks at what a write came to: nothing for too long is the end.
+    /// Applies the write timeout to the result of a write.
     fn written<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        // Who speaks first may be the broker.
+        // The handshake can also fail during a write.
         if let Poll::Ready(Err(error)) = &result {
             self.tell(error);
         }

@@ -1,13 +1,14 @@
-//! Whether the process is alive: its loops turn. For `/livez` and `/readyz`.
+//! Detects stalled threads, for `/livez` and `/readyz`.
 //!
-//! A shard, the metadata thread and the flusher answer a question that is put where their work is put, once a second. A question
-//! that is not answered stays open, and a loop whose question is open for longer than its limit does not turn. The workers of the
-//! runtime, which put the questions, are judged by their counters when somebody probes. So a probe waits for nothing, and what is
-//! only busy is not taken for dead. A stuck worker can leave probes unanswered instead: tokio lets no other worker take the task that it
-//! woke last, which may be the listener's, and wakes none to poll the sockets in its place.
+//! Once a second, a ping is put in the work queue of each shard, the metadata thread and the
+//! flusher. A thread is stalled if its ping stays pending beyond a limit. The runtime's workers,
+//! which send the pings, are checked by their counters at probe time. A probe therefore never
+//! waits, and a busy thread is not mistaken for a dead one. A stuck worker can still block probes:
+//! tokio lets no other worker take the task that it woke last, which may be the listener's, and
+//! wakes none to poll the sockets in its place.
 //!
-//! Not asked: other brokers, whether there is a leader, whether a sync has failed. `/readyz` and the metrics have those
-//! from elsewhere, and they do not fail `/livez`.
+//! Unreachable peers, missing leaders and failed syncs do not fail `/livez`. They appear in
+//! `/readyz` and the metrics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,28 +21,28 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::core::Core;
 use crate::lifecycle::Lifecycle;
 
-/// Between two looks at the loops.
+/// Interval between checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A loop that waits for nothing outside turns within this.
+/// Stall threshold for threads that do not wait for I/O.
 const TURNS_WITHIN: Duration = Duration::from_secs(5);
-/// The flusher's waits for the disk.
+/// Stall threshold for the flusher, which waits for the disk.
 const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The workers, as the last probe saw them.
+/// The state of the runtime workers at the last liveness probe.
 #[derive(Default)]
 pub struct Liveness {
     workers: Mutex<Vec<Worker>>,
 }
 
 impl Liveness {
-    /// What does not turn, if anything. While the broker starts there is only the runtime to look at.
+    /// Describes any stalled threads. During startup only the runtime is checked.
     pub fn check(&self, lifecycle: &Lifecycle) -> Option<String> {
         let workers = Worker::look(&mut self.workers.lock(), Instant::now());
         in_one_line(lifecycle.stalled().into_iter().chain(workers))
     }
 }
 
-/// Tells the lifecycle which loops do not turn, until it is aborted.
+/// Reports stalled threads to the lifecycle until aborted.
 pub(crate) async fn watch(core: Arc<Core>) {
     let mut loops = Loop::all(&core);
     loop {
@@ -67,12 +68,13 @@ enum Kind {
     Flusher,
 }
 
-/// A loop that answers questions.
+/// A monitored thread.
 struct Loop {
     kind: Kind,
-    /// The answer to the last question.
+    /// The response to the last ping.
     answer: Option<oneshot::Receiver<()>>,
-    /// For how long that has not come. Counted in looks: while the whole process is paused no loop is to blame.
+    /// How long the ping has been pending. Counted in checks, so that pausing the whole process is
+    /// not a stall.
     open_for: Duration,
 }
 
@@ -88,9 +90,9 @@ impl Loop {
         kinds.map(new).collect()
     }
 
-    /// Asks again if it has answered; says so if it has not for too long.
+    /// Pings again if the thread responded. Returns a message if it is stalled.
     fn look(&mut self, core: &Core) -> Option<String> {
-        // A question that was let go is an answer: the loop is ending, as it was told to.
+        // A dropped ping counts as a response: the thread is shutting down.
         let answer = self.answer.as_mut().map(oneshot::Receiver::try_recv);
         if answer != Some(Err(TryRecvError::Empty)) {
             self.ask(core);
@@ -118,7 +120,7 @@ impl Loop {
     }
 }
 
-/// A worker of the runtime, as it was seen when it last did something.
+/// The state of a runtime worker when it last made progress.
 struct Worker {
     parks: u64,
     busy: Duration,
@@ -126,7 +128,7 @@ struct Worker {
 }
 
 impl Worker {
-    /// Those that have been busy with one thing all the time: neither waited for events nor ended a task.
+    /// Returns the workers that have neither parked nor finished a task for too long.
     fn look(seen: &mut Vec<Worker>, now: Instant) -> Vec<String> {
         let metrics = Handle::current().metrics();
         let mut stuck = Vec::new();
@@ -138,7 +140,7 @@ impl Worker {
             };
             match seen.get_mut(number) {
                 None => seen.push(worker),
-                // An odd count is that of one which waits.
+                // An odd count means that the worker is parked.
                 Some(last) if last.is(&worker) && worker.parks.is_multiple_of(2) => {
                     let span = now.saturating_duration_since(last.since);
                     if span > TURNS_WITHIN {

@@ -1,4 +1,4 @@
-//! One running broker: what it consists of, and the ways in.
+//! A running broker: its components and entry points.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,10 +13,10 @@ use crate::lifecycle::Lifecycle;
 use crate::pages::{Pages, Which};
 use crate::transactions::Transactions;
 
-/// What `/readyz` and the log say then.
+/// The message in `/readyz` and the log when the disk is full.
 pub const DISK_IS_FULL: &str = "the disk is full: new records are rejected until there is space; consuming and deleting topics still work";
 
-/// See the module.
+/// A running broker.
 pub struct Node {
     pub(crate) core: Arc<Core>,
     pub(crate) coordinators: Arc<Coordinators>,
@@ -36,27 +36,27 @@ impl Node {
         })
     }
 
-    /// What it was told.
+    /// The broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
         &self.core.config
     }
 
-    /// Where it stands between start and stop.
+    /// The broker's lifecycle state.
     pub fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.core.lifecycle
     }
 
-    /// Whether other brokers answer it, and none of them has connected to it for a while.
+    /// Whether peers respond to this broker but none has connected to it for some time.
     pub fn is_unreached(&self) -> bool {
         self.core.is_unreached.load(Ordering::Relaxed)
     }
 
-    /// HOST:PORT that clients are told.
+    /// HOST:PORT advertised to clients.
     pub fn grpc_address(&self) -> &str {
         &self.core.grpc_address
     }
 
-    /// The cluster's id; empty before the metadata has it.
+    /// The cluster ID, or an empty string until it is recorded in the metadata.
     pub fn cluster_id(&self) -> String {
         let table = self.core.metadata.table();
         let cluster = table.cluster();
@@ -65,22 +65,22 @@ impl Node {
             .unwrap_or_default()
     }
 
-    /// Why it is not ready, if it is not.
+    /// The reason, if any, why the broker is not ready.
     pub fn not_ready(&self) -> Option<String> {
         self.core.not_ready()
     }
 
-    /// Whether new records are refused for want of space ([`DISK_IS_FULL`]).
+    /// Whether new records are rejected for lack of disk space ([`DISK_IS_FULL`]).
     pub fn is_full(&self) -> bool {
         self.core.store.is_full()
     }
 
-    /// A page of metrics that was begun after this call was. `None`: the broker stops.
+    /// A metrics page rendered after this call began. `None` if the broker is stopping.
     pub async fn page(&self, which: Which) -> Option<Bytes> {
         self.pages.get(which).await
     }
 
-    /// How the replicas stand whose partitions have no leader that is known here, a line each.
+    /// The Raft state of replicas without a known leader, one per line.
     pub async fn replicas(&self) -> String {
         debug::replicas(&self.core).await
     }

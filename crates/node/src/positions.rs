@@ -1,4 +1,5 @@
-//! Where partitions begin and end, and how old their records are: asked of whoever leads them, one call for each broker.
+//! Fetches start offsets, end offsets and record ages from partition leaders, with one request per
+//! broker.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -16,40 +17,40 @@ use crate::peer::question;
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
-/// Ends and ages of partitions that the receiver leads.
+/// Internal RPC that fetches the offsets and record ages of partitions that the receiver leads.
 pub(crate) const POSITIONS: &str = "internal.Positions";
-/// Partitions in one call between brokers.
+/// Maximum partitions per inter-broker request.
 const ITEMS_MAX: usize = 10_000;
-/// How long another broker may take.
+/// Timeout for another broker's response.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// What is asked about one partition.
+/// A query about one partition.
 #[derive(Clone, Copy, Debug)]
 pub struct Question {
-    /// The topic's id.
+    /// The topic ID.
     pub topic: Uuid,
     /// The partition's number.
     pub partition: i32,
-    /// How old the record at this offset is.
+    /// Requests the age of the record at this offset.
     pub age_of: Option<i64>,
-    /// Where the records of this time begin, ms since the epoch.
+    /// Requests the first offset at or after this time, in ms since the epoch.
     pub time_ms: Option<i64>,
 }
 
-/// What its leader says.
+/// The leader's response.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Position {
-    /// The first record that is kept.
+    /// Offset of the first retained record.
     pub log_start: i64,
     /// The high watermark.
     pub end: i64,
-    /// How old the record is that was asked for.
+    /// The age of the requested record.
     pub age_ms: Option<i64>,
-    /// Where the records of the time begin that was asked for.
+    /// The offset for the requested time.
     pub at_time: Option<i64>,
 }
 
-/// Answers in the order of the questions.
+/// Returns the results in query order.
 pub(crate) async fn ask(
     core: &Arc<Core>,
     questions: &[Question],
@@ -129,10 +130,10 @@ async fn ask_leader(
     Ok(results.collect())
 }
 
-/// Answers for partitions that are led here.
+/// Handles a positions request for partitions that this broker leads.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for too many of them.
+/// `INVALID_ARGUMENT` if the request lists too many partitions.
 pub(crate) async fn answer(
     core: &Arc<Core>,
     request: pb::PositionsRequest,
@@ -160,8 +161,8 @@ pub(crate) async fn answer(
     Ok(pb::PositionsResponse { results })
 }
 
-/// Partitions led here whose lead nobody confirms: somebody may be refused or sent to their end. Who asks for an age wants a lag,
-/// which is out of date by the time it is told.
+/// The local partitions whose leadership is not confirmed. Their end offsets could misdirect a seek
+/// or range check. Age queries are exempt, because lag is approximate anyway.
 async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes, i32)> {
     let led = items.iter().filter(|item| item.age_of.is_none());
     let led = led.filter_map(|item| {

@@ -1,4 +1,4 @@
-//! What comes again and again is said once, and then now and then.
+//! Rate limiting for repeated log messages.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Between two times that the same is said.
+/// Minimum interval between messages with the same key.
 const EVERY: Duration = Duration::from_secs(10);
-/// Things that are kept apart; beyond, only what was known before is said.
+/// Maximum tracked keys. Messages with further keys are suppressed.
 const KEYS_MAX: usize = 256;
 
-/// Says of each thing whether it should be said now.
+/// Decides per key whether a message should be logged now.
 pub struct Quiet<K> {
     said: Mutex<HashMap<K, Said>>,
 }
 
 struct Said {
     at: Instant,
-    /// Not said since.
+    /// Messages suppressed since then.
     left_out: u64,
 }
 
@@ -31,7 +31,7 @@ impl<K> Default for Quiet<K> {
 }
 
 impl<K: Eq + Hash> Quiet<K> {
-    /// How often it was left out since it was said last, if it is time to say it again.
+    /// If the message should be logged now, returns how many were suppressed before it.
     pub fn due(&self, key: K) -> Option<u64> {
         self.due_at(key, Instant::now())
     }

@@ -1,4 +1,4 @@
-//! What other brokers say to this one: who is let in, where their messages go, what they may ask.
+//! Handles inbound peer traffic: admission, message routing and requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
@@ -33,19 +33,20 @@ use crate::session::{Caller, Session, calls};
 use crate::shard::{Shards, Work};
 use crate::transactions::{self, TRANSACTIONS_TOPIC, ending, hanging};
 
-/// Which data directory is known of a broker whose own one is refused for that.
+/// Error metadata key for the directory that is registered to a rejected broker's ID.
 const REGISTERED_DIRECTORY: &str = "registered_directory";
 
-/// Bytes that wait for a shard or for the disk, until no more entries are read from other brokers.
+/// The broker stops reading entries from peers once this many bytes are queued for a shard or the
+/// disk.
 const HELD_BYTES_MAX: u64 = 64 << 20;
 const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(2);
 
-/// Where other brokers' connections end.
+/// The broker's handler for peer connections.
 pub(crate) struct Reception {
     identity: Arc<Identity>,
     cluster: Arc<Cluster>,
     shards: Arc<Shards>,
-    /// Once it could serve.
+    /// Set once the node has started.
     node: OnceLock<Weak<Node>>,
 }
 
@@ -75,12 +76,12 @@ impl Reception {
         })
     }
 
-    /// Where messages for a replica go.
+    /// The local replica to which a message is addressed.
     fn replica_of(&self, envelope: &Envelope) -> Option<ReplicaId> {
         if envelope.group == metadata_tag() {
             return (envelope.to == self.identity.metadata_node()).then_some(METADATA_REPLICA);
         }
-        // 0 is the metadata's on every broker.
+        // Replica ID 0 is reserved for the metadata log on every broker.
         (envelope.to != 0).then_some(ReplicaId(envelope.to))
     }
 
@@ -89,7 +90,7 @@ impl Reception {
         node.is_some_and(|node| outdates_first_release(&node.core.metadata.table()))
     }
 
-    /// Whether a data directory takes no part any more.
+    /// Whether a data directory was abandoned.
     fn gave_up(&self, directory: Uuid) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
         node.is_some_and(|node| node.core.metadata.table().generation().gave_up(directory))
@@ -233,7 +234,7 @@ impl PeerHandler for Reception {
         if self.gave_up(hello.directory) {
             return Err(plan::given_up(hello.broker_id));
         }
-        // Only the first release does not say which start it is.
+        // Only the first release reports no boot ID.
         if hello.boot_id == 0 && self.outdates_first_release() {
             let why = "this cluster stores data that brokers of the first release would delete: start a newer version";
             return Err(ApiError::new(Reason::UnsupportedVersion, why));
@@ -342,7 +343,7 @@ impl PeerHandler for Reception {
 
     async fn takes_entries(&self) {
         self.shards.take_entries().await;
-        // What a slow disk has not taken must not fill the memory, however many partitions there are.
+        // Data waiting for a slow disk must not fill memory, however many partitions there are.
         while let Ok(node) = self.node() {
             let core = &node.core;
             let most = core.config.limits.broker_in_flight_bytes.0 / 2;
@@ -361,13 +362,14 @@ impl PeerHandler for Reception {
         {
             tracing::error!(broker, why = error.message, "{OLDER_COPY}");
             let why: Arc<str> = error.message.as_str().into();
-            // The metadata's replica, too: with its vote a leader could be elected that lacks what this one knew.
+            // Include the metadata replica: its vote could elect a leader that lacks the lost
+            // entries.
             self.shards
                 .submit_all(|| Work::LoseEnds(Arc::clone(&why), true));
         }
         let is_another = error.reason == Some(Reason::DuplicateBroker)
             && error.metadata.contains_key(REGISTERED_DIRECTORY);
-        // One that never was in the cluster is yet to be registered.
+        // A broker that was never in the cluster is merely not registered yet.
         let was_here = |node: Arc<Node>| node.core.is_registered_directory();
         let is_removed =
             error.reason == Some(Reason::UnknownBroker) && self.node().is_ok_and(was_here);
@@ -385,11 +387,11 @@ impl PeerHandler for Reception {
     async fn status(&self, request: pb::StatusRequest) -> Result<pb::StatusResponse, ApiError> {
         let past = match request.asker {
             Some(_) => Some(self.identity.past().await),
-            // It is about the time: the answer must not be late.
+            // This is a clock poll, so the response must not be delayed.
             None => None,
         };
         let asker = request.asker.as_ref();
-        // Its own question may have come here only because the seed is down.
+        // The broker's own request may have arrived here only because the real seed is down.
         if asker.is_none_or(|asker| asker.directory_id != self.identity.identity().directory_id) {
             self.identity.reached_as(request.seed);
         }
@@ -412,7 +414,7 @@ impl PeerHandler for Reception {
             given_up: asker.is_some_and(|directory| self.gave_up(directory)),
             wall_ms: clock::now_ms(),
             has_lost_cluster: past == Some(Past::Hidden),
-            // Whoever has the streams knows.
+            // The peer server fills this in.
             asker_runs: false,
         })
     }

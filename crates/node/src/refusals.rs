@@ -1,20 +1,20 @@
-//! From errors of the crates below to what a client is told.
+//! Maps errors from lower-level crates to client errors.
 
 use std::io::ErrorKind;
 use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 
-/// Space is freed by people or by retention: neither is faster.
+/// Retry delay for a full disk. Neither operators nor retention free space faster.
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(1);
 
-/// A hand-over takes about two messages.
+/// A leadership transfer takes about two messages.
 const RETRY_HANDING_OVER: Duration = Duration::from_millis(10);
 
-/// Kafka's clients pause for 100 ms before they send a batch again whose connection broke.
+/// Kafka clients back off for 100 ms before resending a batch after a connection failure.
 const RETRY_MISSING: Duration = Duration::from_millis(100);
 
-/// What a client hears of a storage error.
+/// Maps a storage error to a client error.
 pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
     use timberline_storage::Error;
     match error {
@@ -48,10 +48,10 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
     }
 }
 
-/// Why a system forbids a write.
+/// Advice for a write that the operating system denied.
 pub(crate) const WHY_FORBIDDEN: &str = "whether the broker's user owns the files in the data directory, and whether they are immutable (lsattr) or read-only";
 
-/// The answer where this broker's disk has failed, and another broker may succeed.
+/// The error for a local disk failure. Another broker may succeed.
 pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
     let message = match is_forbidden(error) {
         true => format!("{error}; see {WHY_FORBIDDEN}"),
@@ -60,13 +60,13 @@ pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
     ApiError::new(Reason::StoragePoisoned, message)
 }
 
-/// Files that belong to somebody else, or are on a file system that became read-only.
+/// Whether the error indicates files owned by another user or a file system that became read-only.
 fn is_forbidden(error: &timberline_storage::Error) -> bool {
     let kinds = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     matches!(error, timberline_storage::Error::Io { source, .. } if kinds.contains(&source.kind()))
 }
 
-/// The answer while a leader hands over: the next one leads in a moment, and the client asks who that is.
+/// The error during a leadership transfer. The client looks up the new leader.
 pub(crate) fn handing_over() -> ApiError {
     ApiError::new(
         Reason::NoLeader,
@@ -75,7 +75,8 @@ pub(crate) fn handing_over() -> ApiError {
     .with_retry_after(RETRY_HANDING_OVER)
 }
 
-/// The answer to what was sent behind a batch that is to come again. One that was not refused here comes when its client has found this broker.
+/// The error for a batch sent after one that must be resent. The delay is longer if this broker
+/// never saw the earlier batch.
 pub(crate) fn early(refused_here: bool) -> ApiError {
     let message = "an earlier batch was rejected or is still in flight: resend both in order";
     ApiError::new(Reason::NoLeader, message).with_retry_after(match refused_here {
@@ -84,10 +85,10 @@ pub(crate) fn early(refused_here: bool) -> ApiError {
     })
 }
 
-/// What the refusal of a batch carries that was made wrongly.
+/// Error metadata key that marks a batch as malformed by its producer.
 pub const MALFORMED: &str = "malformed";
 
-/// What a client hears of a batch that fails its checks.
+/// Maps a batch validation error to a client error.
 pub(crate) fn from_record(error: &timberline_record::Error) -> ApiError {
     use timberline_record::Error;
     let reason = if error.is_limit() {
@@ -96,25 +97,25 @@ pub(crate) fn from_record(error: &timberline_record::Error) -> ApiError {
         Reason::CorruptBatch
     };
     let refused = ApiError::new(reason, error.to_string()).with_field("batch");
-    // On its way a batch may be cut off or altered. Otherwise it was made so, and is refused as often as it is sent.
+    // Truncation and checksum errors can occur in transit. Other errors would recur on every retry.
     match error {
         Error::Truncated { .. } | Error::CrcMismatch { .. } => refused,
         _ => refused.with(MALFORMED, true),
     }
 }
 
-/// The answer while the broker stops.
+/// The error during shutdown.
 pub(crate) fn draining() -> ApiError {
     ApiError::new(Reason::Draining, "this broker is shutting down")
         .with_retry_after(Duration::from_millis(500))
 }
 
-/// A blocking task or a thread that answers is gone: only while stopping.
+/// The error for a task or thread that has ended, which happens only during shutdown.
 pub(crate) fn gone() -> ApiError {
     draining()
 }
 
-/// The answer while it is not certain that the end of a log here is the partition's.
+/// The error while the partition's end offset is not confirmed.
 pub(crate) fn end_unknown() -> ApiError {
     ApiError::new(
         Reason::OffsetNotAvailable,
@@ -132,7 +133,7 @@ pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::Log) -> ApiErr
     })
 }
 
-/// A record without a key, for a topic that is compacted.
+/// The error for a record without a key in a compacted topic.
 pub(crate) fn without_key() -> ApiError {
     let why = "the topic is compacted (cleanup.policy), so each record needs a key";
     ApiError::invalid("key", why).with(MALFORMED, true)

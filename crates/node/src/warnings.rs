@@ -1,44 +1,43 @@
-//! What is amiss with a broker's host, disk, limits, addresses or certificate while it serves.
-//! A warning is logged when it begins or changes, and is
-//! part of `ClusterInfo` for as long as it holds.
+//! Warnings about a running broker's host, disk, limits, addresses or certificate. Each is logged
+//! when it appears or changes, and is included in `ClusterInfo` while active.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// What a warning is about. There is at most one for each.
+/// The subject of a warning. Each subject has at most one active warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningSubject {
-    /// The end of the certificate in use.
+    /// The expiry of the current certificate.
     CertificateExpiry,
     /// Files of a new certificate.
     CertificateFiles,
-    /// The address that gRPC clients are told.
+    /// The address advertised to gRPC clients.
     GrpcAddress,
-    /// The address that Kafka's clients are told.
+    /// The address advertised to Kafka clients.
     KafkaAddress,
     /// The file system of the data directory.
     DataDir,
-    /// Segments that can't be made or extended.
+    /// Segments that cannot be created or extended.
     FailedWrites,
-    /// A topic that allows larger batches than this broker takes.
+    /// A topic that allows larger batches than this broker accepts.
     BatchSize,
-    /// The limit of memory.
+    /// The memory limit.
     Memory,
-    /// The limit of the address space.
+    /// The address space limit.
     AddressSpace,
-    /// The limit of a file's size.
+    /// The file size limit.
     FileSize,
-    /// The limit of threads.
+    /// The thread limit.
     Threads,
 }
 
-/// The warnings that hold.
+/// The active warnings.
 #[derive(Default)]
 pub struct Warnings(Mutex<BTreeMap<WarningSubject, String>>);
 
 impl Warnings {
-    /// Says what is amiss with a subject; `None`: nothing.
+    /// Sets a subject's warning. `None` clears it.
     pub fn set(&self, subject: WarningSubject, text: Option<String>) {
         let before = match &text {
             Some(text) => self.0.lock().insert(subject, text.clone()),

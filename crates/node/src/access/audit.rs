@@ -1,6 +1,7 @@
-//! The audit trail: logins, refusals, and who changed what. A line of JSON each, written by a thread of its own.
+//! The audit trail: one JSON line per login, denial or change, written by a dedicated thread.
 //!
-//! Nobody waits for it: when the disk can't follow, lines are left out and counted in the next one. No secret comes here.
+//! Callers never block. If the disk cannot keep up, lines are dropped and the next line reports the
+//! count. Secrets are never written.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
@@ -15,30 +16,30 @@ use serde::Serialize;
 
 use crate::{Error, clock};
 
-/// Lines that wait for the disk.
+/// Maximum queued lines.
 const WAITING_MAX: usize = 4096;
-/// Different refusals that are told in the broker's log, once each.
+/// Maximum distinct denials in the broker's log per window. Each is logged once.
 const TOLD_MAX: usize = 1000;
 
 const TOLD_FOR: Duration = Duration::from_secs(3600);
-/// Names with which somebody could not log in from one host that are told: those who make names up must not hide what others do.
+/// Maximum failed user names logged per host, so that invented names cannot crowd out other events.
 const NAMES_OF_HOST_MAX: u32 = 20;
-/// Connections without a login that are told, of clients that call themselves alike and come from one host.
+/// Maximum unauthenticated connections logged per client name and host.
 const CONNECTIONS_OF_CLIENT_MAX: u32 = 5;
-/// Connections whose login is remembered; beyond, some are written down again.
+/// Maximum logins tracked for deduplication. Beyond it, some are audited again.
 const LOGINS_MAX: usize = 10_000;
-/// What a login is called.
+/// The action name of a login.
 pub(crate) const LOGIN: &str = "log in";
 
-/// Where somebody calls from, and as what: by this an application is found that nobody has told of users.
+/// A request's origin, which helps to find applications that do not authenticate yet.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Source<'a> {
     /// IP address.
     pub(crate) host: &'a str,
-    /// The key of the listener's address.
+    /// The listener's configuration key.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) listener: &'a str,
-    /// What the client calls itself: a client id, or the software.
+    /// The client ID or user agent.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) client: &'a str,
     /// IP address and port.
@@ -46,7 +47,7 @@ pub(crate) struct Source<'a> {
     pub(crate) connection: &'a str,
 }
 
-/// One line.
+/// An audit trail entry.
 #[derive(Debug, Serialize)]
 pub(crate) struct Entry<'a> {
     time_ms: i64,
@@ -57,7 +58,7 @@ pub(crate) struct Entry<'a> {
     outcome: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
-    /// Lines before it that are missing.
+    /// Number of lines dropped before this one.
     #[serde(skip_serializing_if = "is_none")]
     left_out: u64,
 }
@@ -86,26 +87,26 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// See the module.
+/// The audit trail writer.
 pub(crate) struct Audit {
     lines: Option<SyncSender<String>>,
     left_out: AtomicU64,
     told: Mutex<Told>,
-    /// Users with the connection that they came by, whose login is written down.
+    /// User and connection pairs whose login has been audited.
     logins: Mutex<HashSet<String>>,
 }
 
-/// What is told once in an hour.
+/// The denials logged in the current one-hour window.
 struct Told {
     since: Instant,
     refusals: HashSet<String>,
-    /// How many of them there are of what is bounded for itself.
+    /// Counts for the per-host and per-client limits.
     counts: HashMap<String, u32>,
 }
 
 impl Audit {
     /// # Errors
-    /// [`Error::System`]: the file can't be written.
+    /// [`Error::System`] if the file cannot be written.
     pub(crate) fn open(file: Option<&Path>) -> Result<Audit, Error> {
         let failed = |error: std::io::Error| Error::System {
             what: "the audit trail (access.audit_file)",
@@ -138,12 +139,12 @@ impl Audit {
         })
     }
 
-    /// Whether there is a trail to write to.
+    /// Whether auditing is enabled.
     pub(crate) fn is_on(&self) -> bool {
         self.lines.is_some()
     }
 
-    /// Whether this connection's login is not written down yet.
+    /// Whether this connection's login has not been audited yet.
     pub(crate) fn is_new_login(&self, user: &str, address: &str) -> bool {
         let mut logins = self.logins.lock();
         if logins.len() >= LOGINS_MAX {
@@ -152,7 +153,7 @@ impl Audit {
         logins.insert(format!("{user} {address}"))
     }
 
-    /// Writes a line, and tells a refusal in the broker's log, too.
+    /// Records a denial in both the audit trail and the broker's log.
     pub(crate) fn refuse(&self, entry: &Entry<'_>) {
         self.tell(entry);
         self.write(entry);
@@ -172,7 +173,7 @@ impl Audit {
         }
     }
 
-    /// Tells a refusal in the broker's log, once; true: it was new.
+    /// Logs a denial once per window. Returns true if it was logged.
     pub(crate) fn tell(&self, entry: &Entry<'_>) -> bool {
         let (user, source) = (entry.user, entry.source);
         let client = format!("{} {} {}", source.host, source.listener, source.client);
@@ -222,7 +223,7 @@ impl Audit {
     }
 }
 
-/// Runs until the broker is gone.
+/// Writes lines until the broker stops.
 fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receiver<String>) {
     let mut was_well = true;
     while let Ok(mut text) = lines.recv() {
@@ -231,7 +232,7 @@ fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receive
             text.push_str(&line);
             text.push('\n');
         }
-        // It was moved away, to begin another one.
+        // Reopen the file after log rotation.
         if !path.exists()
             && let Ok(new) = options.open(path)
         {

@@ -1,7 +1,7 @@
-//! Who may do what on this broker: the configuration and the metadata's rules in one answer, and what is written down of it.
+//! Access control: combines the configuration with the ACLs, and audits decisions.
 //!
-//! `audit`: the trail. `pace`: how much somebody may send and receive. `tokens`: the keys they are
-//! checked with. `session::access` asks here; nobody else does.
+//! `audit` writes the audit trail, `throttle` enforces quotas, and `tokens` holds the token keys.
+//! Only `session::access` requests authorization decisions.
 
 mod audit;
 mod pace;
@@ -21,26 +21,26 @@ use self::tokens::Tokens;
 use crate::config::{AccessMode, BrokerConfig};
 use crate::{Error, clock};
 
-/// As whom a caller is known.
+/// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) name: Arc<str>,
     pub(crate) lasts: Lasts,
 }
 
-/// How long somebody is who it has shown to be.
+/// How long an authentication remains valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lasts {
-    /// As long as the connection.
+    /// Valid for the lifetime of the connection.
     Connected,
-    /// As long as the metadata have the user: it logged in with a password.
+    /// While the user exists in the metadata. Used for passwords.
     Listed,
-    /// Until then, in ms since 1970: it logged in with a token.
+    /// Until this time, in milliseconds since the Unix epoch. Used for tokens.
     Until(i64),
 }
 
 impl User {
-    /// Why it is nobody any more.
+    /// The reason the authentication is no longer valid, if any.
     pub(crate) fn is_over(&self, rights: &Rights) -> Option<String> {
         match self.lasts {
             Lasts::Connected => None,
@@ -52,28 +52,29 @@ impl User {
     }
 }
 
-/// See the module.
+/// A broker's authentication, authorization and quota state.
 pub(crate) struct AccessControl {
     mode: AccessMode,
     super_users: Vec<String>,
     metrics_users: Vec<String>,
-    /// Passwords that come with every call.
+    /// Recently verified passwords.
     pub(crate) proven: Proven,
-    /// Each takes a millisecond of a core: those who guess must not take all of them.
+    /// Limits concurrent password hashing (about 1 ms of CPU each), so that guessing cannot occupy
+    /// every core.
     pub(crate) hashes: Semaphore,
     pub(crate) audit: Audit,
     pub(crate) paces: Paces,
     pub(crate) tokens: Option<Tokens>,
 }
 
-/// The refusal of who has not logged in.
+/// The error for an unauthenticated caller.
 pub(crate) fn unauthenticated(why: &str) -> ApiError {
     ApiError::new(Reason::Unauthenticated, why)
 }
 
 impl AccessControl {
     /// # Errors
-    /// The audit trail can't be written.
+    /// The audit trail cannot be written.
     pub(crate) fn new(config: &BrokerConfig) -> Result<AccessControl, Error> {
         let access = &config.access;
         if access.mode == AccessMode::Enforce && access.super_users.0.is_empty() {
@@ -93,12 +94,12 @@ impl AccessControl {
         })
     }
 
-    /// Nobody is asked for anything.
+    /// Whether access control is disabled.
     pub(crate) fn is_off(&self) -> bool {
         self.mode == AccessMode::Off
     }
 
-    /// Who has not logged in is refused.
+    /// Whether unauthenticated and unauthorized requests are rejected.
     pub(crate) fn is_enforced(&self) -> bool {
         self.mode == AccessMode::Enforce
     }
@@ -107,12 +108,12 @@ impl AccessControl {
         self.super_users.iter().any(|one| one == user)
     }
 
-    /// Whether the user may read all metrics, whatever rules say.
+    /// Whether the user may read all metrics regardless of ACLs.
     pub(crate) fn reads_metrics(&self, user: &str) -> bool {
         self.metrics_users.iter().any(|one| one == user)
     }
 
-    /// Whether the user may do this, by the configuration and the rules.
+    /// Authorizes an operation by the super user list and the ACLs.
     pub(crate) fn decide(&self, rights: &Rights, question: &Question<'_>) -> Result<(), String> {
         if self.is_super(question.user) {
             return Ok(());
@@ -125,17 +126,17 @@ impl AccessControl {
         }
     }
 
-    /// Writes down that somebody did not log in where that is not needed yet.
+    /// Audits an unauthenticated caller while authentication is not enforced.
     pub(crate) fn note_stranger(&self, source: Source<'_>) {
         let why = "the client does not log in";
         let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", why);
-        // It does so with every request.
+        // Deduplicate, because this happens on every request.
         if self.audit.tell(&entry) {
             self.audit.write(&entry);
         }
     }
 
-    /// Writes down that a listener refused a connection; the log was told.
+    /// Audits a connection that a listener has rejected and already logged.
     pub(crate) fn note_connection(&self, listener: &str, peer: SocketAddr, why: &str) {
         let connection = peer.to_string();
         let source = Source {
@@ -148,10 +149,10 @@ impl AccessControl {
         self.audit.write(&entry);
     }
 
-    /// Writes a refusal down, and gives it.
+    /// Audits a denial and returns it as an error.
     ///
     /// # Errors
-    /// `PERMISSION_DENIED`, unless refusals are only logged.
+    /// `PERMISSION_DENIED`, unless denials are only logged.
     pub(crate) fn note(
         &self,
         question: &Question<'_>,

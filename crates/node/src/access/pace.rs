@@ -1,4 +1,4 @@
-//! How long somebody has to wait who took more than its limit. Whatever came is taken; what comes next waits.
+//! Token buckets for quotas. A request over the quota is accepted, and the next one is delayed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use timberline_state::access::{Access, Entity, Flow, limit};
 
-/// What may go at once after a pause, in seconds of the limit.
+/// Burst allowance after an idle period, in seconds of quota.
 const BURST_S: f64 = 1.0;
 /// Longest throttle time. Debt beyond it is dropped, since a request that is held longer times out.
 /// Fetches keep their debt: they can be completed without records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Those who were held back lately; beyond, who owes nothing is forgotten.
+/// Above this many buckets, those without debt are evicted.
 const REMEMBERED_MAX: usize = 10_000;
 
-/// What may be taken now, in bytes or microseconds; below 0: what is owed.
+/// A balance in bytes or microseconds. A negative balance is debt.
 struct Room {
     amount: f64,
-    /// When that was so; a second gives `rate` more.
+    /// When the balance was last updated. It grows by `rate` per second.
     at: Instant,
     rate: f64,
     /// See [`WAIT_MAX`].
@@ -31,7 +31,7 @@ impl Room {
         (self.amount + since * self.rate).min(self.rate * BURST_S)
     }
 
-    /// Takes so much at this rate, and says when nothing is owed.
+    /// Charges `amount` and returns the throttle time.
     fn take(&mut self, rate: f64, amount: f64, now: Instant) -> Duration {
         self.rate = rate;
         let least = -rate * WAIT_MAX.as_secs_f64();
@@ -47,19 +47,19 @@ impl Room {
     }
 }
 
-/// See the module.
+/// The token buckets of all quota entities.
 #[derive(Default)]
 pub(crate) struct Paces(Mutex<Rooms>);
 
 #[derive(Default)]
 struct Rooms {
     all: HashMap<(Flow, Entity), Room>,
-    /// So many there were when those were forgotten last that owe nothing.
+    /// Number of buckets left after the last eviction.
     kept: usize,
 }
 
 impl Paces {
-    /// Counts what is taken, and says how long to wait before more.
+    /// Charges usage to the applicable quota and returns the throttle time.
     pub(crate) fn take(
         &self,
         access: &Arc<Access>,
@@ -110,10 +110,10 @@ mod tests {
             room.take(1000.0, 500.0, at(500)),
             Duration::from_millis(500)
         );
-        // A pause is no credit for more than a second.
+        // Idle time earns at most one second of credit.
         assert_eq!(room.take(1000.0, 1000.0, at(60_000)), Duration::ZERO);
         assert_eq!(room.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
-        // Who waits as long as it was told owes nothing more.
+        // Waiting for the throttle time clears the debt.
         assert_eq!(room.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
         room.keeps_debt = true;
         assert_eq!(room.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);

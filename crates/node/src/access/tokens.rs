@@ -1,4 +1,4 @@
-//! The keys that tokens are checked with, read again when their file changes.
+//! Token verification keys, reloaded when their file changes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use timberline_login::{BadToken, Bearer, Expected, TokenKeys};
 use crate::config::AccessSection;
 use crate::{Error, clock};
 
-/// Between two looks at the file, however many tokens name a key that is not known.
+/// Minimum interval between checks of the file, even if tokens name unknown keys.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Validates tokens against the current keys.
 pub(crate) struct Tokens {
     file: PathBuf,
     expected: Expected,
@@ -28,10 +28,10 @@ fn read(file: &PathBuf) -> Result<TokenKeys, String> {
 }
 
 impl Tokens {
-    /// `None` where no tokens are taken.
+    /// Returns `None` if token authentication is not configured.
     ///
     /// # Errors
-    /// The keys can't be read.
+    /// Fails if the keys cannot be read.
     pub(crate) fn load(access: &AccessSection) -> Result<Option<Tokens>, Error> {
         let Some(file) = &access.token_keys_file.0 else {
             return Ok(None);

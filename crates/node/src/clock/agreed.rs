@@ -1,69 +1,71 @@
-//! The rules of the agreed time: pure, with every reading passed in.
+//! Computes the cluster time. Pure: all clock readings are passed in.
 //!
-//! Clocks are told by their *offsets*: what a wall clock shows less this broker's steady clock, which is never set and counts
-//! sleep. A clock that goes right has the same offset all the time, and one that is set has another from then on.
+//! A clock is represented by its *offset*: its wall time minus this broker's monotonic (steady)
+//! clock, which includes suspends. The offset is constant until the wall clock is set.
 //!
-//! - The time is the middle of what the brokers' clocks show, once more than half of them are near to it; until then it is this
-//!   broker's own, and without a majority later on it goes on steadily.
-//! - Small differences are caught up with slowly. A jump is followed when it has lasted for minutes.
-//! - Ages never grow by a jump: they are counted from there. Only at a start can't a jump be told from the time that the
-//!   broker was down: then, the newest time in its logs is what is trusted for an hour.
+//! - The cluster time is the median of the brokers' clocks once a majority is close to it. Until
+//!   then the local clock is used. If the majority is lost later, time advances with the monotonic
+//!   clock.
+//! - Small differences are corrected gradually. A jump is adopted after it has lasted several
+//!   minutes.
+//! - A jump never increases ages: they are counted from the jump. At startup a jump cannot be
+//!   distinguished from downtime, so the newest time in the logs is trusted for an hour.
 
 use timberline_storage::Ages;
 
-/// A wall clock this near to the agreed time is taken as it is, ms.
+/// A wall clock within this many ms of the cluster time is used unchanged.
 pub(crate) const NEAR_MS: i64 = 500;
-/// What is farther off than this is a jump, ms.
+/// A difference of more than this many ms is a jump.
 pub(crate) const JUMP_MS: i64 = 60_000;
-/// Of the time that goes by, one part in so many is caught up at most.
+/// Gradual correction is limited to the elapsed time divided by this value.
 const CATCH_UP: i64 = 10;
-/// A jump is followed when it has lasted so long, ms.
+/// A jump is adopted after it has lasted this many ms.
 const FOLLOW_AFTER_MS: i64 = 5 * 60_000;
-/// After a start, what the broker was down for counts as age when its clock has stood by it for so long, ms.
+/// Downtime counts toward ages only this many ms after startup.
 const START_MS: i64 = 3_600_000;
-/// A clock without others to compare with is believed against the times in a log when it has not jumped for so long, ms.
+/// Without peers, the local clock overrides log timestamps after this many ms without a jump.
 const ALONE_MS: i64 = 24 * 3_600_000;
 
-/// What one look shows.
+/// One set of clock readings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Look<'a> {
-    /// The steady clock, ms.
+    /// The monotonic clock, in milliseconds.
     pub(crate) steady_ms: i64,
     /// This broker's wall clock.
     pub(crate) own_ms: i64,
-    /// Offsets of the wall clocks of other brokers that told it lately.
+    /// Recently reported wall clock offsets of other brokers.
     pub(crate) others_ms: &'a [i64],
-    /// Brokers that have a say, this one included.
+    /// The number of participating brokers, including this one.
     pub(crate) brokers: usize,
 }
 
-/// What a look changed.
+/// The effect of an update.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing that anybody has to know.
+    /// Nothing to report.
     None,
-    /// The clocks tell a time that is so much later, which is not followed yet.
+    /// The clocks jumped ahead by this many ms. The jump is not adopted yet.
     Doubted(i64),
-    /// The agreed time jumped ahead by so much.
+    /// The cluster time jumped ahead by this many ms.
     Jumped(i64),
 }
 
-/// The agreed time of one broker.
+/// One broker's view of the agreed time.
 #[derive(Debug)]
 pub(crate) struct Agreed {
     offset_ms: i64,
-    /// A majority was heard.
+    /// A majority has agreed.
     settled: bool,
-    /// One with others in it.
+    /// A majority that includes other brokers has agreed.
     compared: bool,
     looked_ms: i64,
-    /// Another time than the agreed one, and since when it is told.
+    /// The offset of a pending jump, and when it was first seen.
     jump: Option<(i64, i64)>,
     jumped_ms: i64,
-    /// Until when (by the steady clock) ages are told by a lower offset, and which.
+    /// The monotonic time until which ages use a lower offset, and that offset.
     start: Option<(i64, i64)>,
-    /// The offset by which ages are told, but for `start`.
+    /// The offset for computing ages, unless `start` applies.
     ages_ms: i64,
     /// See [`Ages::since_ms`].
     since_ms: i64,
@@ -71,7 +73,7 @@ pub(crate) struct Agreed {
 }
 
 impl Agreed {
-    /// Begins with the own clock, and with the time by which ages were told before the start.
+    /// Starts from the local clock and the age reference time from before the restart.
     pub(crate) fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> Agreed {
         let offset_ms = own_ms - steady_ms;
         Agreed {
@@ -83,28 +85,29 @@ impl Agreed {
             jumped_ms: steady_ms,
             start: before.map(|before| (steady_ms + START_MS, before.now_ms - steady_ms)),
             ages_ms: offset_ms,
-            // One that is still to come was told by a wrong clock.
+            // A time in the future came from a wrong clock.
             since_ms: before.map_or(i64::MIN, |before| before.since_ms.min(own_ms)),
             off_ms: 0,
         }
     }
 
-    /// The agreed time less the steady clock.
+    /// The agreed time minus the monotonic clock.
     pub(crate) fn offset_ms(&self) -> i64 {
         self.offset_ms
     }
 
-    /// Whether a majority was heard.
+    /// Whether a majority has agreed.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled
     }
 
-    /// How far the own clock is ahead of the agreed time; where there is none, of the clock that is farthest off.
+    /// How far the local clock is ahead of the cluster time or, without agreement, of the most
+    /// distant clock.
     pub(crate) fn off_ms(&self) -> i64 {
         self.off_ms
     }
 
-    /// The time by which ages are told.
+    /// The reference time for computing ages.
     pub(crate) fn ages(&self, steady_ms: i64) -> Ages {
         let start = self.start.filter(|(until, _)| steady_ms < *until);
         let offset_ms = start.map_or(self.ages_ms, |(_, known)| known.min(self.ages_ms));
@@ -114,12 +117,12 @@ impl Agreed {
         }
     }
 
-    /// Whether a log with later times than this was written by a wrong clock, rather than that this one is wrong.
+    /// Whether this time is trusted over later timestamps in a log.
     pub(crate) fn is_sure(&self, steady_ms: i64) -> bool {
         self.compared || steady_ms - self.jumped_ms >= ALONE_MS
     }
 
-    /// Takes in what the clocks show.
+    /// Applies new clock readings.
     pub(crate) fn look(&mut self, look: &Look<'_>) -> Change {
         let elapsed_ms = (look.steady_ms - self.looked_ms).max(0);
         self.looked_ms = look.steady_ms;
@@ -138,12 +141,13 @@ impl Agreed {
         };
         self.settled |= agreed.is_some();
         self.compared |= first_compared;
-        // While they do not agree, it is as late as all of them say.
+        // While the clocks disagree, use the earliest.
         let ages_ms = match self.settled {
             true => self.offset_ms,
             false => self.offset_ms.min(told[0]),
         };
-        // What was written meanwhile has the time of then, also where the first majority ends a wrong one.
+        // Records written so far keep their timestamps, even if the first majority corrects a wrong
+        // time.
         if (ages_ms - self.ages_ms).abs() > JUMP_MS {
             self.since_ms = look.steady_ms + ages_ms;
         }
@@ -195,7 +199,7 @@ impl Agreed {
     }
 }
 
-/// The middle one of the offsets, which are in order, if more than half of the brokers are near to it.
+/// The median of the sorted offsets, if a majority of brokers is close to it.
 fn majority(told_ms: &[i64], brokers: usize) -> Option<i64> {
     let middle = told_ms[(told_ms.len() - 1) / 2];
     let near = told_ms
@@ -213,15 +217,15 @@ mod tests {
     const HOUR: i64 = 60 * MINUTE;
     const DAY: i64 = 24 * HOUR;
     const YEAR: i64 = 365 * DAY;
-    /// What a right clock shows when the steady clock begins.
+    /// The correct wall-clock time when the monotonic clock is zero.
     const BEGAN: i64 = 56 * YEAR;
 
-    /// A broker that looks every second. The right time is `BEGAN` and what the steady clock says.
+    /// A broker that updates every second. The true time is `BEGAN` plus the monotonic clock.
     struct World {
         agreed: Agreed,
         steady_ms: i64,
         brokers: usize,
-        /// How far the clocks are off: the own one, and those that are heard.
+        /// The errors of the local clock and of the peers' clocks.
         own: i64,
         others: Vec<i64>,
         changes: Vec<Change>,
@@ -257,12 +261,12 @@ mod tests {
             }
         }
 
-        /// How far the agreed time is off.
+        /// The error of the agreed time.
         fn off(&self) -> i64 {
             self.agreed.offset_ms() - BEGAN
         }
 
-        /// Whether a record goes that was written at `written` (by the right clock from the beginning on), as `stamped` says.
+        /// Whether a record has expired whose timestamp is `stamped`, relative to `BEGAN`.
         fn is_over(&self, stamped: i64, kept: i64) -> bool {
             let ages = self.agreed.ages(self.steady_ms);
             ages.is_over(BEGAN + stamped, kept as u64)
@@ -298,7 +302,8 @@ mod tests {
             world.run(2 * HOUR);
             assert!(!world.is_over(0, 2 * HOUR), "written before the jump");
             world.run(SECOND);
-            // What is still to come by the new clock ages from when it was seen: see the log's own tests.
+            // A record with a future timestamp ages from when it was first seen; see the log's
+            // tests.
             assert!(jump < 0 || world.is_over(0, 2 * HOUR));
             assert!(world.is_over(followed + jump, 2 * HOUR));
             assert_eq!(world.changes, [Change::Doubted(jump), Change::Jumped(jump)]);
@@ -320,7 +325,7 @@ mod tests {
     #[test]
     fn one_wrong_clock_of_three_is_outvoted() {
         for wrong in [-20 * YEAR, -40 * SECOND, 40 * SECOND, 20 * YEAR] {
-            // Seen by the broker that has it, and by another one.
+            // Test from the broker with the wrong clock, and from another broker.
             for (own, others) in [(wrong, vec![0, 0]), (0, vec![0, wrong])] {
                 let mut world = World::new(own, 3, None);
                 world.others = others;
@@ -328,7 +333,7 @@ mod tests {
                 assert_eq!(world.off(), 0, "{own}");
                 assert_eq!(world.agreed.off_ms(), own);
                 assert!(!world.is_over(0, HOUR));
-                // Without a majority it goes on.
+                // The agreed time keeps advancing without a majority.
                 world.others.clear();
                 world.run(3 * HOUR);
                 assert_eq!(world.off(), 0, "{own}");
@@ -345,7 +350,7 @@ mod tests {
             world.run(HOUR);
             assert!(!world.is_over(0, 2 * HOUR), "{own} {other}");
             assert_eq!(world.agreed.off_ms(), own - other);
-            // The other one is gone.
+            // The other broker goes down.
             world.others.clear();
             world.run(HOUR);
             assert!(!world.is_over(0, 2 * HOUR + SECOND), "{own} {other}");
@@ -354,7 +359,7 @@ mod tests {
 
     #[test]
     fn a_start_counts_the_time_down_as_age_after_an_hour() {
-        // Down for ten days, or a clock that is ten days ahead.
+        // Either the broker was down for ten days, or its clock is ten days ahead.
         let mut world = World::new(0, 1, Some(-10 * DAY));
         world.run(START_MS - SECOND);
         assert!(!world.is_over(-11 * DAY, 2 * DAY));
@@ -366,7 +371,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_set_right_after_the_start_ages_nothing() {
-        // No battery: it begins in 1970.
+        // A clock without a battery starts in 1970.
         let mut world = World::new(-BEGAN, 1, Some(-DAY));
         world.run(MINUTE);
         world.own = 0;
@@ -408,7 +413,7 @@ mod tests {
 
     #[test]
     fn what_was_written_before_the_first_majority_is_not_aged_by_it() {
-        // Of three, one is away, and this one begins in 1970.
+        // One of three brokers is down, and this broker's clock starts in 1970.
         let mut world = World::new(-BEGAN, 3, Some(-MINUTE));
         world.others = vec![0];
         world.run(10 * MINUTE);

@@ -1,5 +1,5 @@
-//! A broker's wall clock beside those of the others that it heard: which time counts, and by which one ages are told. It reads no clock,
-//! so that a simulator can set them all.
+//! Compares a broker's wall clock with those of its peers to derive the cluster time and the
+//! reference time for ages. Reads no clock, so that a simulator can control them all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,28 +10,28 @@ use super::agreed::{Agreed, JUMP_MS, Look};
 
 pub use super::agreed::Change;
 
-/// What another broker said of its clock counts for so long, ms.
+/// How long a peer's clock reading stays valid, in ms.
 const HEARD_MS: i64 = 60_000;
-/// A clock that is so far off is told to people, ms.
+/// Clock skew above this many ms is reported to operators.
 pub(super) const TOLD_MS: i64 = 5_000;
 
-/// A deliberate mistake, which the simulator must find.
+/// An injected bug that the simulator must find.
 #[cfg_attr(not(feature = "simulation"), allow(dead_code))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Ages are told by this host's clock alone.
+    /// Computes ages from the local clock alone.
     AgeByOwnClock,
-    /// What ages were told by before a start is not asked.
+    /// Ignores the age reference time saved before a restart.
     ForgetAges,
 }
 
-/// The newest time in these logs.
+/// The latest append time in these logs.
 pub(super) fn newest_ms(logs: &[Arc<Log>]) -> Option<i64> {
     let newest_ms = logs.iter().map(|log| log.last_append_time_ms()).max();
     newest_ms.filter(|newest| *newest > 0)
 }
 
-/// By what ages were told in this directory until the broker ended.
+/// The age reference time when the broker last stopped.
 pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
     store.saved_ages().or(newest_ms(logs).map(Ages::at))
 }
@@ -39,21 +39,22 @@ pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     at_ms: i64,
-    /// Its wall clock less our steady one; `None`: it is of a version that does not say.
+    /// The peer's wall clock minus the local monotonic clock. `None` if its version does not report
+    /// it.
     offset_ms: Option<i64>,
 }
 
-/// What one broker knows of the clocks.
+/// One broker's view of all brokers' clocks.
 #[derive(Debug)]
 pub struct Comparison {
     agreed: Agreed,
-    /// What each other broker said last.
+    /// The latest reading from each peer.
     heard: BTreeMap<i32, Heard>,
     planted: Option<Bug>,
 }
 
 impl Comparison {
-    /// Begins with the own clock, and with [`ages_before`].
+    /// Starts from the local clock and the result of [`ages_before`].
     pub fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> Comparison {
         Comparison {
             agreed: Agreed::new(steady_ms, own_ms, before),
@@ -62,7 +63,7 @@ impl Comparison {
         }
     }
 
-    /// One with a mistake in it.
+    /// Creates a comparison with an injected bug.
     #[cfg(feature = "simulation")]
     pub fn planted(steady_ms: i64, own_ms: i64, before: Option<Ages>, bug: Bug) -> Comparison {
         let before = before.filter(|_| bug != Bug::ForgetAges);
@@ -72,22 +73,22 @@ impl Comparison {
         }
     }
 
-    /// The agreed time less the steady clock.
+    /// The agreed time minus the monotonic clock.
     pub fn offset_ms(&self) -> i64 {
         self.agreed.offset_ms()
     }
 
-    /// Whether a majority of the brokers has agreed.
+    /// Whether a majority of the brokers has agreed on the time.
     pub fn is_settled(&self) -> bool {
         self.agreed.is_settled()
     }
 
-    /// How far the own clock is ahead of the agreed time.
+    /// How far the local clock is ahead of the agreed time.
     pub(super) fn off_ms(&self) -> i64 {
         self.agreed.off_ms()
     }
 
-    /// The time by which ages are told.
+    /// The reference time for computing ages.
     pub fn ages(&self, steady_ms: i64) -> Ages {
         match self.planted {
             Some(Bug::AgeByOwnClock) => {
@@ -97,7 +98,8 @@ impl Comparison {
         }
     }
 
-    /// The time of a record that is appended at `now_ms` behind one of `last_ms`: not before that, unless a wrong clock gave it.
+    /// The append time of a record that follows one stamped `last_ms`. Never earlier than
+    /// `last_ms`, unless that came from a wrong clock.
     pub fn append_time_ms(&self, steady_ms: i64, now_ms: i64, last_ms: i64) -> i64 {
         match last_ms - now_ms > JUMP_MS && self.agreed.is_sure(steady_ms) {
             true => now_ms,
@@ -105,7 +107,7 @@ impl Comparison {
         }
     }
 
-    /// Brokers whose clock is seconds off the agreed time, `me` among them.
+    /// Brokers whose clock differs from the agreed time by seconds, possibly including `me`.
     pub(super) fn clocks_off(&self, me: i32) -> Vec<i32> {
         let agreed_ms = self.agreed.offset_ms();
         let others = self.heard.iter().filter(|(_, heard)| {
@@ -116,7 +118,7 @@ impl Comparison {
         others.map(|(id, _)| *id).chain(mine).collect()
     }
 
-    /// Another broker's clock showed `wall_ms` between these moments of the steady clock; 0: it does not say.
+    /// Records a peer's wall clock, read between the two monotonic times. 0 means not reported.
     pub fn hear(&mut self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
         let middle_ms = asked_ms + (answered_ms - asked_ms) / 2;
         let heard = Heard {
@@ -126,7 +128,7 @@ impl Comparison {
         self.heard.insert(broker, heard);
     }
 
-    /// Takes in what the own clock shows. `brokers` are those of the cluster, this one included.
+    /// Applies a local clock reading. `brokers` is the cluster size.
     pub fn look(&mut self, steady_ms: i64, own_ms: i64, brokers: usize) -> Change {
         self.heard
             .retain(|_, heard| steady_ms - heard.at_ms <= HEARD_MS);

@@ -1,8 +1,9 @@
-//! What time it is, in the unit of every timestamp here.
+//! The current time, in milliseconds since the Unix epoch.
 //!
-//! [`Clock`] has the time that the brokers of a cluster agree on, which no single wall clock moves: records and entries are stamped
-//! with it, ages are told by it. It reads the host's clocks; what they mean beside those of the others is said in `comparison` and
-//! `agreed`, which read none. `cluster::clocks` asks the others. [`now_ms`] is for what is only shown.
+//! [`Clock`] holds the cluster time, which the brokers agree on and no single wall clock can move.
+//! It is used for timestamps and ages. Only this module reads the host's clocks: `comparison` and
+//! `agreed` are pure, and `cluster::clocks` polls the other brokers. [`now_ms`] is for display
+//! only.
 
 mod agreed;
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
@@ -18,7 +19,7 @@ use timberline_storage::{Ages, Log, Store};
 use self::agreed::{Change, JUMP_MS, NEAR_MS};
 use self::comparison::{Comparison, TOLD_MS};
 
-/// Milliseconds since the Unix epoch by this host's clock; 0 while that stands before it.
+/// Milliseconds since the Unix epoch by this host's clock, or 0 if the clock is set earlier.
 pub fn now_ms() -> i64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -27,13 +28,13 @@ pub fn now_ms() -> i64 {
         })
 }
 
-/// The time, as this broker has it.
+/// This broker's view of the cluster time.
 #[derive(Debug)]
 pub(crate) struct Clock {
     started: Instant,
-    /// Time that the host slept since the start, ms: the clock behind [`Instant`] stands still then.
+    /// Milliseconds that the host was suspended since startup, which [`Instant`] does not count.
     slept_ms: AtomicI64,
-    /// The agreed time less the steady clock, ms.
+    /// The cluster time minus the monotonic clock, in ms.
     offset_ms: AtomicI64,
     state: Mutex<ClockState>,
 }
@@ -41,13 +42,13 @@ pub(crate) struct Clock {
 #[derive(Debug)]
 struct ClockState {
     comparison: Comparison,
-    /// The host's time since its start less that since ours, at our start.
+    /// The host's uptime when the broker started.
     booted_ms: Option<i64>,
     told: bool,
 }
 
 impl Clock {
-    /// Begins with what the host's clock shows, on a directory with these logs.
+    /// Starts from the host's clock and the times stored in the data directory.
     pub(crate) fn new(store: &Store, logs: &[Arc<Log>]) -> Clock {
         let newest_ms = comparison::newest_ms(logs);
         let before = comparison::ages_before(store, logs);
@@ -84,12 +85,13 @@ impl Clock {
         }
     }
 
-    /// The time by which ages are told.
+    /// The reference time for computing ages.
     pub(crate) fn ages(&self) -> Ages {
         self.state.lock().comparison.ages(self.steady_ms())
     }
 
-    /// The time of a record that is appended at `now_ms` behind one of `last_ms`: not before that, unless a wrong clock gave it.
+    /// The append time of a record that follows one stamped `last_ms`. Never earlier than
+    /// `last_ms`, unless that came from a wrong clock.
     pub(crate) fn append_time_ms(&self, now_ms: i64, last_ms: i64) -> i64 {
         if last_ms <= now_ms {
             return now_ms;
@@ -105,12 +107,13 @@ impl Clock {
         self.state.lock().comparison.off_ms() as f64 / 1000.0
     }
 
-    /// Brokers whose clock is seconds off the agreed time, `me` among them.
+    /// Brokers whose clocks differ from the cluster time by several seconds, possibly including
+    /// `me`.
     pub(crate) fn clocks_off(&self, me: i32) -> Vec<i32> {
         self.state.lock().comparison.clocks_off(me)
     }
 
-    /// Another broker's clock showed `wall_ms` between these moments; 0: it does not say.
+    /// Records another broker's wall clock, read between the two given times. 0 means not reported.
     pub(crate) fn hear(&self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
         let mut state = self.state.lock();
         state
@@ -118,7 +121,8 @@ impl Clock {
             .hear(broker, wall_ms, asked_ms, answered_ms);
     }
 
-    /// Looks at the clocks. `brokers` are those of the cluster, this one included. False while no majority of them has agreed.
+    /// Updates the cluster time. `brokers` is the cluster size. Returns false until a majority has
+    /// agreed.
     pub(crate) fn look(&self, brokers: usize) -> bool {
         let mut state = self.state.lock();
         let state = &mut *state;
@@ -148,7 +152,7 @@ impl Clock {
         state.comparison.is_settled()
     }
 
-    /// A host that slept has been up for longer than this process ran.
+    /// Detects a suspend by comparing the host's uptime with this process's running time.
     fn look_for_sleep(&self, booted_ms: Option<i64>) {
         let (Some(booted_ms), Some(up_ms)) = (booted_ms, host_uptime_ms()) else {
             return;
@@ -162,14 +166,14 @@ impl Clock {
     }
 }
 
-/// Time since the host started, sleep included; where the system says it.
+/// The host's uptime including suspends, if available.
 fn host_uptime_ms() -> Option<i64> {
     let text = std::fs::read_to_string("/proc/uptime").ok()?;
     let seconds: f64 = text.split_whitespace().next()?.parse().ok()?;
     Some((seconds * 1000.0) as i64)
 }
 
-/// For a line in the log: `-2.5s`, `30.0 days`.
+/// Formats a duration for logging: `-2.5s`, `30.0 days`.
 fn span(ms: i64) -> String {
     const DAY_MS: f64 = 86_400_000.0;
     match ms as f64 / DAY_MS {

@@ -1,4 +1,4 @@
-//! What the clocks of other brokers show: asked again and again with a call that every version answers.
+//! Polls other brokers' clocks, using a request that every version supports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,19 @@ use crate::clock::Clock;
 use crate::core::Core;
 use crate::peer::Peers;
 
-/// Between two looks at the clocks.
+/// Interval between clock updates.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Looks for each time that the others are asked, once a majority has agreed.
+/// The number of updates per poll of the peers, once a majority has agreed.
 const ASK_EVERY: u32 = 10;
-/// Bounds of the seconds between two saves of the time, which follow `log.housekeeping_interval`.
-/// After a restart, retention and compaction resume from the last save.
+/// Bounds, in seconds, on how often the time is saved; the interval is derived from
+/// `log.housekeeping_interval`. After a restart, retention and compaction resume from the last
+/// saved time.
 const SAVE_EVERY_MIN: u64 = 5;
 const SAVE_EVERY_MAX: u64 = 600;
-/// How long an answer may take: a slow one says little.
+/// Request timeout. A slow response gives an imprecise reading.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Asks the seeds once, before anything is led here.
+/// Polls the seeds once, before this broker leads any partition.
 pub(crate) async fn ask_seeds(clock: &Clock, peers: &Peers, seeds: &[String], me: i32) {
     let asked = seeds
         .iter()
@@ -31,7 +32,7 @@ pub(crate) async fn ask_seeds(clock: &Clock, peers: &Peers, seeds: &[String], me
     clock.look(seeds.len().max(2));
 }
 
-/// Looks at the clocks until the broker drains.
+/// Updates the cluster time until the broker drains.
 pub(crate) async fn run(core: Arc<Core>) {
     let draining = core.lifecycle.reached(crate::lifecycle::Phase::Draining);
     tokio::pin!(draining);
@@ -43,7 +44,7 @@ pub(crate) async fn run(core: Arc<Core>) {
         if !settled || round.is_multiple_of(ASK_EVERY) {
             ask_all(&core).await;
         }
-        // At its founding, a cluster gets to know its brokers one by one.
+        // During bootstrap, brokers register one at a time.
         let brokers = core.cluster.brokers().len();
         settled = core
             .clock

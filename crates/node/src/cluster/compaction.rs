@@ -1,7 +1,9 @@
-//! The rounds of compaction: replicas ask each other how far they are, leaders decide, and all compare their digests.
+//! Coordinates compaction: replicas exchange their progress, leaders make decisions, and all
+//! replicas compare digests.
 //!
-//! A round comes with each look at retention, on metadata that were just confirmed. Nobody is asked about a partition whose replicas
-//! have all reached its last decision and were compared. What is decided, and the work itself, are `timberline_storage`'s.
+//! A pass runs with each retention check, on freshly confirmed metadata. No requests are sent for a
+//! partition whose replicas have all reached its last decision and been compared. Planning and
+//! compaction itself are in `timberline_storage`.
 
 pub(crate) mod reports;
 
@@ -19,7 +21,7 @@ use crate::core::Core;
 use crate::partition::{Partition, TopicHandle};
 use crate::shard::Work;
 
-/// What other replicas said in this round, by replica.
+/// The reports received in this pass, by replica.
 type Reports = HashMap<u64, CompactionReport>;
 
 impl Core {
@@ -34,7 +36,7 @@ impl Core {
         })
     }
 
-    /// What people are shown of a replica here, if its topic is compacted.
+    /// The user-visible status of a local replica, if its topic is compacted.
     pub(crate) fn compaction_status(
         &self,
         topic: &TopicHandle,
@@ -51,23 +53,23 @@ impl Core {
     }
 }
 
-/// A replica here of a topic that is compacted.
+/// A local replica of a compacted topic.
 struct CompactedReplica {
     topic: Arc<TopicHandle>,
     partition: Arc<Partition>,
-    /// The other members of its group, those that are just being added included.
+    /// The other members of the replica's Raft group, including those being added.
     others: Vec<Member>,
 }
 
-/// What is remembered from round to round.
+/// State kept between passes.
 #[derive(Default)]
 pub(crate) struct Rounds {
-    /// By replica here: the result that needs no more comparing.
+    /// The last fully compared result of each local replica.
     compared: HashMap<ReplicaId, Reached>,
 }
 
 impl Rounds {
-    /// One round.
+    /// Runs one pass.
     pub(crate) async fn run(&mut self, core: &Arc<Core>) {
         let replicas = compacted(core);
         let before = std::mem::take(&mut self.compared);
@@ -103,7 +105,7 @@ impl Rounds {
         }
         let core = Arc::clone(core);
         let decide = move || replicas.iter().for_each(|one| one.decide(&core, &reports));
-        // It fails only while the broker stops.
+        // The task fails only during shutdown.
         let _ = tokio::task::spawn_blocking(decide).await;
     }
 }
@@ -127,7 +129,8 @@ fn compacted(core: &Core) -> Vec<CompactedReplica> {
 }
 
 impl CompactedReplica {
-    /// Holds its digest against the others'. One that differs from a majority counts as damaged. False: some are still to be heard.
+    /// Compares the digest with the other replicas'. A replica that differs from a majority counts
+    /// as damaged. Returns false if reports are still missing.
     fn compare(&self, core: &Core, own: &CompactionReport, reports: &Reports) -> bool {
         let is_as_far =
             |other: &&CompactionReport| other.state.reached.goal.covers(&own.state.reached.goal);
@@ -157,7 +160,7 @@ impl CompactedReplica {
         is_final
     }
 
-    /// Proposes the decision that is due, where it leads. Blocking.
+    /// Proposes the next decision, if one is due and this replica is the leader. Blocking.
     fn decide(&self, core: &Core, reports: &Reports) {
         let (partition, lead) = (&self.partition, self.partition.lead());
         let policy = core.compaction_policy(&self.topic.config.load());

@@ -1,15 +1,18 @@
-//! Whether what this broker knows is current. It may have been away: stopped, hung, or cut off.
+//! Confirms that this broker's state is current. The broker may have been stopped, hung or
+//! disconnected.
 //!
 //! ```text
-//! confirm ─► controller: ask the voters for their terms ─► revision ─► wait until the table here has it
+//! confirm ─► controller: check the voters' terms ─► revision ─► wait for the local table
 //! ```
 //!
-//! - **Metadata.** [`Core::confirm`] ends when the table here has all that was committed when it was called. Whatever destroys, and
-//!   whoever says that something is not there, rests on a [`Confirmed`].
-//! - **A partition's end.** [`Core::confirm_leads`] asks the voters of partitions that are led here (`terms`).
-//! - **Taking over.** A replica stands for election only while the metadata here were confirmed lately (`Currency::is_current`).
+//! - **Metadata.** [`Core::confirm`] completes when the local table has everything committed before
+//!   the call. Destructive actions and "not found" responses require a [`Confirmed`].
+//! - **End offsets.** [`Core::confirm_leads`] checks with the voters of partitions that this broker
+//!   leads (`terms`).
+//! - **Elections.** A replica stands for election only if the local metadata was confirmed recently
+//!   (`Currency::is_current`).
 //!
-//! Not here: whether partitions that are led here go on. They do, with their own majority, with or without a controller.
+//! Existing leaders are not affected: they need only their own majority, not a controller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,26 +27,28 @@ use crate::leadership::Confirmed;
 use crate::partition::{METADATA, Partition};
 use crate::peer::question;
 
-/// Asks the controller for a revision that a majority confirms.
+/// Internal RPC that requests a majority-confirmed metadata revision from the controller.
 pub(crate) const CONFIRM: &str = "internal.Confirm";
 
-/// Asks whether a data directory is still its broker's. Brokers that do not know this question refuse it.
+/// Checks whether a data directory is still registered to its broker. Older brokers reject this
+/// request.
 pub(crate) const REGISTERED: &str = "internal.Registered";
 
-/// Between two confirmations that nobody waits for.
+/// Interval between background confirmations.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
-/// How long the table here may take to show what the controller has.
+/// Timeout for the local table to reach the controller's revision.
 const TABLE_WAIT: Duration = Duration::from_secs(1);
-/// How long other brokers may take to say how the cluster stands to this one.
+/// Timeout for peers to report this broker's registration status.
 const STANDING_WAIT: Duration = Duration::from_secs(1);
-/// Between two tries; a change of what is known brings the next one sooner.
+/// Retry interval. A cluster state change triggers an earlier retry.
 const AGAIN_EVERY: Duration = Duration::from_millis(50);
 
 impl Core {
-    /// Waits until the metadata here have everything that was committed when this was called, for `patience` at most.
+    /// Waits, up to the given timeout, until the local metadata has everything committed before
+    /// this call.
     ///
     /// # Errors
-    /// `NO_LEADER`: this broker can't know now.
+    /// `NO_LEADER`: the metadata cannot be confirmed now.
     pub(crate) async fn confirm(&self, patience: Duration) -> Result<Confirmed, ApiError> {
         let mut changes = self.cluster.changes();
         let mut why = ApiError::new(Reason::NoLeader, "the controller has not responded yet");
@@ -69,7 +74,8 @@ impl Core {
         let revision = if self.metadata.is_controller() {
             self.confirm_as_controller().await?
         } else if self.cluster.peers().is_none() && self.store.poisoned().is_some() {
-            // It will commit nothing more, and nobody else knows of anything.
+            // A standalone broker with failed storage commits nothing more, so its metadata is
+            // current.
             *self.metadata.revisions().borrow()
         } else {
             self.ask_other_controller().await?
@@ -107,7 +113,8 @@ impl Core {
         }
     }
 
-    /// The revision of the metadata here, once a majority has confirmed that they are led here.
+    /// Returns the metadata revision once a majority has confirmed that this broker is the
+    /// controller.
     ///
     /// # Errors
     /// `NO_LEADER`, `NOT_LEADER`.
@@ -129,12 +136,13 @@ impl Core {
         }
     }
 
-    /// Which of these partitions were led here when this was called, as a majority of their voters confirms.
+    /// For each partition, whether a majority confirms that this broker was its leader at the time
+    /// of the call.
     pub(crate) async fn confirm_leads(&self, partitions: &[Arc<Partition>]) -> Vec<bool> {
         terms::confirm_leads(&self.cluster, partitions).await
     }
 
-    /// Keeps the metadata here confirmed, so that a replica need not ask before it stands for election.
+    /// Confirms the metadata periodically, so that elections need not wait for a confirmation.
     pub(crate) async fn keep_current(self: Arc<Self>) {
         loop {
             let renewed = self
@@ -149,24 +157,24 @@ impl Core {
     }
 }
 
-/// How the cluster stands to a data directory.
+/// The registration status of a data directory.
 pub(crate) enum Standing {
-    /// It is its broker's.
+    /// The directory is registered to this broker.
     Registered,
-    /// Another one is.
+    /// Another directory is registered to this broker.
     Replaced(String),
     /// The broker was removed.
     Removed(String),
-    /// Nobody can know it now.
+    /// The status cannot be confirmed now.
     Unsure,
-    /// The others are too old to be asked, or the metadata here name nobody yet.
+    /// The peers do not support the request, or the local metadata lists no peers yet.
     Untold,
 }
 
 const REPLACED: &str = "another data directory has taken this broker's place in the cluster";
 const REMOVED: &str = "this broker was removed from the cluster";
 
-/// Asks the other brokers how the cluster stands to this one's data directory: the first that can know answers.
+/// Requests this data directory's status from all peers. The first confirmed response wins.
 pub(crate) async fn standing(core: &Core, me: &pb::PeerIdentity) -> Standing {
     let Some(peers) = core.cluster.peers() else {
         return Standing::Registered;
@@ -195,10 +203,11 @@ pub(crate) async fn standing(core: &Core, me: &pb::PeerIdentity) -> Standing {
     }
 }
 
-/// Answers [`REGISTERED`], by what a majority has just confirmed: why not, or nothing.
+/// Handles [`REGISTERED`] using freshly confirmed metadata. Returns the reason for rejection, or an
+/// empty string.
 ///
 /// # Errors
-/// `NO_LEADER`: it can't be known now.
+/// `NO_LEADER`: the metadata cannot be confirmed now.
 pub(crate) async fn answer_registered(
     core: &Core,
     asker: &pb::PeerIdentity,

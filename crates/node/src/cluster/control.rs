@@ -1,6 +1,7 @@
-//! What is looked after all the time: the controller's rounds, registration.
+//! Periodic reconciliation: the controller's duties and broker registration.
 //!
-//! Everything here starts from what is, not from what was begun: a round that was cut short is made good by the next.
+//! Each pass starts from the current state, so the next pass completes the work of an interrupted
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,19 +32,19 @@ use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::moves;
 use timberline_state::metadata::table::{DEFAULTS, Table};
 
-/// Between two rounds at most; a change of what is known brings the next one sooner.
+/// Maximum interval between passes. A state change triggers an earlier pass.
 const ROUND_EVERY: Duration = Duration::from_millis(500);
-/// Changes that come together are looked at together.
+/// Delay that lets one pass handle a burst of changes.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
-/// Between two rounds of handing leaderships to preferred leaders.
+/// Interval between leadership transfers to preferred leaders.
 const LEADERS_EVERY: Duration = Duration::from_secs(3);
-/// A replica on disk that the metadata do not know for so long is told in the log, once.
+/// A replica on disk that is missing from the metadata for this long is logged once.
 const UNKNOWN_FOR: Duration = Duration::from_secs(10);
-/// How long another broker may take to register this one.
+/// Timeout for registering this broker through another broker.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a leadership may take to be handed over.
+/// Timeout for a leadership transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(3);
-/// Leaderships handed over at a time.
+/// Maximum concurrent leadership transfers.
 const TRANSFERS_AT_ONCE: usize = 16;
 
 /// Runs until the broker drains.
@@ -76,19 +77,20 @@ pub(crate) async fn run(core: Arc<Core>, node: Arc<Identity>) {
 
 #[derive(Default)]
 struct Rounds {
-    /// Since when brokers have not been connected, while this broker controls.
+    /// When each missing broker was first seen disconnected. Tracked only on the controller.
     missing_since: BTreeMap<i32, Instant>,
     leaders_at: Option<Instant>,
-    /// The metadata had this broker.
+    /// The metadata has listed this broker at some point.
     was_known: bool,
-    /// Since when the cluster has refused this data directory.
+    /// When the cluster started rejecting this data directory.
     refused_since: Option<Instant>,
-    /// Replicas on disk that the metadata do not know: since when, and whether the log tells.
+    /// Replicas on disk but not in the metadata: when each was first seen, and whether it was
+    /// logged.
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
     reach: Reach,
     links: Links,
     tidy: Tidy,
-    /// Leaderships that are being handed over.
+    /// Leadership transfers in progress.
     transfers: JoinSet<()>,
 }
 
@@ -100,7 +102,7 @@ impl Rounds {
         self.reach.look(core);
         let judged = core.judged.load(Ordering::Relaxed) || !node.tells_boot();
         if self.is_out(core) {
-            // It does not put itself in again.
+            // A removed broker does not register again.
         } else if node.is_replaced() {
             self.end_or_come_back(core, node, seeds).await;
         } else if judged && !controller::is_registered(core, &node.identity()) {
@@ -146,7 +148,8 @@ impl Rounds {
         }
     }
 
-    /// Whether this broker was taken out of the cluster, or its place by another data directory while this one was away and running.
+    /// Whether this broker was removed, or replaced by another data directory while running but
+    /// disconnected.
     fn is_out(&mut self, core: &Core) -> bool {
         let known = core.cluster.brokers().contains_key(&core.cluster.me());
         let was_removed = self.was_known && !known;
@@ -163,27 +166,27 @@ impl Rounds {
         was_removed || is_replaced
     }
 
-    /// Another broker does not know this one or its data directory, although the metadata here do. That one may be behind, and these may be old;
-    /// what a majority has confirmed counts.
+    /// Handles a peer that does not recognize this broker or its data directory. Either side's
+    /// metadata may be stale, so only confirmed metadata decides.
     async fn end_or_come_back(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
-        // Then it hung, or was cut off; otherwise it was away.
+        // If already admitted, the broker was hung or disconnected. Otherwise it was stopped.
         let was_here = core.metadata.is_admitted();
         match confirm::standing(core, &node.identity()).await {
             Standing::Registered => node.set_replaced(false),
             Standing::Removed(why) => core.lifecycle.give_up(&why),
             Standing::Replaced(why) if was_here => core.lifecycle.give_up(&why),
             Standing::Untold if was_here => {}
-            // It is asked again.
+            // The next pass retries.
             Standing::Unsure => {}
             Standing::Replaced(_) | Standing::Untold => self.come_back(core, node, seeds).await,
         }
     }
 
-    /// The broker was there with another data directory since this one was in the cluster. That one does not live: what it had is lost, and
-    /// this one comes in as a new one would. No other broker listens to it before.
+    /// Rejoins after this broker ID was used with another data directory that is no longer running.
+    /// That directory's data is lost, and this one joins as if new. Peers ignore it until then.
     async fn come_back(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         let me = node.without_start();
-        // The metadata here may name nobody yet.
+        // The local metadata may list no brokers yet.
         let brokers = core.cluster.brokers();
         let known = brokers.values().map(|broker| &broker.peer);
         let others: BTreeSet<&String> = known.chain(seeds).collect();
@@ -215,7 +218,7 @@ impl Rounds {
         let (actions, mut transfers) = {
             let table = core.metadata.table();
             let leaders = leaders(&table, &*core.cluster);
-            // Who lacks something is not to lead, whatever it has acknowledged.
+            // A damaged replica must not lead, whatever it has acknowledged.
             let in_sync = |topic: Uuid, number: i32| {
                 let mut brokers = core.cluster.in_sync(topic, number);
                 brokers.retain(|broker| !core.damage.is_told(topic, number, *broker));
@@ -259,7 +262,7 @@ impl Rounds {
         }
     }
 
-    /// Brokers that were not connected for so long that their replicas are rebuilt elsewhere.
+    /// Brokers that have been disconnected long enough for their replicas to be rebuilt elsewhere.
     fn gone(&mut self, core: &Core, live: &BTreeSet<i32>) -> BTreeSet<i32> {
         let brokers = core.cluster.brokers();
         self.missing_since
@@ -274,7 +277,7 @@ impl Rounds {
     }
 
     async fn act(&self, core: &Arc<Core>, action: &Action, now_ms: i64) {
-        // Planned anew on the table it is proposed on, which may have moved on.
+        // Plan again on the current table, which may have changed.
         let plan = |table: &Table| action.plan(table, now_ms).ok_or_else(idle);
         match core.metadata.change("", plan).await {
             Ok(_) => tracing::info!(?action, "controller"),
@@ -283,7 +286,7 @@ impl Rounds {
     }
 }
 
-/// Hands leaderships over, beside the rounds: a broker that hangs with some of them holds up nothing else.
+/// Transfers leadership in the background, so that a hung broker does not delay reconciliation.
 async fn hand_over(core: Arc<Core>, transfers: Vec<LeaderMove>) {
     let core = &core;
     for some in transfers.chunks(TRANSFERS_AT_ONCE) {
@@ -301,7 +304,7 @@ async fn hand_over(core: Arc<Core>, transfers: Vec<LeaderMove>) {
     }
 }
 
-/// Has this broker's own entry in the metadata made what it is; a round that fails is made good by the next.
+/// Updates this broker's registration. The next pass retries after a failure.
 async fn register_self(core: &Arc<Core>, me: &pb::PeerIdentity) {
     let Err(error) = core.register_anywhere(me).await else {
         return;
@@ -310,8 +313,8 @@ async fn register_self(core: &Arc<Core>, me: &pb::PeerIdentity) {
     if error.reason != Some(Reason::NoLeader) {
         return;
     }
-    // Older brokers do not learn a new address from a hello. None of them reaches this one then, and so it does not
-    // hear who controls; but they know.
+    // Older brokers do not learn a new address from a hello, so they cannot notify this broker of
+    // the controller. Register through them instead.
     let live = core.cluster.connected_brokers();
     let brokers = core.cluster.brokers();
     let others = brokers.iter().filter(|(id, _)| **id != me.broker_id);
@@ -319,7 +322,8 @@ async fn register_self(core: &Arc<Core>, me: &pb::PeerIdentity) {
     join_anywhere(core, me, others.map(|(_, other)| &other.peer)).await;
 }
 
-/// Asks brokers to register this one, until one has done so. The last refusal, if none has; `None`: nobody answered.
+/// Tries to register through each broker until one succeeds. Otherwise returns the last error, or
+/// `None` if no broker responded.
 async fn join_anywhere(
     core: &Core,
     me: &pb::PeerIdentity,
@@ -339,7 +343,8 @@ async fn join_anywhere(
     refused
 }
 
-/// The founding command, once every founder is registered: from then on, who is not in the metadata is no broker.
+/// Proposes the bootstrap command once all initial brokers are registered. From then on, only
+/// brokers in the metadata are members.
 async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError> {
     for founder in node.trusted() {
         controller::register(core, &founder).await?;
@@ -354,7 +359,7 @@ async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError
         missing.next()
     };
     if let Some(member) = missing {
-        // It registers itself when it is there.
+        // That broker registers itself when it starts.
         tracing::debug!(
             broker = member.broker,
             "an initial broker is not registered yet"

@@ -1,4 +1,4 @@
-//! The controller, asked from any broker: changes of the metadata are made where those are led.
+//! Sends requests from any broker to the controller, which makes all metadata changes.
 
 use std::sync::Arc;
 
@@ -14,15 +14,16 @@ use crate::core::Core;
 use crate::partition::METADATA;
 use crate::peer::{KNOWS_KAFKA, question};
 
-/// What this version can run at.
+/// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
-/// What later brokers can run at that do not say it.
+/// The levels assumed for brokers newer than the first release that do not report any.
 const FEATURES_UNSAID: (u32, u32) = (FEATURE_LEVEL_MIN, KEPT_LEVEL);
 
 /// Registers a broker in the metadata.
 pub(crate) const REGISTER: &str = "internal.Register";
 
-/// What a broker can run at. Older ones do not say it; those of the first release are known by what they speak.
+/// The feature levels that a broker supports. Older brokers do not report them; the first release
+/// is recognized by its protocol version.
 fn features_of(core: &Core, identity: &pb::PeerIdentity) -> (u32, u32) {
     if identity.feature_level_max > 0 {
         let high = identity.feature_level_max;
@@ -32,7 +33,7 @@ fn features_of(core: &Core, identity: &pb::PeerIdentity) -> (u32, u32) {
     let spoken = core.cluster.peers().and_then(|peers| peers.version_of(id));
     let is_of_first_release = match spoken {
         Some(version) => version < KNOWS_KAFKA,
-        // Nor do they say which start it is.
+        // The first release does not report a boot number either.
         None => identity.boot == 0,
     };
     match is_of_first_release {
@@ -59,15 +60,15 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
     })
 }
 
-/// Whether the metadata here know a broker as it is.
+/// Whether the broker's registration in the local metadata is up to date.
 pub(crate) fn is_registered(core: &Core, identity: &pb::PeerIdentity) -> bool {
     registration(identity, FEATURES).is_some_and(|one| one.is_known(&core.metadata.table()))
 }
 
-/// Registers a broker in the metadata. Only where they are led.
+/// Registers a broker. Runs on the controller.
 ///
 /// # Errors
-/// Those of the plan and of the change.
+/// Planning or committing the change failed.
 pub(crate) async fn register(
     core: &Arc<Core>,
     identity: &pb::PeerIdentity,
@@ -77,7 +78,7 @@ pub(crate) async fn register(
     if registration.is_known(&core.metadata.table()) {
         return Ok(());
     }
-    // A directory that was there before, and is put back, may be connected already.
+    // A broker whose earlier data directory was restored may already be connected with it.
     let peers = core.cluster.peers();
     let runs_on = peers.and_then(|peers| peers.directory_of(registration.id));
     let lives = core.cluster.live_brokers().contains(&registration.id)
@@ -89,10 +90,11 @@ pub(crate) async fn register(
 }
 
 impl Core {
-    /// Has the controller do something, wherever it is, and waits until it shows here.
+    /// Sends a request to the controller and waits until the local metadata reflects it.
     ///
     /// # Errors
-    /// `NO_LEADER` while no controller is known, `STORAGE_POISONED` when none will be for that reason; those of the call.
+    /// `NO_LEADER` if no controller is known, `STORAGE_POISONED` if failed storage prevents an
+    /// election, or the request's error.
     pub(crate) async fn to_controller(
         &self,
         method: &str,
@@ -101,10 +103,10 @@ impl Core {
         self.at_controller(question(method, payload)).await
     }
 
-    /// As [`Core::to_controller`], for a call that is handed on.
+    /// Like [`Core::to_controller`], for a forwarded request.
     ///
     /// # Errors
-    /// As [`Core::to_controller`].
+    /// See [`Core::to_controller`].
     pub(crate) async fn at_controller(
         &self,
         request: pb::ForwardRequest,
@@ -131,7 +133,7 @@ impl Core {
         Ok(payload)
     }
 
-    /// Ends when another controller is known, or the connection to this one is lost: one that hangs answers nobody.
+    /// Completes when the controller changes or disconnects. A hung controller would never respond.
     async fn controls_no_more(&self, controller: i32) {
         let mut changes = self.cluster.changes();
         let gone = |_: &u64| {
@@ -139,14 +141,14 @@ impl Core {
             known.is_some_and(|known| known != controller)
                 || !self.cluster.connected_brokers().contains(&controller)
         };
-        // Its sender lives as long as the broker.
+        // The sender lives as long as the broker.
         let _ = changes.wait_for(gone).await;
     }
 
-    /// Registers a broker, here or where the controller is.
+    /// Registers a broker, forwarding the request if another broker is the controller.
     ///
     /// # Errors
-    /// Those of the registration.
+    /// Any registration error.
     pub(crate) async fn register_anywhere(
         self: &Arc<Self>,
         identity: &pb::PeerIdentity,

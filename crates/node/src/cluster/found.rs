@@ -1,9 +1,10 @@
-//! How a cluster begins, and how a broker finds the one it belongs to.
+//! Bootstraps a new cluster or joins an existing one.
 //!
-//! The seeds found the cluster once, when every one of them says that it has none and they agree on the list of seeds.
-//! Each then writes the same first entry of the metadata log by itself: which members it names follows from who answered.
-//! So nobody has to be first, and a broker never founds a cluster by accident: a seed that does not answer, or that has a
-//! cluster already, stops it. Whoever comes later asks a seed to be registered and follows the metadata as a learner.
+//! The seeds bootstrap the cluster once, when all report that they have no cluster and agree on the
+//! seed list. Each then independently writes the same first metadata entry, whose members follow
+//! from the responses. Start order does not matter, and a cluster is never created by accident: a
+//! seed that does not respond or already has a cluster prevents it. Later brokers register through
+//! a seed and replicate the metadata as learners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,43 +23,45 @@ use crate::partition::{cluster_id, metadata_node};
 use crate::peer::{PeerInfo, Peers};
 use timberline_state::metadata::plan::given_up;
 
-/// Between two rounds of asking the seeds.
+/// Interval between polls of the seeds.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// What is waited for is logged so often. Not counted in rounds: behind a firewall that drops packets each takes a second.
+/// Interval for logging the reason for waiting. Not counted in polls, which take a second each if a
+/// firewall drops packets.
 const LOGGED_EVERY: Duration = Duration::from_secs(3);
-/// Who starts brokers one after another need not hear of it.
+/// Delay before reporting the wait, so that starting brokers in sequence stays quiet.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
-/// A wait for the metadata is told after so long, which an election does not take, and again each time.
+/// Delay and interval for reporting a wait for metadata. Longer than an election.
 const METADATA_TOLD_AFTER: Duration = Duration::from_secs(5);
-/// A seed that refuses for good is believed after so long: whoever returns with another disk may be there before the
-/// others have noticed that it went (`PROMPT_KEEPALIVE` and its timeout).
+/// How long a permanent rejection is retried. A broker with a new disk may return before the
+/// keepalive has detected that it left.
 pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
-/// How long a start waits for the seeds to say which cluster they are of.
+/// Timeout for the seeds to report their cluster ID at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Another broker with this directory is believed to run when it is heard for so long. One that ended is heard no more within a second.
+/// A duplicate of this broker counts as running if seeds report it for this long. A stopped one
+/// disappears within a second.
 const RUNS_PATIENCE: Duration = Duration::from_secs(2);
-/// Voters of the metadata group.
+/// Number of voters in the metadata group.
 pub(super) const VOTERS: usize = 3;
-/// Voters where there are as many brokers.
+/// The number of voters in clusters with at least this many brokers.
 pub(super) const VOTERS_MANY: usize = 5;
 
-/// A seed, and what it said; `None`: nothing in time.
+/// A seed and its response. `None` on timeout or error.
 type Answered<'a> = Option<(&'a str, pb::StatusResponse)>;
 
-/// What was found.
+/// The result of cluster discovery.
 #[derive(Debug)]
 pub(crate) enum Begin {
-    /// This broker is one of the founders, and writes this entry.
+    /// This broker is an initial broker and writes this entry.
     Found(ConfigEntry),
-    /// It was let in.
+    /// The broker joined an existing cluster.
     Joined,
 }
 
-/// Asks the seeds until there is a cluster. Does not end as long as there is none; `tell` is told what this broker waits for by then.
+/// Polls the seeds until a cluster exists. The callback receives the current reason for waiting.
 ///
 /// # Errors
-/// [`Error::Start`] when the seeds can never agree: two brokers with one id, lists of seeds that differ; and when one of
-/// them goes on refusing this broker for a reason that does not pass.
+/// [`Error::Start`] if the seeds can never agree (duplicate broker IDs, different seed lists). Also
+/// fails if a seed keeps rejecting this broker with a permanent error.
 pub(crate) async fn find(
     node: &Arc<Identity>,
     peers: &Peers,
@@ -138,7 +141,8 @@ pub(crate) async fn find(
     }
 }
 
-/// Says for as long as it runs that a broker which knows its cluster waits for the metadata, and who is missing.
+/// Periodically reports that the broker is waiting for its cluster's metadata, and which seeds are
+/// unreachable.
 pub(crate) async fn tell_of_waiting(
     node: &Identity,
     peers: &Peers,
@@ -162,7 +166,7 @@ pub(crate) async fn tell_of_waiting(
     }
 }
 
-/// Why the seeds can't found a cluster, none of which says that it has one.
+/// The reason why seeds without a cluster cannot bootstrap one yet, if any.
 fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) -> Option<String> {
     let asked = answers.iter().zip(seeds);
     let silent = asked.clone().filter(|(answer, _)| answer.is_none());
@@ -173,7 +177,8 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
             "all seeds must respond to bootstrap a cluster, and these do not: {silent}"
         ));
     }
-    // Together they find again what they founded; a new directory among them would make that another cluster.
+    // The original directories together recreate the same cluster. A new directory among them would
+    // create a different one.
     let had_one = asked.filter(|(answer, _)| answer.as_ref().is_some_and(|a| a.has_lost_cluster));
     let had_one: Vec<&str> = had_one.map(|(_, seed)| seed.as_str()).collect();
     (!had_one.is_empty() && had_one.len() < seeds.len()).then(|| {
@@ -184,7 +189,7 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     })
 }
 
-/// Two seeds that tell the same address: neither would reach the other.
+/// Detects two seeds that advertise the same address and so could not reach each other.
 fn shared_address(answers: &[&pb::StatusResponse]) -> Option<String> {
     let mut brokers = BTreeMap::new();
     let mut identities = answers.iter().filter_map(|answer| answer.answerer.as_ref());
@@ -204,8 +209,8 @@ fn status_request(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
     }
 }
 
-/// Asks every seed at once; in their order. For one that others have shown to be this broker it answers itself: its own address may
-/// not lead to it from here, as behind NAT.
+/// Polls all seeds concurrently and returns the responses in order. A seed known to be this broker
+/// is handled locally, because NAT may keep a broker from reaching its own address.
 async fn ask(
     node: &Identity,
     peers: &Peers,
@@ -225,7 +230,7 @@ async fn ask(
     futures::future::join_all(asked).await
 }
 
-/// Why seeds do not answer.
+/// Diagnoses why seeds are not responding.
 async fn why_silent(
     node: &Identity,
     peers: &Peers,
@@ -243,7 +248,7 @@ fn directory_of(identity: &pb::PeerIdentity) -> Option<Uuid> {
     Uuid::from_slice(&identity.directory_id).ok()
 }
 
-/// Lets a broker in that the metadata does not know yet.
+/// Trusts a broker that is not in the metadata yet.
 fn note(node: &Identity, answer: &pb::StatusResponse) {
     if let Some(identity) = &answer.answerer {
         node.trust(identity);
@@ -254,7 +259,7 @@ fn connect(peers: &Peers, answers: &[&pb::StatusResponse]) {
     peers.set_known(addresses(answers.iter().copied()));
 }
 
-/// Where the brokers that answered listen.
+/// The addresses of the brokers that responded.
 pub(crate) fn addresses<'a>(
     answers: impl IntoIterator<Item = &'a pb::StatusResponse>,
 ) -> BTreeMap<i32, PeerInfo> {
@@ -271,7 +276,7 @@ pub(crate) fn addresses<'a>(
         .collect()
 }
 
-/// A refusal that waiting does not change.
+/// Whether a rejection is permanent.
 pub(crate) fn is_hopeless(error: &ApiError) -> bool {
     matches!(
         error.reason,
@@ -285,10 +290,12 @@ pub(crate) fn is_hopeless(error: &ApiError) -> bool {
     )
 }
 
-/// Whether the seeds are of the cluster that this directory belongs to, as far as they answer soon, and nobody runs from a copy of it.
+/// Checks with the seeds that respond in time that this directory belongs to their cluster and that
+/// no broker runs from a copy of it.
 ///
 /// # Errors
-/// [`Error::Start`] when all that say so are of another one; when they hear another broker with this directory, again and again.
+/// All responding seeds belong to another cluster, or they keep reporting another broker with this
+/// directory.
 pub(crate) async fn check_seeds(
     node: &Identity,
     peers: &Peers,
@@ -315,7 +322,7 @@ pub(crate) async fn check_seeds(
     }
 }
 
-/// What seeds answer that do so soon.
+/// Polls the seeds with a short timeout.
 async fn ask_soon<'a>(
     me: &pb::PeerIdentity,
     peers: &Peers,
@@ -357,10 +364,11 @@ fn check_answers(me: &pb::PeerIdentity, answers: &[Answered<'_>]) -> Result<(), 
     }
 }
 
-/// There is a cluster: founders that missed the founding found it now, others ask to be let in.
+/// Enters an existing cluster. An initial broker that missed the bootstrap performs it now; other
+/// brokers request to join.
 ///
 /// # Errors
-/// A refusal that waiting does not change, when nobody let this broker in.
+/// A permanent rejection, if no seed admitted this broker.
 async fn enter(
     node: &Arc<Identity>,
     peers: &Peers,
@@ -394,7 +402,7 @@ async fn enter(
         };
         match peers.join(seed, request).await {
             Ok(joined) if joined.cluster_id == found.cluster_id => {
-                // Those who will send the metadata are let in before it says who they are.
+                // Trust the brokers that will send the metadata before it lists them.
                 known.iter().for_each(|answer| note(node, answer));
                 node.set_found(found);
                 let mut there = addresses(known.iter().copied());
@@ -427,7 +435,8 @@ async fn enter(
     hopeless.map_or(Ok(None), Err)
 }
 
-/// Every seed answered and none has a cluster: who founds it. `None` when this broker is not among the seeds.
+/// Builds the initial membership after all seeds have reported no cluster. `None` if this broker is
+/// not a seed.
 fn agree(
     answers: &[&pb::StatusResponse],
     me: &pb::PeerIdentity,
@@ -468,7 +477,8 @@ fn agree(
     Ok(Some(ConfigEntry::founding(members)))
 }
 
-/// The metadata's voters among the founders: racks in turn, so that none has a majority where there are racks enough.
+/// Chooses metadata voters round-robin across racks, so that no rack has a majority if there are
+/// enough racks.
 fn choose(founders: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
     let count = match founders.len() {
         many if many >= VOTERS_MANY => VOTERS_MANY,
@@ -554,7 +564,7 @@ mod tests {
         had_one(&mut answers[1]);
         let why = hinders_founding(&answers, &seeds).unwrap();
         assert!(why.ends_with(": b:1"), "{why}");
-        // Together they are who founded it.
+        // Together they are the original initial brokers.
         answers.iter_mut().for_each(had_one);
         assert_eq!(hinders_founding(&answers, &seeds), None);
         answers[0] = None;
@@ -570,7 +580,7 @@ mod tests {
             answer
         };
         let (one, two, three) = (at(1, "a:1"), at(2, "b:1"), at(3, "a:1"));
-        // One broker may be several seeds.
+        // Several seed addresses may refer to the same broker.
         assert_eq!(shared_address(&[&one, &two, &one]), None);
         let why = shared_address(&[&one, &two, &three]).unwrap();
         assert!(

@@ -1,4 +1,4 @@
-//! Leaderships that move: a partition is handed to a replica that is in sync, by whichever broker leads it.
+//! Transfers a partition's leadership from its current leader to an in-sync replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,18 @@ use crate::peer::question;
 use crate::refusals;
 use crate::shard::Work;
 
-/// Has the leader hand a partition over.
+/// Requests that the leader transfer leadership.
 pub(crate) const TRANSFER: &str = "internal.Transfer";
 
-/// How long a hand-over may take.
+/// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Core {
-    /// Hands a partition to the replica on `to`, wherever it is led; done when that one leads.
+    /// Transfers leadership to broker `to` and waits until that broker leads. Callable on any
+    /// broker.
     ///
     /// # Errors
-    /// `NOT_LEADER` or `NO_LEADER` when nobody can hand it over; `NOT_IN_SYNC`; `TIMEOUT`.
+    /// `NOT_LEADER` or `NO_LEADER` if no leader is available; `NOT_IN_SYNC`; `TIMEOUT`.
     pub(crate) async fn transfer(
         &self,
         topic: Uuid,
@@ -52,10 +53,10 @@ impl Core {
         peers.ask(leader, request).await.map(drop)
     }
 
-    /// Hands over what is led here, as another broker asks.
+    /// Handles another broker's request to transfer leadership.
     ///
     /// # Errors
-    /// As [`Core::transfer`].
+    /// See [`Core::transfer`].
     pub(crate) async fn transfer_here(&self, wanted: &pb::Leadership) -> Result<(), ApiError> {
         let topic = Uuid::from_slice(&wanted.topic_id)
             .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
@@ -66,10 +67,10 @@ impl Core {
         self.hand_over(hosted, wanted.broker_id).await
     }
 
-    /// Hands a partition that is led here to the replica on `to`.
+    /// Transfers leadership from this broker to broker `to`.
     ///
     /// # Errors
-    /// As [`Core::transfer`].
+    /// See [`Core::transfer`].
     pub(crate) async fn hand_over(
         &self,
         partition: Arc<Partition>,

@@ -1,4 +1,5 @@
-//! What this broker says of itself to others, and what it learned of them before the metadata has them.
+//! The identity that this broker reports to peers, and what it knows about peers that are not in
+//! the metadata yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,29 +17,31 @@ use crate::partition::{is_node_of, metadata_node};
 use crate::peer::{KNOWS_BOOTS, PeerInfo, Peers};
 use timberline_state::metadata::table::Boot;
 
-/// What a broker that takes part in a cluster is made of, before and after it has one.
+/// A broker's identity, before and after it joins a cluster.
 pub(crate) struct Identity {
-    /// What it says of itself; its cluster is filled in when it has one.
+    /// The reported identity. The cluster ID is added once known.
     identity: pb::PeerIdentity,
-    /// This start of the data directory.
+    /// Identifies the current boot of the data directory.
     boot: Boot,
     /// This broker's replica of the metadata group.
     metadata_node: AtomicU64,
     cluster: Arc<Cluster>,
     found: RwLock<Option<OwnCluster>>,
-    /// Whether it is known what the data directory tells of a cluster; `None`: not yet.
+    /// The data directory's cluster history. `None` until it has been read.
     past: watch::Sender<Option<Past>>,
-    /// Another broker does not know this one, or knows another data directory under its id.
+    /// Whether a peer does not know this broker, or has a different data directory registered under
+    /// its ID.
     is_replaced: AtomicBool,
-    /// The metadata had this broker with its data directory when it started.
+    /// Whether this broker and its data directory were registered in the metadata at startup.
     was_registered: AtomicBool,
-    /// The metadata log. What it has may be committed although this broker does not know it yet.
+    /// The metadata log. Its entries may be committed before this broker learns that they are.
     metadata: OnceLock<Arc<Log>>,
-    /// Brokers that founded with us or let us in, as they said who they are; it counts until the metadata has them.
+    /// Brokers that bootstrapped with this one or admitted it, trusted until the metadata lists
+    /// them.
     trusted: RwLock<BTreeMap<i32, pb::PeerIdentity>>,
-    /// Where brokers that dialed this one said that they listen, until somebody looks.
+    /// Addresses advertised on inbound connections and not processed yet.
     told: Mutex<BTreeMap<i32, PeerInfo>>,
-    /// Those of its seeds by which brokers have reached this one.
+    /// The configured seed addresses through which brokers have reached this broker.
     own_seeds: Mutex<BTreeSet<String>>,
 }
 
@@ -46,18 +49,18 @@ pub(crate) struct Identity {
 #[derive(Clone, Debug)]
 pub(crate) struct OwnCluster {
     pub(crate) cluster_id: String,
-    /// The founding entry; empty for who joined later.
+    /// The bootstrap entry. Empty if the broker joined later.
     pub(crate) founding: bytes::Bytes,
 }
 
-/// What a data directory tells of a cluster.
+/// Whether a data directory has belonged to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Past {
-    /// It has none: it is new.
+    /// The directory is new.
     New,
-    /// It has one.
+    /// The directory belongs to a known cluster.
     Known,
-    /// It had one, and damage hides which.
+    /// The directory belonged to a cluster, but damage hides which one.
     Hidden,
 }
 
@@ -93,12 +96,13 @@ impl Identity {
         self.metadata_node.load(Ordering::Acquire)
     }
 
-    /// Names the replica of the metadata group, once its log says which it is.
+    /// Sets the node ID of the local metadata replica, once it is known from the log.
     pub(crate) fn set_metadata_node(&self, node: NodeId) {
         self.metadata_node.store(node, Ordering::Release);
     }
 
-    /// Whether the metadata group has this broker's replica: after a start that may be all that is known.
+    /// Whether the given broker's replica is a member of the metadata group. Just after startup,
+    /// this may be the only information available.
     pub(crate) fn is_member(&self, broker: i32, directory: Uuid) -> bool {
         let Some(log) = self.metadata.get() else {
             return false;
@@ -118,20 +122,21 @@ impl Identity {
         *self.found.write() = Some(found);
     }
 
-    /// Says what the data directory tells, once; of a cluster that is known [`Identity::set_found`] comes before.
+    /// Sets the directory's history, once. For a known cluster, call [`Identity::set_found`] first.
     pub(crate) fn set_past(&self, past: Past) {
         self.past.send_replace(Some(past));
     }
 
-    /// What the data directory tells, as soon as it was read. Who says earlier that there is no cluster lets others found one.
+    /// Waits until the directory's history has been read. Reporting "no cluster" earlier could let
+    /// other seeds bootstrap one.
     pub(crate) async fn past(&self) -> Past {
         let mut past = self.past.subscribe();
         let known = past.wait_for(Option::is_some).await;
-        // Its sender lives as long as this.
+        // The sender lives as long as `self`.
         known.ok().and_then(|past| *past).unwrap_or(Past::Hidden)
     }
 
-    /// Another broker has said whether it knows this one with its data directory.
+    /// Records a peer's report of whether it recognizes this broker and its data directory.
     pub(crate) fn set_replaced(&self, is_replaced: bool) {
         if self.is_replaced.swap(is_replaced, Ordering::Relaxed) != is_replaced {
             self.cluster.changed();
@@ -146,8 +151,8 @@ impl Identity {
         self.was_registered.store(was_registered, Ordering::Relaxed);
     }
 
-    /// Whether the metadata had this broker with its data directory when it started. If they have none of its number later, it was removed
-    /// meanwhile.
+    /// Whether this broker and its data directory were registered in the metadata at startup. If
+    /// its ID is later missing from the metadata, the broker has been removed.
     pub(crate) fn was_registered(&self) -> bool {
         self.was_registered.load(Ordering::Relaxed)
     }
@@ -157,34 +162,35 @@ impl Identity {
         trusted.insert(identity.broker_id, identity.clone());
     }
 
-    /// The metadata have these brokers now: whether they are let in is told there, also when they are removed.
+    /// Stops trusting brokers that the metadata lists. From now on the metadata decides, including
+    /// about their removal.
     pub(crate) fn leave_to_metadata(&self, known: impl Fn(i32) -> bool) {
         self.trusted.write().retain(|broker, _| !known(*broker));
     }
 
-    /// Those who are let in although the metadata may not have them yet.
+    /// Brokers that are admitted although the metadata may not list them yet.
     pub(crate) fn trusted(&self) -> Vec<pb::PeerIdentity> {
         self.trusted.read().values().cloned().collect()
     }
 
-    /// Where brokers said that they listen, since this was asked last.
+    /// Takes the addresses that peers have advertised since the last call.
     pub(crate) fn take_told(&self) -> BTreeMap<i32, PeerInfo> {
         std::mem::take(&mut *self.told.lock())
     }
 
-    /// This start of the data directory.
+    /// Identifies the current boot of the data directory.
     pub(crate) fn boot(&self) -> Boot {
         self.boot
     }
 
-    /// Whether it says which start this is: a controller of an older version would never have that registered.
+    /// Whether to report the boot number. An older controller would never register it.
     pub(crate) fn tells_boot(&self) -> bool {
         let versions = self.cluster.peers().map(Peers::versions);
         versions.is_some_and(|versions| versions.common >= KNOWS_BOOTS)
     }
 
-    /// As [`Identity::identity`], before this start was compared with the last one that the metadata know: it must not take the place of that
-    /// one, which tells an older copy of the directory.
+    /// Like [`Identity::identity`], without the boot number. The registered boot must not be
+    /// overwritten before it has been checked, because it reveals an older copy of the directory.
     pub(crate) fn without_start(&self) -> pb::PeerIdentity {
         pb::PeerIdentity {
             boot: 0,
@@ -224,13 +230,13 @@ impl Identity {
         self.metadata.get()
     }
 
-    /// A broker that dialed this one says where it listens.
+    /// Records the address advertised on an inbound connection.
     pub(crate) fn tell(&self, broker: i32, info: PeerInfo) {
         self.told.lock().insert(broker, info);
         self.cluster.changed();
     }
 
-    /// Another broker has dialed a seed, and reached this one.
+    /// Records that a peer reached this broker through a seed address.
     pub(crate) fn reached_as(&self, seed: String) {
         if self.identity.seeds.contains(&seed) {
             self.own_seeds.lock().insert(seed);
@@ -242,7 +248,7 @@ impl Identity {
         self.own_seeds.lock().contains(seed)
     }
 
-    /// The directory of a broker that is let in although the metadata may not have it yet.
+    /// The directory ID of a broker that may connect even if it is not in the metadata yet.
     pub(crate) fn trusted_directory(&self, broker: i32) -> Option<Uuid> {
         let trusted = self.trusted.read();
         let trusted = trusted.get(&broker)?;

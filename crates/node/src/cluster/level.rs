@@ -1,7 +1,9 @@
-//! What brokers of the first release can't read, or would not keep to, is written for good at a feature level that keeps them out.
+//! Raises the feature level before persisting data that brokers of the first release cannot read or
+//! would not preserve.
 //!
-//! That are rounds of classic consumer groups, and topics that keep everything (`cleanup.policy=compact`). The first of them raises the
-//! level, whoever is connected then; where there are some already, it rises as soon as all registered brokers can follow.
+//! This applies to generations of classic consumer groups and to topics with
+//! `cleanup.policy=compact`. The first use raises the level. If such data already exists, the level
+//! rises as soon as all registered brokers support it.
 
 use std::time::Duration;
 
@@ -12,11 +14,11 @@ use timberline_state::topic::config::keeps_all;
 
 use crate::core::Core;
 
-/// Has the controller raise the level to [`KEPT_LEVEL`].
+/// Internal RPC that makes the controller raise the feature level to [`KEPT_LEVEL`].
 pub(crate) const RAISE: &str = "internal.RaiseLevel";
-/// How long somebody waits for that.
+/// Timeout for raising the level.
 const RAISED_WITHIN: Duration = Duration::from_secs(2);
-/// Between two tries while a broker can't follow.
+/// Retry interval while some broker does not support the level.
 const AGAIN_EVERY: Duration = Duration::from_secs(5);
 
 fn is_kept(topic: &Topic) -> bool {
@@ -24,27 +26,28 @@ fn is_kept(topic: &Topic) -> bool {
     config.any(|(name, value)| keeps_all(name, value))
 }
 
-/// Whether the table has what a broker of the first release would delete from.
+/// Whether a broker of the first release could delete data that must be retained.
 pub(crate) fn outdates_first_release(table: &Table) -> bool {
     table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_kept(topic))
 }
 
-/// The level at which a cluster is founded: the wanted one, unless a founder is older, or there are topics because only the founding was lost.
+/// The feature level of a new cluster: `wanted`, unless an initial broker is too old, or topics
+/// exist because only the bootstrap command was lost.
 pub(crate) fn at_founding(table: &Table, wanted: u32) -> u32 {
     let is_new = table.topic_count() == 0 && plan::raise_feature_level(table, wanted).is_ok();
     if is_new { wanted } else { 0 }
 }
 
 impl Core {
-    /// Whether all brokers that there may ever be can read what this module is about.
+    /// Whether the feature level excludes brokers of the first release.
     pub(crate) fn keeps_for_good(&self) -> bool {
         self.metadata.table().feature_level() >= KEPT_LEVEL
     }
 
-    /// Raises the feature level, unless it is as high. Only where the metadata are led.
+    /// Raises the feature level to `level` if it is lower. Must run on the controller.
     ///
     /// # Errors
-    /// `UNSUPPORTED_VERSION` naming a broker that can't follow.
+    /// `UNSUPPORTED_VERSION`, naming a broker that does not support the level.
     pub(crate) async fn raise_level(&self, level: u32) -> Result<(), ApiError> {
         let is_raised = || self.metadata.table().feature_level() >= level;
         if is_raised() {
@@ -59,19 +62,20 @@ impl Core {
             }
             Err(error) => Err(error),
         };
-        // Another call may have been faster.
+        // A concurrent call may have raised the level already.
         match is_raised() {
             true => Ok(()),
             false => raised,
         }
     }
 
-    /// Has the level raised for a classic group. Where that can't be, its members come again after a change of coordinator.
+    /// Raises the level for a classic group. If that fails, members must rejoin after a coordinator
+    /// change.
     pub(crate) async fn keep_groups(&self) {
         if self.keeps_for_good() {
             return;
         }
-        // One is enough: the others find it done, or go on without.
+        // One attempt at a time is enough. Other callers do not wait for it.
         let Ok(mut tried) = self.level_tried.try_lock() else {
             return;
         };
@@ -93,7 +97,7 @@ impl Core {
         }
     }
 
-    /// The controller's part for topics that were there before the level could rise.
+    /// Raises the level for topics created before that was possible. Runs on the controller.
     pub(crate) async fn keep_topics(&self) {
         let is_due = {
             let table = self.metadata.table();

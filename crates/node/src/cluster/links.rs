@@ -1,6 +1,8 @@
-//! Links to other brokers as the metadata name them. Who can't be reached is looked for through the seeds, because it may have moved.
+//! Maintains links to the brokers in the metadata. An unreachable broker may have moved, so it is
+//! looked up through the seeds.
 //!
-//! **Invariant.** Nothing here waits for another broker: one that hangs must not keep this one from those that are there.
+//! **Invariant.** This module never waits for another broker, so a hung broker cannot delay links
+//! to healthy ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +19,15 @@ use crate::core::Core;
 use crate::leadership::Cluster;
 use crate::peer::{PeerInfo, Peers};
 
-/// Between two times that the seeds are asked.
+/// Interval between polls of the seeds.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Links {
-    /// Where brokers said that they listen, and what the metadata had then: it counts until the metadata have another
-    /// address.
+    /// Each broker's advertised address and its registered address at that time. Valid until the
+    /// registered address changes.
     found: BTreeMap<i32, (PeerInfo, String)>,
-    /// Seeds that are being asked, each by itself: one that hangs holds nobody up.
+    /// Pending seed requests, in separate tasks so that a hung seed blocks nothing.
     asked: JoinSet<Option<pb::StatusResponse>>,
     asked_at: Option<Instant>,
 }
@@ -60,7 +62,8 @@ impl Links {
         self.found
             .retain(|id, (_, before)| registered(id) == before.as_str());
         for (id, info) in node.take_told() {
-            // Who moved can be reached by nobody, and so not hear who could write its new address into the metadata.
+            // A broker that moved is unreachable, so it cannot learn which controller could
+            // register its new address.
             match known.get(&id) {
                 Some(one) if one.address == info.address => drop(self.found.remove(&id)),
                 _ => drop(self.found.insert(id, (info, registered(&id).to_owned()))),
@@ -109,7 +112,7 @@ impl Links {
     }
 }
 
-/// Whether the broker's data directory takes no part any more.
+/// Whether the broker's data directory was abandoned.
 fn gave_up(generation: &Generation, broker: &pb::PeerIdentity) -> bool {
     Uuid::from_slice(&broker.directory_id).is_ok_and(|directory| generation.gave_up(directory))
 }

@@ -1,4 +1,5 @@
-//! The metadata group's own members, as the controller looks after them: they follow the brokers, one change at a time.
+//! Keeps the metadata group's membership in line with the registered brokers, one change at a time.
+//! Runs on the controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,16 +14,16 @@ use crate::partition::METADATA_REPLICA;
 use crate::partition::metadata_node_of;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
-/// A broker, as the metadata group's members are chosen.
+/// A broker as a candidate for membership in the metadata group.
 struct Seat {
     node: NodeId,
     rack: String,
-    /// It is being decommissioned: somebody else should vote.
+    /// The broker is being decommissioned, so another should take its vote.
     leaves: bool,
 }
 
-/// The metadata group's own members follow the brokers: everybody learns, three or five vote. Gives the brokers whose vote
-/// counts; `None` when this broker has nothing to say any more.
+/// Reconciles the membership: three or five brokers vote, and the rest are learners. Returns the
+/// brokers whose votes count, or `None` if this broker is no longer the controller.
 pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let view = view(core, METADATA_REPLICA).await?;
     let generation = core.metadata.table().generation().clone();
@@ -40,14 +41,14 @@ pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let voters = membership.voters.iter().chain(&membership.outgoing);
     let voters = match view.membership_kept {
         true => voters.map(|member| member.broker).collect(),
-        // Those who just lost theirs may be asked again.
+        // Votes that were just removed may still be needed.
         false => seats.keys().copied().collect(),
     };
     let changes = next_change(&view, &seats);
     if changes.is_empty() {
         return Some(voters);
     }
-    // Whoever loses its vote should not be the one that leads through that.
+    // The leader should not commit its own demotion.
     let me = core.cluster.me();
     if seats.get(&me).is_some_and(|seat| seat.leaves)
         && let Some(next) = successor(&view, &seats)
@@ -71,13 +72,13 @@ pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     Some(voters)
 }
 
-/// Has what is committed, and answers.
+/// Whether the member is responsive and has all committed entries.
 fn is_ready(view: &View, member: &Member) -> bool {
     let peer = view.peers.iter().find(|peer| peer.node == member.node);
     peer.is_some_and(|peer| peer.active && peer.matched >= view.committed)
 }
 
-/// A voter that stays and could take the metadata over.
+/// A voter that is not leaving and could become the metadata leader.
 fn successor(view: &View, seats: &BTreeMap<i32, Seat>) -> Option<i32> {
     let stays = |member: &&Member| {
         let seat = seats.get(&member.broker);
@@ -88,7 +89,8 @@ fn successor(view: &View, seats: &BTreeMap<i32, Seat>) -> Option<i32> {
     next.map(|member| member.broker)
 }
 
-/// One change that brings the metadata group closer to what the brokers are; none while another is under way.
+/// The next change that reconciles the metadata group's membership with the registered brokers.
+/// Empty while another change is in progress.
 fn next_change(view: &View, brokers: &BTreeMap<i32, Seat>) -> Vec<Change> {
     let membership = &view.membership;
     if membership.is_joint() || brokers.is_empty() {
@@ -119,7 +121,7 @@ fn next_change(view: &View, brokers: &BTreeMap<i32, Seat>) -> Vec<Change> {
         Some(gone) => (Some(gone), Some(Change::Remove(gone.node))),
         None => {
             let going = membership.voters.iter().find(|one| leaves(one)).copied();
-            // It still has to hear of the metadata.
+            // The broker must still receive metadata.
             (going, going.map(Change::AddLearner))
         }
     };
@@ -136,11 +138,11 @@ fn next_change(view: &View, brokers: &BTreeMap<i32, Seat>) -> Vec<Change> {
     let best = learners.min_by_key(|learner| (voters_in(rack(learner)), learner.broker));
     let voters = membership.voters.len();
     match (best, step) {
-        // More than there should be.
+        // There are too many voters.
         (_, Some(step)) if voters > want => vec![step],
         (Some(best), Some(step)) => vec![Change::AddVoter(*best), step],
         (Some(best), None) => vec![Change::AddVoter(*best)],
-        // Nobody can take the place of one that is gone; without it a majority is easier to have.
+        // No replacement is available. Removing the missing voter makes a majority easier to reach.
         (None, Some(step @ Change::Remove(_))) if voters > 1 => vec![step],
         (None, _) => Vec::new(),
     }
@@ -163,7 +165,7 @@ mod tests {
         brokers.iter().copied().map(member).collect()
     }
 
-    /// A group as its leader sees it; all answer and have everything.
+    /// A leader's view of a group in which all peers are responsive and caught up.
     fn group(voters: &[i32], learners: &[i32]) -> View {
         let peers = voters.iter().chain(learners).map(|broker| PeerView {
             node: member(*broker).node,
@@ -195,7 +197,7 @@ mod tests {
         }
     }
 
-    /// Brokers in racks of their own, some of which leave.
+    /// Creates brokers in separate racks and marks some as leaving.
     fn seats(brokers: &[i32], leaving: &[i32]) -> BTreeMap<i32, Seat> {
         let seat = |id: &i32| Seat {
             node: member(*id).node,
@@ -231,11 +233,11 @@ mod tests {
             [Change::AddVoter(member(4)), Change::AddLearner(member(2))]
         );
         assert_eq!(next_change(&group(&[1, 3, 4], &[2]), &four), []);
-        // Who can't take it yet does not get it.
+        // A lagging learner is not promoted.
         let mut lags = group(&[1, 2, 3], &[4]);
         lags.peers[3].matched = 6;
         assert_eq!(next_change(&lags, &four), []);
-        // Nobody else is there: a majority of two is all there is.
+        // No other broker exists, so only two voters remain.
         let step = next_change(&group(&[1, 2, 3], &[]), &seats(&[1, 2, 3], &[2]));
         assert_eq!(step, [Change::AddLearner(member(2))]);
         assert_eq!(

@@ -1,16 +1,20 @@
-//! A damaged replica gets what it lacks from the others, and leads only where no other one can meanwhile.
+//! Repairs damaged replicas from their peers. Until repaired, a replica leads only if no other
+//! replica can.
 //!
 //! ```text
-//! recovery, a reader, a look at all files ──► damage ──► hand over ──► gaps: frames of any replica, proven by the chain
-//!                                                                 ├──► what is compacted: batches of a replica that is as far
-//!                                                                 └──► a lost end: all that the leader has
+//! recovery, read or scan ─► damage ─► transfer leadership
+//!     ├─► gaps: frames from any replica, verified by the hash chain
+//!     ├─► compacted data: batches from a replica that has compacted as far
+//!     └─► lost tail: everything that the leader has
 //! ```
 //!
-//! **What proves a lost end.** A log whose last entries are lost can't tell what it acknowledged, and takes no part (INV-6). The
-//! leader of its term, or of a later one, has all of it that was committed: it was elected without this replica, or before the
-//! loss, when it was told what was acknowledged. So a log that has all that such a leader has may take part again.
+//! **Recovering a lost tail.** A log that lost its last entries does not know what it acknowledged,
+//! so it does not participate in Raft (INV-6). The leader of its term or a later one has all of
+//! those entries that were committed: it was elected either without this replica, or before the
+//! loss, when the replica's log was intact. The log may therefore participate again once it has
+//! everything that such a leader has.
 //!
-//! Not here: what a gap is, and how it is filled (`timberline_storage::Gap`).
+//! Gaps are defined and filled by `timberline_storage::Gap`.
 
 pub(crate) mod batches;
 mod frames;
@@ -34,26 +38,26 @@ use crate::partition::{METADATA, metadata_node_of};
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
-/// Entries that a damaged replica lacks.
+/// Internal RPC that fetches the entries missing from a damaged replica.
 pub(crate) const FRAMES: &str = "internal.Frames";
-/// A broker tells which of its replicas should not lead.
+/// Reports a broker's damaged replicas, which should not lead.
 pub(crate) const DAMAGED: &str = "internal.Damaged";
-/// Between two looks for damage that somebody met.
+/// Interval between checks for damaged replicas.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Replicas that are mended at a time.
+/// Maximum concurrent repairs.
 const MENDED_AT_ONCE: usize = 4;
-/// Bytes of a gap that are kept until it is known that they belong there.
+/// Maximum bytes buffered for a gap until they can be verified.
 const WHOLE_BYTES_MAX: usize = 64 << 20;
-/// How fast all files are read after a start, bytes a second.
+/// Read rate of the segment scan after startup.
 const CHECKED_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
-/// That is less urgent than what a start has to do.
+/// Delay before the scan, which is less urgent than startup work.
 const CHECKED_AFTER: Duration = Duration::from_secs(2);
-/// How long an entry may take to be on stable storage.
+/// Timeout for an entry to reach stable storage.
 const DURABLE_WITHIN: Duration = Duration::from_secs(30);
-/// Between two looks whether it is.
+/// Interval between durability checks.
 const DURABLE_EVERY: Duration = Duration::from_millis(5);
 
-/// Mends what is damaged, until the broker stops.
+/// Repairs damaged replicas until the broker stops.
 pub(crate) async fn run(core: Arc<Core>) {
     loop {
         let damaged = damaged(&core);
@@ -73,7 +77,7 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-/// Logs here that lack something.
+/// The local logs that need repair.
 fn damaged(core: &Core) -> Vec<Arc<Log>> {
     let mut logs = core.store.logs();
     logs.retain(|log| {
@@ -85,7 +89,7 @@ fn damaged(core: &Core) -> Vec<Arc<Log>> {
     logs
 }
 
-/// Whether the replica counts as lost with a disk of before: a new one takes its place.
+/// Whether the replica is marked as lost with an earlier disk and will be replaced.
 fn is_replaced(core: &Core, log: &Log) -> bool {
     let (topic, number) = place_of(log);
     let table = core.metadata.table();
@@ -100,7 +104,7 @@ fn place_of(log: &Log) -> (Uuid, i32) {
     (log.spec().topic, log.spec().partition as i32)
 }
 
-/// Has the controller leave the leadership of damaged replicas with others.
+/// Reports damaged replicas, so that the controller does not make them leaders.
 async fn tell(core: &Core, damaged: &[Arc<Log>]) {
     use prost::Message;
     let replicas = damaged.iter().map(|log| {
@@ -120,7 +124,7 @@ async fn tell(core: &Core, damaged: &[Arc<Log>]) {
         .to_controller(DAMAGED, damaged.encode_to_vec().into())
         .await
     {
-        // One of before knows nothing of this.
+        // Older controllers do not support this request.
         tracing::debug!(%error, "could not report damage to the controller");
     }
 }
@@ -143,7 +147,7 @@ async fn mend_one(core: &Arc<Core>, log: Arc<Log>) {
     }
 }
 
-/// Brokers that live and have another replica, its leader first.
+/// The live brokers that have another replica, leader first.
 fn others(core: &Core, log: &Log) -> Vec<i32> {
     let (topic, number) = place_of(log);
     let live = core.cluster.connected_brokers();
@@ -164,7 +168,7 @@ fn others(core: &Core, log: &Log) -> Vec<i32> {
     brokers
 }
 
-/// Whoever is whole leads better.
+/// Transfers leadership to an undamaged replica, if there is one.
 async fn hand_over(core: &Core, log: &Log) {
     let (topic, number) = place_of(log);
     let hosted = core.cluster.hosted(topic, number);
@@ -200,11 +204,12 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
     if log.broken().is_some() {
         bytes += refill(core, log, others).await?;
     }
-    // Where it fails, a replica that has not compacted yet may have the entries.
+    // If this fails, a replica that has not been compacted yet may still have the entries.
     let repaired = batches::repair(core, log, log.compaction().decision.goal.seen, others).await;
     match (repaired, fill_files(core, log, others).await) {
         (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
-        // Without a group it hears of no decision, and the others have compacted what it lacks.
+        // Outside its Raft group the replica receives no compaction decisions, and its peers have
+        // compacted the missing data.
         (_, Err(error))
             if error.reason == Some(Reason::OffsetOutOfRange) && log.unproven().is_some() =>
         {
@@ -214,7 +219,8 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
             );
             bytes += replace(core, log, leader).await? + refill(core, log, others).await?;
         }
-        // The others' compacted files end further on than the decision does. The file here can be replaced once an entry follows it.
+        // The peers' compacted segments extend past the compaction decision. The local segment can
+        // be replaced once an entry follows it.
         (Ok(_), Err(error))
             if error.reason == Some(Reason::OffsetOutOfRange) && log.compaction().index > 0 =>
         {
@@ -242,7 +248,7 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
     Ok(bytes)
 }
 
-/// Fills the gaps of damaged files with entries; returns their bytes.
+/// Fills the gaps in damaged segments with entries from peers. Returns the number of bytes filled.
 async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     let mut files = log.file_ids();
@@ -322,7 +328,7 @@ async fn fill_from(
     Ok(())
 }
 
-/// Whether a partition has two replicas, and for certain no other ones.
+/// Whether a partition is known to have exactly two replicas.
 fn is_of_two(core: &Core, topic: Uuid, number: i32) -> bool {
     let table = core.metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
@@ -330,20 +336,21 @@ fn is_of_two(core: &Core, topic: Uuid, number: i32) -> bool {
     two && core.cluster.currency().is_current()
 }
 
-/// Who can tell what a log has lost behind its last entry, and the term that this must be told in.
+/// The broker that can supply a log's lost tail, and the minimum term in which it must lead.
 fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u64>)> {
     let (topic, number) = place_of(log);
     let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
     let leader = leader.filter(|broker| *broker != core.cluster.me());
     match (leader, others) {
         (Some(leader), _) => Some((leader, Some(log.hard_state().term))),
-        // What two have committed both have, and without this one nobody leads.
+        // With two replicas, both have every committed entry, and no leader can be elected without
+        // this one.
         (None, [other]) if is_of_two(core, topic, number) => Some((*other, None)),
         _ => None,
     }
 }
 
-/// Fetches what a log may have lost behind its last entry, from its leader. It has no group meanwhile.
+/// Fetches a log's lost tail from its leader. The replica is outside its Raft group meanwhile.
 async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let (topic, number) = place_of(log);
     let (source, term) = source_of_end(core, log, others)
@@ -352,14 +359,14 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
     let (mut until, mut bytes, mut cut) = (None, 0, false);
     loop {
         let came = match asked.more(log.last_index() + 1, u64::MAX).await {
-            // The leader has it no more: what it has is another beginning.
+            // The leader no longer has these entries, so start from its snapshot.
             Err(error) if error.reason == Some(Reason::OffsetOutOfRange) && term.is_some() => {
                 bytes += replace(core, log, source).await?;
                 continue;
             }
             came => came?,
         };
-        // What it has by now is more than it was ever told to be here.
+        // The leader's current log covers everything that this replica acknowledged.
         let until = *until.get_or_insert(came.last_index);
         bytes += came
             .frames
@@ -384,7 +391,7 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
                     "the leader's log diverges from this replica's",
                 ));
             }
-            // What is left here behind the commit index was never committed.
+            // The local entries after the commit index were never committed.
             let log = Arc::clone(log);
             blocking(move || log.drop_uncommitted()).await?;
             continue;
@@ -404,7 +411,8 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
     Ok(bytes)
 }
 
-/// Puts a leader's snapshot in the place of a log that has lost its end. What follows behind that is lost here still.
+/// Replaces a log that lost its tail with the leader's snapshot. Entries after the snapshot must
+/// still be fetched.
 async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiError> {
     let (topic, number) = place_of(log);
     let nodes = match (topic, number) == METADATA {
@@ -443,12 +451,12 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
     Ok(log.size_bytes())
 }
 
-/// Reads all files that a start found, once: damage that nobody meets would be there when it is needed.
+/// Scans all segments once after startup, to find damage before the data is needed.
 pub(crate) async fn check_all(core: Arc<Core>) {
     tokio::time::sleep(CHECKED_AFTER).await;
     for log in core.store.logs() {
         let replica = log.spec().replica;
-        // The newest first: a crash struck there.
+        // Newest first, because a crash is most likely to damage those.
         for file in log.file_ids().into_iter().rev() {
             let log = Arc::clone(&log);
             let began = Instant::now();

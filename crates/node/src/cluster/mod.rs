@@ -1,12 +1,14 @@
-//! What brokers do for each other, with the whole broker at hand. Each file has one concern:
+//! Cooperation between brokers. Each module has one concern:
 //!
-//! - `found`: how a cluster begins, and how a broker finds it. `seeds`: which of them it must not take for itself.
-//!   `identity`: what it says of itself. `clocks`: the time they agree on.
-//! - `control`: rounds of looking after everything. `controller`: how any broker has the controller do something. `members`: who
-//!   votes on the metadata. `confirm`: whether what is known here is current. `terms`: whether
-//!   partitions are still led here. `level`: what older brokers can't read keeps them out. `reach`: whether others reach this broker.
-//! - `handover`: leaderships that move. `reassign`: replicas that become others. `transfer`: sealed segments for followers. `mend`: what
-//!   damaged replicas lack. `survivor`: what is left of a partition whose majority is lost. `tidy`: what the metadata need not remember.
+//! - `bootstrap`: creating and joining a cluster. `seeds`: distinguishing this broker from other
+//!   seeds. `identity`: how the broker identifies itself. `clocks`: the cluster time.
+//! - `control`: periodic reconciliation. `controller`: requests to the controller. `members`:
+//!   metadata voters. `confirm`: whether local metadata is current. `terms`: whether this broker
+//!   still leads its partitions. `level`: feature levels. `reach`: whether peers can reach this
+//!   broker.
+//! - `handover`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending sealed
+//!   segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
+//!   partition that lost its majority. `cleanup`: removing obsolete metadata.
 
 pub(crate) mod clocks;
 pub(crate) mod compaction;

@@ -1,7 +1,7 @@
-//! Whether other brokers and clients reach this broker at the addresses that it tells them. What is wrong is a warning, and a
-//! broker that no other one connects to is not ready.
+//! Checks that peers and clients can reach this broker's advertised addresses. Problems become
+//! warnings, and a broker that no peer connects to is not ready.
 //!
-//! Not here: connections of its own. It judges by the metadata and by the streams that others have opened.
+//! The checks open no connections. They use the metadata and the inbound streams.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use crate::core::{Core, UNREACHED};
 use crate::warnings::WarningSubject;
 
-/// Brokers that this one is connected to connect to it sooner.
+/// Connected peers are expected to connect back within this time.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
-/// Between two lines of the log about that.
+/// Interval between log messages about being unreachable.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// What was seen in earlier looks.
+/// State kept between checks.
 #[derive(Default)]
 pub(super) struct Reach {
-    /// While no broker is connected to this one: when the log is to tell.
+    /// When to log next, while there is no inbound connection.
     unreached_at: Option<Instant>,
 }
 
@@ -68,7 +68,7 @@ impl Reach {
     }
 }
 
-/// Who can connect to an address.
+/// The scope from which an address is reachable.
 #[derive(Debug, PartialEq, PartialOrd)]
 enum Scope {
     Nobody,

@@ -1,7 +1,8 @@
-//! A partition's replicas become others: its leader takes one step after the other, and tells the controller when all are done.
+//! Replica reassignment: the partition's leader changes the membership step by step and notifies
+//! the controller when it is done.
 //!
-//! Each step is read off the group as it is, so another leader goes on where the last one stopped. What the replicas are to
-//! become is decided elsewhere, by `metadata::plan`.
+//! Each step is derived from the current membership, so a new leader resumes where the previous one
+//! stopped. `metadata::plan` chooses the target replicas.
 
 use std::sync::Arc;
 
@@ -18,10 +19,10 @@ use crate::shard::Work;
 use timberline_state::metadata::control::Action;
 use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
 
-/// A leader tells that a change of replicas is done.
+/// Reports a finished reassignment.
 pub(crate) const FINISH_REASSIGN: &str = "internal.FinishReassign";
 
-/// A plan that has become idle.
+/// The error for a plan that is no longer needed.
 pub(super) fn idle() -> ApiError {
     ApiError::new(
         timberline_proto::error::Reason::InvalidArgument,
@@ -29,10 +30,10 @@ pub(super) fn idle() -> ApiError {
     )
 }
 
-/// A change of replicas that a leader has seen through.
+/// Records a reassignment that a leader has finished.
 ///
 /// # Errors
-/// Those of the change.
+/// The metadata change failed.
 pub(crate) async fn finish_reassign(
     core: &Arc<Core>,
     finish: pb::FinishReassign,
@@ -47,7 +48,7 @@ pub(crate) async fn finish_reassign(
     };
     let now_ms = core.clock.now_ms();
     let plan = |ahead: &Table| {
-        // A word of an earlier change, or one that another change overtakes, must not be proposed at all.
+        // Never propose a report about an earlier or superseded reassignment.
         let change = |table: &Table| {
             let partition = table.topic(topic)?.partition(finish.partition)?;
             Some((partition.revision, partition.reassign.clone()?))
@@ -87,7 +88,7 @@ pub(super) async fn change_members(
     changed.await.map_err(|_| refusals::gone())?
 }
 
-/// Partitions that are led here and whose replicas are to become others: one step each.
+/// Advances by one step the reassignment of each partition that this broker leads.
 pub(super) async fn reassign_led(core: &Arc<Core>) {
     let due: Vec<(Uuid, i32, Partition)> = {
         let table = core.metadata.table();
@@ -150,13 +151,14 @@ async fn report_finished(core: &Arc<Core>, topic: Uuid, number: i32, partition: 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Step {
     Wait,
-    /// To this broker.
+    /// Transfer leadership to this broker.
     HandOver(i32),
     Change(Vec<Change>),
     Done,
 }
 
-/// What brings a group that `leader` leads one step closer to the replicas that the table wants.
+/// The next step that moves the Raft group led by `leader` toward the replica assignment in the
+/// metadata.
 pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> Step {
     let membership = &view.membership;
     if membership.is_joint() {
@@ -167,7 +169,7 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
         broker: replica.broker,
     };
     let replicas = partition.target().iter();
-    // One that was lost meanwhile never comes in. The change ends without it, and the next one replaces it.
+    // Skip a replica that was lost meanwhile. The next reassignment replaces it.
     let target: Vec<Member> = replicas.filter(|one| !one.lost).map(member).collect();
     let missing = target.iter().find(|wanted| !has(membership, wanted.node));
     if let Some(wanted) = missing {
@@ -188,7 +190,7 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     let mut changes: Vec<Change> = new.into_iter().map(Change::AddVoter).collect();
     let wanted = |node: NodeId| partition.target().iter().any(|one| one.id == node);
     if !wanted(leader) {
-        // A leader that removes itself leaves the others without one until somebody stands.
+        // A leader that removed itself would leave the group leaderless until an election.
         let stays = |member: &&Member| membership.is_voter(member.node) && caught_up(member);
         if let Some(next) = target.iter().find(stays) {
             return Step::HandOver(next.broker);
@@ -198,8 +200,8 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     let removed = members.filter(|member| !wanted(member.node));
     changes.extend(removed.map(|member| Change::Remove(member.node)));
     if changes.is_empty() && view.revision < partition.revision {
-        // An earlier leader may still be about that knows nothing of a change since; this one can only say so by a
-        // committed entry.
+        // A stale leader may not know of the latest change. Committing an entry proves that this
+        // leader is current.
         let voter = target
             .iter()
             .find(|member| membership.is_voter(member.node));
@@ -208,7 +210,7 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     match changes.is_empty() {
         false => Step::Change(changes),
         true if view.membership_kept => Step::Done,
-        // With the record of it the removed ones' files go.
+        // Recording completion deletes the removed replicas' files.
         true => Step::Wait,
     }
 }
@@ -242,7 +244,7 @@ mod tests {
         }
     }
 
-    /// Replicas 1, 2 and 3 are to become these.
+    /// A reassignment from replicas 1, 2 and 3 to `target`.
     fn to(target: &[u64]) -> Partition {
         Partition {
             replicas: [1, 2, 3].map(replica).into(),
@@ -257,7 +259,7 @@ mod tests {
         }
     }
 
-    /// Voters 1, 2 and 3 and learner 4, as a leader sees them; these have not caught up.
+    /// A leader's view of voters 1, 2 and 3 and learner 4. The given nodes are lagging.
     fn group(behind: &[u64]) -> View {
         let peer = |node: u64| PeerView {
             node,
@@ -289,7 +291,8 @@ mod tests {
         }
     }
 
-    /// The disk went, with the new replica, after the group had left the old one out; the change is turned back.
+    /// The new replica's disk was lost after the group had removed the old replica, so the change
+    /// is reverted.
     #[test]
     fn a_change_ends_without_a_replica_that_was_lost() {
         let mut partition = to(&[1, 2, 3]);
@@ -314,7 +317,7 @@ mod tests {
         assert_eq!(step(&[]), Step::HandOver(2));
         assert_eq!(step(&[2]), Step::HandOver(3));
         assert_eq!(step(&[4]), Step::Wait);
-        // Nobody could take over now: it goes all the same.
+        // No replica can take over now, but the leader is removed anyway.
         assert_eq!(step(&[2, 3]), change);
     }
 }

@@ -1,15 +1,20 @@
-//! Whether this data directory is an older copy of itself: put back from a backup, or a disk that went back to a snapshot.
+//! Detects a data directory that was rolled back, for example restored from a backup or disk
+//! snapshot.
 //!
-//! Its replicas may lack what they acknowledged, and must not vote before others have told what that was (INV-6). The directory
-//! itself can't know. But each start is registered in the metadata, so these know a start that the copy does not remember.
+//! Its replicas may lack acknowledged entries and must not vote until peers have supplied them
+//! (INV-6). The directory cannot detect this alone, but every boot is registered in the metadata,
+//! which therefore knows a boot that the copy does not.
 //!
-//! - Another broker compares the start when this one dials it, and refuses a copy: that is before the copy has a say in anything.
-//! - This broker compares it with the first metadata that are confirmed. Until then no replica of a topic votes here, and only then the
-//!   start is registered.
+//! - Peers check the boot when this broker connects, and reject a copy before it can affect
+//!   anything.
+//! - This broker checks the boot against the first confirmed metadata. Only then do its topic
+//!   replicas vote, and only then is the boot registered.
 //!
-//! A copy that was made while the broker ran knows the latest start. Brokers that ran beside it refuse it by its journal (`peer::journals`).
+//! A copy taken from a running broker knows the latest boot. Peers that were running at the time
+//! reject it by its journal (`peer::journals`).
 //!
-//! Not noticed: such a copy when none of them runs any more, and a copy that was started more often than the directory before it was, without a broker that knows it.
+//! Not detected: such a copy if none of those peers is still running, and a copy that was started
+//! more often than the original without meeting a broker that knows it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +26,7 @@ use crate::partition::METADATA_REPLICA;
 use crate::peer::Peers;
 use crate::shard::Work;
 
-/// Told once.
+/// Logged once.
 pub(crate) const OLDER_COPY: &str =
     "local replicas will rejoin after their lost entries are recovered from peers";
 
@@ -29,7 +34,7 @@ const REFUSED: &str =
     "the data directory is an older copy: another broker has seen a newer state of it";
 
 impl Core {
-    /// Compares this start with what the metadata here know, which were just confirmed; the first time.
+    /// Checks this boot against freshly confirmed metadata, once.
     pub(crate) fn judge_start(&self) {
         if self.judged.load(Ordering::Relaxed) {
             return;
@@ -50,7 +55,7 @@ impl Core {
             self.cluster.peers().map(Peers::note_older);
             let why: Arc<str> = why.into();
             self.metadata.doubt(&why);
-            // The metadata's replica has all that is committed: that was just confirmed.
+            // Skip the metadata replica, which was just confirmed to have all committed entries.
             let logs = self.store.logs().into_iter();
             for log in logs.filter(|log| log.spec().replica != METADATA_REPLICA) {
                 log.lose_end(why.to_string());
@@ -63,7 +68,8 @@ impl Core {
         self.judged.store(true, Ordering::Relaxed);
     }
 
-    /// Of partitions that have a replica here and no other one, nobody can tell what was lost: what is left can be read.
+    /// Makes partitions without another replica read-only, because their lost entries cannot be
+    /// recovered.
     fn serve_only_replicas(&self) {
         let table = self.metadata.table();
         for (topic, number, partition) in table.partitions() {
@@ -72,7 +78,7 @@ impl Core {
             if let Some(hosted) = handle.and_then(|handle| handle.hosted_here(number)) {
                 tracing::error!(topic = topic.name, partition = number, replica = %hosted.replica,
                     "this was the only replica: its remaining records can be read, but it accepts no more writes");
-                // No majority has to have an entry but this replica.
+                // This replica alone is the majority.
                 hosted.log.commit_to(hosted.log.last_index());
                 hosted.serve_what_is_left();
                 hosted.advanced();
@@ -80,14 +86,15 @@ impl Core {
         }
     }
 
-    /// Has replicas made here, if the metadata here, which were just confirmed, name this data directory as the broker's.
+    /// Allows replica creation if the freshly confirmed metadata registers this data directory to
+    /// this broker.
     pub(crate) fn admit_directory(&self) {
         if self.is_registered_directory() {
             self.metadata.admit();
         }
     }
 
-    /// Whether the metadata here name this data directory as the broker's.
+    /// Whether the local metadata lists this data directory for this broker.
     pub(crate) fn is_registered_directory(&self) -> bool {
         let (me, mine) = (self.cluster.me(), self.store.directory_id());
         self.metadata.table().has_directory(me, mine)

@@ -1,25 +1,27 @@
-//! Which seeds this broker must not take for itself, although it answers under their names.
+//! Detects seed names that resolve to this broker but may mean another one.
 //!
-//! A name may have an address that every host has, such as that of Docker's bridge, or stand for several brokers, as that of a headless
-//! service does. While the others are down it then leads here, and each broker would found a cluster of its own.
+//! A name may include an address that every host has, such as Docker's bridge, or cover several
+//! brokers, such as a headless service. While the others are down, the name leads to this broker,
+//! and each broker would bootstrap its own cluster.
 //!
-//! **Invariant.** The seed that a broker advertises is never in doubt. Not here: asking the seeds, and founding (`found`).
+//! **Invariant.** The seed that a broker advertises is never ambiguous. Polling the seeds is in
+//! `bootstrap`.
 
 use std::net::SocketAddr;
 
 use timberline_proto::internal as pb;
 use timberline_tls::{is_this_host, resolve};
 
-/// A seed, and the addresses of its name.
+/// A seed and the addresses that its name resolves to.
 struct Seed<'a> {
     name: &'a str,
-    /// Those of this host.
+    /// Addresses of this host.
     here: Vec<SocketAddr>,
-    /// The others.
+    /// Addresses of other hosts.
     elsewhere: Vec<SocketAddr>,
 }
 
-/// Why no cluster is founded, if one of the seeds that lead to this broker may be meant to be another. The one that it advertises is its own.
+/// The reason not to bootstrap, if a seed that leads to this broker may mean another one.
 pub(super) async fn ambiguity(
     answers: &[Option<pb::StatusResponse>],
     seeds: &[String],
@@ -45,7 +47,7 @@ pub(super) async fn ambiguity(
     ))
 }
 
-/// The seeds under whose names this broker has answered.
+/// The seeds for which the response came from this broker itself.
 fn leading_here<'a>(
     answers: &[Option<pb::StatusResponse>],
     seeds: &'a [String],
@@ -69,12 +71,13 @@ fn ambiguous<'a>(
 ) -> Option<&'a Seed<'a>> {
     let mut others = leading_here.iter().filter(|seed| seed.name != advertised);
     others.find(|seed| {
-        // One broker may have an address of each version of IP, of which its host knows only one.
+        // A broker may have both an IPv4 and an IPv6 address while its host knows only one of them.
         let has_rival = seed.elsewhere.iter().any(|other| {
             let mut here = seed.here.iter();
             here.any(|own| own.is_ipv4() == other.is_ipv4())
         });
-        // Beside seeds that are other brokers it is this one, whose other address is a public one.
+        // If the remaining seeds are other brokers, this seed is this broker, and the extra address
+        // is its public one.
         has_rival && (seeds == 1 || leading_here.len() > 1)
     })
 }

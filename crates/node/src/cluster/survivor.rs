@@ -1,4 +1,5 @@
-//! What is left of a partition whose majority is lost: each broker says what it has, the controller asks them all.
+//! Collects, on the controller, the state of the surviving replicas of a partition that lost its
+//! majority.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,21 +15,21 @@ use crate::peer::question;
 use timberline_state::metadata::plan::Left;
 use timberline_state::metadata::table::{Partition, id_bytes};
 
-/// What is left, wanted of another broker.
+/// Requests the state of a surviving replica.
 pub(crate) const SURVIVOR: &str = "internal.Survivor";
-/// How long a broker reads a log to check it; what it did not get to is told.
+/// Time limit for verifying a log. The response reports how far the check got.
 const CHECK_TIME: Duration = Duration::from_secs(15);
-/// How long an answer may take.
+/// Response timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(25);
 /// Bytes read at a time.
 const CHECK_BYTES: usize = 1 << 20;
-/// Entries whose chain may be asked for.
+/// Maximum hash chain values per request.
 const INDEXES_MAX: usize = 64;
 
-/// What this broker has.
+/// Describes the local replica.
 ///
 /// # Errors
-/// `NO_SURVIVOR` when it has nothing.
+/// `NO_SURVIVOR` if there is none.
 pub(crate) async fn answer(
     core: &Arc<Core>,
     wanted: pb::SurvivorRequest,
@@ -92,10 +93,11 @@ fn describe(
     }
 }
 
-/// Reads the log from its beginning; the last entry that is whole and continues those before.
+/// Reads the log from the start. Returns the index of the last entry in its intact, contiguous
+/// prefix.
 fn check(log: &Arc<Log>, last: u64) -> u64 {
     let began = Instant::now();
-    // Compacted files have no entries, and come before all of them.
+    // Compacted segments contain no Raft entries and precede all of them.
     for file in log.file_ids().into_iter().filter(|file| log.is_kept(*file)) {
         let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_whole(file);
         if began.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
@@ -118,7 +120,7 @@ fn check(log: &Arc<Log>, last: u64) -> u64 {
     next - 1
 }
 
-/// The chain up to an entry; 0 when it can't be read.
+/// The hash chain value at an entry, or 0 if the entry cannot be read.
 fn chain_at(log: &Arc<Log>, index: u64) -> u64 {
     if index < log.first_index() || index > log.last_index() {
         return 0;
@@ -137,7 +139,7 @@ fn chain_at(log: &Arc<Log>, index: u64) -> u64 {
     }
 }
 
-/// Asks a live broker for what it has of a replica.
+/// Requests the state of a replica from a live broker.
 async fn ask(
     core: &Arc<Core>,
     broker: i32,
@@ -158,10 +160,10 @@ async fn ask(
         .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))
 }
 
-/// What every live broker has of the partition, the most first. Brokers that answer with nothing are left out.
+/// Collects the surviving replicas from all live brokers, most up to date first.
 ///
 /// # Errors
-/// Those of the calls: a live broker that does not answer may have what is needed.
+/// Any request failed: that broker may have the needed data.
 pub(crate) async fn gather(
     core: &Arc<Core>,
     topic: Uuid,
@@ -194,10 +196,10 @@ pub(crate) async fn gather(
     Ok(left)
 }
 
-/// The chains that one replica has at these entries.
+/// Fetches a replica's hash chain values at the given indexes.
 ///
 /// # Errors
-/// Those of the call.
+/// Any error from the RPC.
 pub(crate) async fn chains(
     core: &Arc<Core>,
     (topic, number): (Uuid, i32),

@@ -1,7 +1,8 @@
-//! Whether partitions are still led here: while a majority of the voters is in no later term, nobody else has committed anything.
+//! Confirms leadership: while a majority of voters is in no later term, no other leader has
+//! committed anything.
 //!
-//! A leader may have been replaced without having heard of it. What it says of the end of a partition, or of a producer's sequence, is
-//! told to a client only when this confirms it.
+//! A leader may have been replaced without knowing it, so end offsets and producer sequences are
+//! returned to clients only after this check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +20,16 @@ use crate::leadership::{Cluster, leadership};
 use crate::partition::Partition;
 use crate::peer::{Peers, question};
 
-/// Asks for the terms of replicas.
+/// Internal RPC that fetches the Raft terms of replicas.
 pub(crate) const TERMS: &str = "internal.Terms";
 
-/// How long one broker may take to answer.
+/// Timeout for one broker's response.
 pub(super) const ANSWER_WAIT: Duration = Duration::from_millis(500);
-/// Partitions in one question.
+/// Maximum partitions per request.
 const PARTITIONS_MAX: usize = 10_000;
 
-/// Which of these partitions were led here when this was called, as a majority of their voters confirms.
+/// For each partition, whether a majority confirms that this broker was its leader at the time of
+/// the call.
 pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition>]) -> Vec<bool> {
     let mut asked: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
     let mut polls = Vec::with_capacity(partitions.len());
@@ -58,7 +60,7 @@ pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition
             poll.as_ref().map(|poll| poll.is_won(partition, term_at))
         });
         let confirmed: Vec<Option<bool>> = confirmed.collect();
-        // A majority is enough: one that hangs is not waited for.
+        // A majority is enough, so do not wait for an unresponsive broker.
         let is_open = confirmed.contains(&Some(false));
         let Some((broker, told)) = (match is_open {
             true => questions.next().await,
@@ -74,7 +76,7 @@ pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition
     }
 }
 
-/// Terms of the replicas here, for who leads these partitions.
+/// Returns the terms of the local replicas to their leader.
 pub(crate) fn answer_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb::PartitionTerms {
     let known = asked.partitions.iter().filter_map(|place| {
         let topic = Uuid::from_slice(&place.topic_id).ok()?;
@@ -89,16 +91,17 @@ pub(crate) fn answer_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb:
     }
 }
 
-/// A partition that is led here, and who can confirm it.
+/// A partition that this broker leads, and the voters that can confirm it.
 struct Poll {
     term: u64,
-    /// Brokers of the voters; while those change, before and after.
+    /// The voters' broker IDs. Holds both the old and the new set during a membership change.
     voters: Vec<Vec<i32>>,
     me: i32,
 }
 
 impl Poll {
-    /// `None` when it is not led here, or the leader has not committed anything in its term.
+    /// Returns `None` if this broker does not lead the partition or has not committed an entry in
+    /// its term.
     fn new(cluster: &Cluster, partition: &Partition) -> Option<Poll> {
         let lead = partition.lead();
         let (_, payload) = partition.log.last_membership();
@@ -123,7 +126,7 @@ impl Poll {
         others.into_iter().filter(move |broker| *broker != me)
     }
 
-    /// `term_at` tells the term of the replica on a broker that answered.
+    /// `term_at` returns the replica's term on a broker that responded.
     fn is_won<'a>(&self, partition: &Partition, term_at: impl Fn(i32) -> Option<&'a u64>) -> bool {
         let lead = partition.lead();
         let agrees = |broker: &&i32| {
@@ -138,7 +141,7 @@ impl Poll {
     }
 }
 
-/// What another broker says of these partitions' terms; nothing when it does not answer.
+/// Fetches these partitions' terms from a peer. Empty if it does not respond.
 async fn terms_of(
     peers: &Peers,
     broker: i32,
@@ -149,14 +152,14 @@ async fn terms_of(
     let answer = peers.ask_within(broker, request, ANSWER_WAIT).await;
     let told = match answer {
         Ok(payload) => pb::PartitionTerms::decode(payload).map(|told| told.partitions),
-        // Its answers to beats have to do: the leader steps down without them.
+        // Rely on heartbeat responses instead: the leader steps down without them.
         Err(error) if is_older(&error) => Ok(asked.partitions),
         Err(_) => Ok(Vec::new()),
     };
     (broker, told.unwrap_or_default())
 }
 
-/// A broker of a version that has no such question.
+/// Whether the peer is too old to support the request.
 pub(super) fn is_older(error: &ApiError) -> bool {
     error.reason == Some(Reason::NotSupported)
 }

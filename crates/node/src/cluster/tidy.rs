@@ -1,7 +1,7 @@
-//! What keeps the metadata small: deleted replicas are forgotten once their broker has deleted them, and images are made in time.
+//! Keeps the metadata small by removing tombstones of deleted replicas and taking snapshots.
 //!
-//! A tombstone stays until the broker that had the replica says that its files are gone for good: one that was away finds it, and
-//! deletes what it has.
+//! A tombstone stays until its broker reports that the files are durably deleted, so a broker that
+//! was offline still finds it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,22 +15,22 @@ use timberline_state::metadata::table::Table;
 use super::reassign::idle;
 use crate::core::Core;
 
-/// A broker tells which replicas it has deleted.
+/// Internal RPC by which a broker reports the replicas that it has deleted.
 pub(crate) const BURY: &str = "internal.Bury";
-/// Replicas of one call; the next round tells more.
+/// Maximum replicas per request. The next pass reports the rest.
 const BURIED_AT_ONCE: usize = 20_000;
-/// A controller of an older version does not know the call: it is asked again after so long.
+/// Retry interval if the controller is too old to support the request.
 const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// What is remembered between rounds.
+/// State kept between passes.
 #[derive(Default)]
 pub(super) struct Tidy {
-    /// The controller knows nothing of this until then.
+    /// The earliest time to retry an unsupported request.
     not_before: Option<Instant>,
 }
 
 impl Tidy {
-    /// One round, on every broker.
+    /// Runs one pass. Called on every broker.
     pub(super) async fn round(&mut self, core: &Arc<Core>) {
         let waits = self.not_before.is_some_and(|at| Instant::now() < at);
         if !waits && let Err(error) = tell_buried(core).await {
@@ -60,20 +60,20 @@ async fn tell_buried(core: &Arc<Core>) -> Result<(), ApiError> {
     }
 }
 
-/// Has the metadata forget replicas. Only where they are led.
+/// Removes replica tombstones. Runs on the controller.
 ///
 /// # Errors
-/// Those of the change.
+/// The metadata change failed.
 pub(crate) async fn bury(core: &Arc<Core>, buried: &pb::BuryReplicas) -> Result<(), ApiError> {
     let plan = |table: &Table| plan::bury(table, &buried.replica_ids).ok_or_else(idle);
     match core.metadata.change("", plan).await {
-        // Told twice.
+        // A duplicate report.
         Err(error) if error.reason == idle().reason => Ok(()),
         other => other.map(drop),
     }
 }
 
-/// A long metadata log is cut from this level on, which the cluster gets when all of its brokers know it.
+/// Raises the feature level to allow trimming a long metadata log, once all brokers support it.
 async fn raise_level(core: &Arc<Core>) {
     let can_rise = {
         let table = core.metadata.table();

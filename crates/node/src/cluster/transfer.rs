@@ -1,9 +1,9 @@
-//! Sealed segments from a leader to a follower that lacks what is not in the leader's tail any more.
+//! Sends sealed segments to a follower that needs entries older than the leader's tail.
 //!
-//! The leader offers (a message of the group), the follower pulls: the manifest, then the segments in pieces, each staged
-//! and checked, then one record makes them its log. A pull that breaks off is begun again with the leader's next offer;
-//! what was staged by then is dropped. The sender holds the files from the first question until the end, or until the
-//! follower was silent for a while, and sends no faster than `cluster.transfer_rate`.
+//! The leader offers a snapshot in a Raft message. The follower pulls the manifest and then the
+//! segments in chunks, stages and verifies them, and installs them with one record. An interrupted
+//! pull drops its staged data and restarts with the next offer. The sender holds the files until
+//! the pull ends or times out, and is limited by `cluster.transfer_rate`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,25 +26,26 @@ use crate::peer::Segments;
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
-/// Bytes of one piece.
+/// Size of a snapshot chunk in bytes.
 const PIECE_BYTES: u64 = 256 << 10;
-/// Pieces that a follower asks for at a time.
+/// Number of chunks that a follower requests concurrently.
 const PIECES_AHEAD: usize = 4;
-/// A follower that asked nothing for so long has given up.
+/// A pull without a request for this long is abandoned.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
-/// Between two times that a leader's shard is told of a follower that pulls.
+/// Interval for notifying the leader's shard that a pull is still active.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
-/// How far the bytes that left may be behind the rate and still be made up for.
+/// How much unused time the rate limiter may make up for.
 const SLACK_MAX: Duration = Duration::from_millis(100);
-/// A follower that lacks no more than this behind a snapshot gets it as entries.
+/// Up to this many bytes after a snapshot are replicated as entries.
 const FURTHER_FROM_BYTES: u64 = 8 << 20;
-/// Times that a follower asks for a snapshot that goes further. Each takes a fraction of the time of the one before, unless
-/// more is written than is sent.
+/// Maximum number of times a follower requests a newer snapshot. Each transfer takes a fraction of
+/// the time of the previous one, unless writes outpace the transfer.
 const FURTHER_MAX: usize = 8;
-/// How long a segment may take to be sealed for that, and how often that is looked at.
+/// Timeout and poll interval for sealing the active segment.
 const SEALED_WITHIN: Duration = Duration::from_secs(2);
 const SEALED_EVERY: Duration = Duration::from_millis(5);
-/// Snapshots that this broker sends at a time; more are refused and asked for again.
+/// Maximum number of concurrent outgoing snapshots. Further requests are rejected, and the
+/// followers retry.
 const SENDS_MAX: usize = 16;
 
 /// What a follower needs to pull a snapshot.
@@ -54,14 +55,14 @@ pub(crate) struct Pull {
     /// The leader's broker and replica.
     pub(crate) broker: i32,
     pub(crate) from: NodeId,
-    /// The replica here.
+    /// The local replica.
     pub(crate) node: NodeId,
     pub(crate) tag: u64,
     pub(crate) mark: SnapshotMark,
 }
 
 impl Pull {
-    /// Pulls and stages; `None` when that failed.
+    /// Pulls and stages the snapshot. Returns `None` on failure.
     pub(crate) async fn run(mut self) -> Option<Box<Install>> {
         let replica = self.log.spec().replica;
         let began = Instant::now();
@@ -87,11 +88,12 @@ impl Pull {
         }
     }
 
-    /// Makes a log that has lost its end, and whose leader has no more what it lacks, that leader's up to its last snapshot. The log
-    /// has no group meanwhile. What follows behind it is still to be fetched.
+    /// Replaces a log that lost its tail with the leader's latest snapshot, when the leader no
+    /// longer has the missing entries. The replica is outside its Raft group meanwhile. Later
+    /// entries must still be fetched.
     ///
     /// # Errors
-    /// Those of the transfer, and of the log, which is as it was then.
+    /// Transfer or storage errors. The log is then unchanged.
     pub(crate) async fn replace(mut self) -> Result<(), ApiError> {
         let install = self.pull().await?;
         let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
@@ -123,8 +125,8 @@ impl Pull {
         self.mark.index = manifest.last().index;
         let install = self.log.begin_install(manifest).map_err(storage)?;
         let mut install = self.fetch(&segments, install).await?;
-        // While a large log was fetched, much was written: that is fetched like the rest, and what is written meanwhile, as
-        // long as it pays. Entries cost the leader far more.
+        // Fetch data written during the transfer the same way, while there is enough of it.
+        // Replicating entries costs the leader far more.
         for _ in 0..FURTHER_MAX {
             let further = segments.ask(pb::SnapshotRequest {
                 further: Some(true),
@@ -151,12 +153,12 @@ impl Pull {
             ended: Some(true),
             ..self.request()
         });
-        // The leader finds out anyway.
+        // Ignore errors: the leader detects the end of the transfer anyway.
         let _ = ended.await;
         Ok(install)
     }
 
-    /// Stages all that is missing. Some pieces are on their way at a time, so that the distance does not bound the rate.
+    /// Stages all missing data. Requests are pipelined so that latency does not limit throughput.
     async fn fetch(&self, segments: &Segments, mut install: Install) -> Result<Install, ApiError> {
         let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
         loop {
@@ -196,7 +198,7 @@ impl Pull {
     }
 }
 
-/// Bytes of a segment that are asked for at once.
+/// A byte range of a segment, fetched in one request.
 #[derive(Clone, Copy)]
 struct Piece {
     segment: usize,
@@ -221,14 +223,14 @@ struct Send {
     snapshot: Arc<Snapshot>,
     replica: ReplicaId,
     used: Instant,
-    /// When the leader's shard was told of it last.
+    /// When the leader's shard was last notified.
     told: Instant,
 }
 
 /// The snapshots that this broker sends.
 pub(crate) struct Sends {
     under_way: Mutex<HashMap<(u64, NodeId), Send>>,
-    /// When the next byte may leave.
+    /// The earliest time at which the next byte may be sent.
     next: Mutex<Instant>,
     bytes_per_second: u64,
     metrics: Arc<Metrics>,
@@ -244,10 +246,10 @@ impl Sends {
         }
     }
 
-    /// Answers a follower that pulls from the log.
+    /// Handles a follower's snapshot request.
     ///
     /// # Errors
-    /// `NOT_LEADER` when the snapshot is no more, `OVERLOADED`, and those of reading.
+    /// `NOT_LEADER` if the snapshot no longer exists, `OVERLOADED`, or any read error.
     pub(crate) async fn answer(
         &self,
         log: Arc<Log>,
@@ -302,7 +304,7 @@ impl Sends {
     ) -> Result<Arc<Snapshot>, ApiError> {
         {
             let mut under_way = self.under_way.lock();
-            // One that is begun anew lets the old one go first.
+            // A restarted transfer releases the old one first.
             under_way.remove(&key);
             if under_way.len() >= SENDS_MAX {
                 return Err(ApiError::new(
@@ -329,12 +331,12 @@ impl Sends {
         Ok(snapshot)
     }
 
-    /// Waits until so many bytes may leave.
+    /// Waits until the rate limit allows sending `bytes`.
     pub(crate) async fn throttle(&self, bytes: u64) {
         let at = {
             let mut next = self.next.lock();
             let now = Instant::now();
-            // Time lost between two questions may be made up for.
+            // Allow a burst to make up for idle time between requests.
             let at = (*next).max(now.checked_sub(SLACK_MAX).unwrap_or(now));
             *next = at + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
             at
@@ -344,7 +346,7 @@ impl Sends {
         tokio::time::sleep(wait).await;
     }
 
-    /// Whether the leader's shard should be told that this replica still pulls: now and then.
+    /// Whether it is time to notify the leader's shard that this pull is still active.
     pub(crate) fn is_to_be_told(&self, group: u64, to: NodeId) -> bool {
         let mut under_way = self.under_way.lock();
         let send = under_way.get_mut(&(group, to));
@@ -352,7 +354,7 @@ impl Sends {
         due.map(|send| send.told = Instant::now()).is_some()
     }
 
-    /// Lets go what nobody pulls any more; returns whom the leaders may offer it again.
+    /// Releases abandoned transfers and returns the replicas that may get a new offer.
     pub(crate) fn sweep(&self) -> Vec<(ReplicaId, NodeId)> {
         let mut given_up = Vec::new();
         self.under_way.lock().retain(|(_, node), send| {
@@ -366,7 +368,7 @@ impl Sends {
     }
 }
 
-/// A boundary further on than `index`, one that is made for it, if a snapshot up to there brings much more.
+/// Creates a segment boundary after `index`, if that adds enough data to the snapshot.
 async fn further(log: &Arc<Log>, index: u64) -> Option<u64> {
     if log.bytes_from(index + 1) < FURTHER_FROM_BYTES {
         return None;
@@ -374,7 +376,7 @@ async fn further(log: &Arc<Log>, index: u64) -> Option<u64> {
     newest(log).await.filter(|boundary| *boundary > index)
 }
 
-/// A boundary at what is committed, if that can be made soon; otherwise the last there is.
+/// A segment boundary at the commit index if one can be created in time, or else the latest one.
 async fn newest(log: &Arc<Log>) -> Option<u64> {
     let committed = log.commit_index();
     log.close_active(committed)
@@ -434,7 +436,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
     }
 }
 
-/// What is in it is the log's to check.
+/// The log validates the contents.
 fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
     let segment = |segment: &pb::SnapshotSegment| {
         Some(SegmentManifest {

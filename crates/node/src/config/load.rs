@@ -1,4 +1,4 @@
-//! Reading the layers and checking what they say.
+//! Loads and validates the configuration layers.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,16 +9,17 @@ use super::nearest;
 use super::schema::{self, BrokerConfig, SetError, TlsSection};
 use super::setting::{AccessMode, TlsUse, is_host_port};
 
-/// Why there is no configuration. The text names key, place and, for an unknown key, the nearest valid one.
+/// A configuration error. The message names the key, its location and, for an unknown key, the
+/// closest valid one.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The file can't be read.
+    /// The file cannot be read.
     #[error("cannot read the configuration {path}: {source}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The file is not TOML.
@@ -26,7 +27,7 @@ pub enum ConfigError {
     Syntax {
         /// File and line.
         place: String,
-        /// What the parser says.
+        /// The parser's message.
         message: String,
     },
     /// A key or section that does not exist.
@@ -39,17 +40,17 @@ pub enum ConfigError {
         /// The nearest valid key.
         suggestion: Option<String>,
     },
-    /// A value of the wrong kind or out of range.
+    /// A value has the wrong type or is out of range.
     #[error("{place}: `{key}`: {message}")]
     Value {
         /// The key, with its section.
         key: String,
         /// File and line, variable or flag.
         place: String,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         message: String,
     },
-    /// Values that do not go together.
+    /// Values conflict with each other.
     #[error("`{key}`: {message}")]
     Conflict {
         /// The key that should change.
@@ -59,7 +60,7 @@ pub enum ConfigError {
     },
 }
 
-/// What the command line says; absent is left as it is.
+/// Command-line overrides. `None` leaves a value unchanged.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides {
     /// `--data-dir`
@@ -78,7 +79,7 @@ pub struct Overrides {
     pub peer_advertise: Option<String>,
     /// `--seeds`, separated by commas
     pub seeds: Option<String>,
-    /// `--kafka-listen`; `none` for none
+    /// `--kafka-listen`; `none` disables the listener
     pub kafka_listen: Option<String>,
     /// `--kafka-advertise`
     pub kafka_advertise: Option<String>,
@@ -92,13 +93,14 @@ pub struct Overrides {
 
 const ENVIRONMENT_PREFIX: &str = "TIMBERLINE_";
 
-/// Reads file, environment and flags over the defaults, in this order, and checks the result.
+/// Applies the file, the environment and the flags to the defaults, in that order, and validates
+/// the result.
 ///
-/// Of `environment` only `TIMBERLINE_SECTION__KEY` counts, a variable without the double
-/// underscore belongs to the client commands. An empty one counts as not set.
+/// Only variables of the form `TIMBERLINE_SECTION__KEY` are read from `environment`; those without
+/// the double underscore belong to the client commands. An empty variable is treated as unset.
 ///
 /// # Errors
-/// [`ConfigError`], see there.
+/// See [`ConfigError`].
 pub fn load(
     file: Option<&Path>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -157,7 +159,7 @@ pub(super) fn apply_file(
     Ok(())
 }
 
-/// A value that a key can take, owned; tables, which no key takes, keep only their kind.
+/// Converts a parsed value to an owned one. No key accepts a table, so tables keep only their type.
 fn plain_value(value: &DeValue<'_>) -> toml::Value {
     match value {
         DeValue::String(text) => toml::Value::String(text.to_string()),
@@ -179,7 +181,8 @@ fn plain_value(value: &DeValue<'_>) -> toml::Value {
     }
 }
 
-/// Variables that are no key's, but would be one's with two underscores behind the section: what is there, and what is meant.
+/// Finds variables that lack the double underscore after the section. Returns each with its correct
+/// name.
 pub fn misspelt_variables(names: impl IntoIterator<Item = String>) -> Vec<(String, String)> {
     let keys: Vec<(String, String)> = schema::keys()
         .iter()
@@ -207,7 +210,7 @@ fn apply_environment(
         else {
             continue;
         };
-        // Files for containers name variables that may have no value.
+        // Container manifests may define variables with empty values.
         if text.is_empty() {
             continue;
         }
@@ -218,7 +221,8 @@ fn apply_environment(
     Ok(())
 }
 
-/// A path that is not UTF-8 is refused, unless a release that replaced its other bytes has made a directory under that name.
+/// Rejects a non-UTF-8 path, unless an earlier release, which replaced the invalid bytes, already
+/// created a directory under the resulting name.
 fn data_dir_text(path: &Path) -> Result<String, ConfigError> {
     let text = path.to_string_lossy();
     if path.to_str().is_none() && !Path::new(&*text).is_dir() {
@@ -328,7 +332,7 @@ fn unknown(section: &str, key: Option<&str>, place: String) -> ConfigError {
     let keys = schema::keys();
     let sections = schema::sections();
     let suggestion = match key {
-        // A misspelt key of a known section, before a similar one elsewhere.
+        // Prefer a similar key in the same section to one in another section.
         Some(key) => {
             let same = keys.iter().filter(|k| k.section == section).map(|k| k.name);
             nearest(key, same)
@@ -354,7 +358,7 @@ fn unknown(section: &str, key: Option<&str>, place: String) -> ConfigError {
     }
 }
 
-/// Whether only those come in who have a certificate, or log in over TLS.
+/// Whether the listener requires a client certificate or authentication over TLS.
 fn is_closed(config: &BrokerConfig, listener: &str) -> bool {
     let tls = &config.tls;
     let taken = match listener {
@@ -400,7 +404,7 @@ fn check_tls(tls: &TlsSection) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// What no single key can check.
+/// Checks constraints between keys.
 fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
     let listen = &config.listen;
     let required = [

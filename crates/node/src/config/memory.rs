@@ -1,25 +1,25 @@
-//! The memory of a container, shared out: bounds that would take more than there is are lowered.
+//! Lowers buffer limits to fit a container's memory limit.
 //!
-//! What a broker holds for its clients is in three places: requests and messages that are being received, batches that wait for their
-//! majority, and what peers have under way unread. Each gets a share; the rest is for the broker itself and for the page cache, which
-//! the kernel counts as well.
+//! Client data is held in three places: requests being received, batches awaiting a majority, and
+//! HTTP/2 receive windows. Each gets a share. The rest is for the broker itself and the page cache,
+//! which also counts toward the limit.
 
 use std::path::{Path, PathBuf};
 
 use super::{BrokerConfig, ByteSize};
 
-/// A broker with less is not meant to be.
+/// The minimum supported memory for a broker.
 pub const MEMORY_MIN: u64 = 256 << 20;
-/// What the broker itself takes, with nothing under way.
+/// The memory used by an idle broker.
 const OWN: u64 = 64 << 20;
-/// Connections that may have as much under way as one may.
+/// The number of connections assumed to fill their windows at once.
 const BUSY_CONNECTIONS: u64 = 100;
-/// HTTP/2's own default: less is not offered.
+/// The smallest window advertised, which is the HTTP/2 default.
 const WINDOW_MIN: u64 = 64 << 10;
-/// What a request has beside a batch.
+/// A request's overhead in addition to its batch.
 const BESIDE_A_BATCH: u64 = 1 << 20;
 
-/// Bytes that this process may use, if it is limited: the lowest limit of its control groups.
+/// The process's memory limit in bytes, if any: the lowest limit among its cgroups.
 pub fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_below(Path::new("/sys/fs/cgroup"), &groups)
@@ -39,7 +39,8 @@ fn limit_below(root: &Path, groups: &str) -> Option<u64> {
         Some((base, path.trim_start_matches('/').to_owned(), file))
     });
     let limits = files.flat_map(|(base, path, file)| {
-        // A container may see its own group as the root, and its path as the host has it.
+        // A container may have its own cgroup mounted as the root while the reported path is the
+        // host's.
         let path = PathBuf::from(path);
         let groups: Vec<PathBuf> = path.ancestors().map(|one| base.join(one)).collect();
         groups.into_iter().filter_map(move |group| {
@@ -47,12 +48,12 @@ fn limit_below(root: &Path, groups: &str) -> Option<u64> {
             text.trim().parse::<u64>().ok()
         })
     });
-    // The older interface writes a number for "no limit".
+    // cgroup v1 reports "no limit" as a very large number.
     limits.min().filter(|limit| *limit < 1 << 60)
 }
 
 impl BrokerConfig {
-    /// Lowers what would not fit into so much memory. The keys that are lower now, with their values.
+    /// Lowers limits to fit in `memory` bytes. Returns the changed keys and their new values.
     pub fn fit_into(&mut self, memory: u64) -> Vec<(&'static str, ByteSize)> {
         let free = memory.saturating_sub(OWN).max(memory / 4);
         let (limits, kafka) = (&mut self.limits, &mut self.kafka);
@@ -80,7 +81,7 @@ impl BrokerConfig {
                 free / 4,
             ),
         ];
-        // The largest batch that a topic may take fits in any case.
+        // Always leave room for the largest batch that a topic can accept.
         let least = limits.message_bytes_max.0 + BESIDE_A_BATCH;
         let bounds = bounds.map(|(key, value, share)| (key, value, share.max(least)));
         let windows = [
@@ -126,7 +127,7 @@ mod tests {
             ("pods/one/memory.max", "max\n"),
         ];
         assert_eq!(limit(&files, groups), Some(3000));
-        // In a container, whose own group is the root.
+        // In a container, the process's cgroup is the root.
         assert_eq!(limit(&[("memory.max", "2000\n")], groups), Some(2000));
         assert_eq!(limit(&[("memory.max", "max\n")], groups), None);
         let older = "5:cpu,memory:/docker/1\n3:pids:/\n0::/\n";

@@ -1,7 +1,8 @@
-//! Configuration: TOML file, then environment, then flags; every error names its key and where it stands.
+//! Loads the configuration from a TOML file, then the environment, then flags. Every error names
+//! the key and where it was set.
 //!
-//! The keys are declared once, in `schema`; the reference (`docs/configuration.md`), [`explain`] and the checks come from
-//! that declaration. Nothing is read after start.
+//! Keys are declared once, in `schema`. The reference (`docs/configuration.md`), [`explain`] and
+//! validation are derived from that declaration. The configuration is read only at startup.
 
 mod load;
 mod memory;

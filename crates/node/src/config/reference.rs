@@ -1,10 +1,11 @@
-//! Texts made from the declaration of the keys: the reference page, the commented default file, `explain`.
+//! Generates the reference page, the commented default file and `explain` output from the key
+//! declarations.
 
 use std::fmt::Write;
 
 use super::schema::{self, Key};
 
-/// The configuration reference as Markdown; `docs/configuration.md` is this text.
+/// Generates the configuration reference, `docs/configuration.md`.
 pub fn reference_markdown() -> String {
     let mut page = String::from(
         "# Configuration\n\nGenerated from `crates/node/src/config`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nFlags override environment variables (`TIMBERLINE_SECTION__KEY`), which override the TOML file (`--config FILE`). An unknown key or a value out of range is an error at startup. Sizes and durations include their unit: `\"64MiB\"`, `\"250ms\"`. In variables and flags, a list is `a,b` or `[\"a\", \"b\"]`. An empty variable counts as not set.\n",
@@ -27,7 +28,8 @@ pub fn reference_markdown() -> String {
     page
 }
 
-/// A configuration file with every key at its default, commented; `config/timberline.toml` is this text.
+/// Generates `config/timberline.toml`, a commented configuration file with every key at its
+/// default.
 pub fn default_file() -> String {
     let mut file = String::from(
         "# Every key with its default. A broker needs none of them.\n\
@@ -46,13 +48,14 @@ pub fn default_file() -> String {
     file
 }
 
-/// The keys of topics' configurations, and what each does.
+/// The topic configuration keys and their descriptions.
 pub fn topic_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
     let keys = timberline_state::topic::config::KEYS.iter();
     keys.map(|key| (key.name, key.documentation))
 }
 
-/// What a key does, for a terminal. `None` if there is no such key; `section.key` and `key` alone are understood.
+/// Describes a key for terminal output. Accepts `section.key` or a bare `key`, and returns `None`
+/// for an unknown key.
 pub fn explain(name: &str) -> Option<String> {
     let keys = schema::keys();
     let key: &Key = keys

@@ -1,4 +1,4 @@
-//! What the configuration says to the rules that the cluster agrees on.
+//! Derives the settings of the replicated state machines from the configuration.
 
 use timberline_state::groups::limits::Settings;
 use timberline_state::topic::config::Defaults;
@@ -7,7 +7,7 @@ use timberline_state::transactions::api as transactions;
 use super::{BrokerConfig, Span};
 
 impl BrokerConfig {
-    /// What a topic lives by that sets nothing itself, and its bounds.
+    /// Defaults and limits for topic configuration.
     pub(crate) fn topic_defaults(&self) -> Defaults {
         Defaults {
             retention_ms: self.log.retention_time.0.map(|span| span.0),
@@ -19,7 +19,7 @@ impl BrokerConfig {
         }
     }
 
-    /// What coordinators of transactions go by.
+    /// Settings for transaction coordinators.
     pub(crate) fn transaction_settings(&self) -> transactions::Settings {
         let ms = |span: Span| i64::try_from(span.0).unwrap_or(i64::MAX);
         let transactions = &self.transactions;

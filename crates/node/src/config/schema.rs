@@ -1,4 +1,4 @@
-//! The keys: one declaration gives the type, its default, its range and its documentation.
+//! Configuration keys. Each declaration gives a key's type, default, range and documentation.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use super::setting::{
 };
 use super::units::{ByteSize, Span};
 
-/// What the reference, `explain` and the error messages know about one key.
+/// The description of a key, used by the reference, `explain` and error messages.
 #[derive(Clone, Debug)]
 pub struct Key {
     /// Section, e.g. `listen`.
     pub section: &'static str,
     /// Name within the section, e.g. `grpc`.
     pub name: &'static str,
-    /// Kind of value.
+    /// The value's type.
     pub kind: &'static str,
-    /// The default as it would stand in the file.
+    /// The default value in TOML syntax.
     pub default: String,
     /// Smallest and largest value allowed, as text.
     pub range: Option<(String, String)>,
-    /// What it does.
+    /// The key's description.
     pub documentation: String,
 }
 
@@ -33,7 +33,7 @@ impl Key {
         format!("{}.{}", self.section, self.name)
     }
 
-    /// The environment variable that sets it.
+    /// The environment variable that sets this key.
     pub fn environment(&self) -> String {
         format!(
             "TIMBERLINE_{}__{}",
@@ -43,7 +43,7 @@ impl Key {
     }
 }
 
-/// Why a value was not taken.
+/// Why a value was rejected.
 #[derive(Debug)]
 pub(super) enum SetError {
     UnknownKey,
@@ -93,13 +93,14 @@ macro_rules! sections {
             }
         )*
 
-        /// Everything a broker can be told. Made by [`super::load`]; `Default` is what no configuration means.
+        /// The complete broker configuration, built by [`super::load`]. `Default` equals an empty
+        /// configuration.
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct BrokerConfig { $( $(#[doc = $section_doc])+ pub $section: $section_type, )* }
 
         #[allow(clippy::vec_init_then_push, reason = "the macro generates one push per key")]
         impl BrokerConfig {
-            /// Every key as `section.name` with its value as it would stand in the file, in the order of [`keys`].
+            /// Every key as `section.name` with its value in TOML syntax, in the order of [`keys`].
             pub fn values(&self) -> Vec<(String, String)> {
                 let mut values = Vec::new();
                 $( $( values.push((
@@ -117,7 +118,7 @@ macro_rules! sections {
             }
         }
 
-        /// Every section with what it is about, in the order of the reference.
+        /// Every section with its description, in the order of the reference.
         pub(super) fn sections() -> Vec<(&'static str, String)> {
             vec![ $( (stringify!($section), [$($section_doc),+].join("\n").trim().to_owned()), )* ]
         }
@@ -146,7 +147,7 @@ const GIB: u64 = 1 << 30;
 const TIB: u64 = 1 << 40;
 const SECOND: u64 = 1_000;
 const DAY: u64 = 86_400_000;
-/// A hundred years: longer than any retention that is meant.
+/// A hundred years: longer than any realistic retention time.
 const CENTURY: u64 = 36_500 * DAY;
 
 const fn loopback(port: u16) -> SocketAddr {
@@ -154,283 +155,333 @@ const fn loopback(port: u16) -> SocketAddr {
 }
 
 sections! {
-    /// Who this broker is.
+    /// The broker's identity.
     broker: BrokerSection {
-        /// Number of this broker, unique in the cluster and the same for the life of its data directory.
+        /// The broker ID. Must be unique in the cluster and stay the same for the life of the data
+        /// directory.
         id: i32 = 1, 1 => i32::MAX;
-        /// Failure domain this broker stands in, for example a zone. Empty: none.
+        /// The broker's failure domain, for example an availability zone. Empty: none.
         rack: String = String::new();
-        /// Threads that own the partitions' write side. 0: one for each core.
+        /// Number of threads that handle partition writes. 0: one per core.
         shards: usize = 0, 0 => 256;
     }
 
-    /// Encryption. Certificates and keys are PEM files, and are read again when they change. A listener that takes both kinds of connections serves old and new clients while they move.
+    /// Encryption. Certificates and keys are PEM files and are reloaded when they change. A
+    /// listener can accept both plaintext and TLS while clients migrate.
     tls: TlsSection {
-        /// Certificate of this broker, with those between it and its CA. It must be valid for the names and addresses that the broker advertises.
+        /// The broker's certificate, followed by any intermediate certificates. Must be valid for
+        /// the advertised names and addresses.
         certificate_file: Maybe<PathBuf> = Maybe(None);
-        /// The certificate's key. Others on the host must not be able to read it.
+        /// The certificate's private key. Must not be readable by other users.
         key_file: Maybe<PathBuf> = Maybe(None);
-        /// CAs whose certificates are trusted: those of other brokers, and those of clients.
+        /// CA certificates used to verify other brokers and clients.
         ca_file: Maybe<PathBuf> = Maybe(None);
-        /// Whether clients that come by TLS must show a certificate of `tls.ca_file`.
+        /// Whether TLS clients must present a certificate signed by a CA in `tls.ca_file`.
         client_certificates: bool = true;
-        /// Connections to `listen.grpc`. optional and preferred take both kinds.
+        /// TLS mode of `listen.grpc`. `optional` and `preferred` accept both plaintext and TLS.
         grpc: TlsUse = TlsUse::Off;
-        /// Connections to `listen.kafka` and `listen.kafka_external`.
+        /// TLS mode of `listen.kafka` and `listen.kafka_external`.
         kafka: TlsUse = TlsUse::Off;
-        /// Connections to `listen.http`. Probes and scrapes need the certificate, too, if clients must show one.
+        /// TLS mode of `listen.http`. If client certificates are required, probes and scrapes need
+        /// one too.
         http: TlsUse = TlsUse::Off;
-        /// Connections between brokers, which both show their certificates. With preferred and required this broker connects to others by TLS. Go through optional and preferred, each on all brokers, before required.
+        /// Mutual TLS between brokers. With `preferred` and `required`, outgoing connections use
+        /// TLS. To migrate, roll out `optional`, then `preferred`, then `required` to all brokers.
         peer: TlsUse = TlsUse::Off;
     }
 
-    /// Who may do what.
+    /// Authentication and authorization.
     access: AccessSection {
-        /// off: everybody who reaches a listener may do everything. log: likewise, and what would be refused is logged. enforce: callers log in, and may do what a rule allows.
+        /// `off`: all requests are allowed. `log`: all requests are allowed, and those that would
+        /// be denied are logged. `enforce`: clients must authenticate, and ACLs apply.
         mode: AccessMode = AccessMode::Off;
-        /// Users who may do everything. Who shows a certificate is called by its common name.
+        /// Users that have all permissions. With a client certificate, the common name is the
+        /// username.
         super_users: UserNames = UserNames::default();
-        /// Whether `/metrics` is served without a login, as probes always are. The pages below it name topics and are not.
+        /// Whether `/metrics` is served without authentication, as probes always are. Does not
+        /// apply to its subpages, which contain topic names.
         open_metrics: bool = true;
-        /// Whether `/metrics` names consumer groups to callers who have not logged in, or may not see the cluster. none: no, but in a cluster that a version without this key founded.
+        /// Whether `/metrics` shows consumer group names to clients that are unauthenticated or may
+        /// not describe the cluster. "none": false, except in clusters created before this key
+        /// existed.
         open_groups: Maybe<bool> = Maybe(None);
-        /// Users who may read `/metrics` and the pages below it without a rule: Prometheus, by its certificate for example.
+        /// Users that may read `/metrics` and its subpages without an ACL, for example Prometheus
+        /// with a client certificate.
         metrics_users: UserNames = UserNames::default();
-        /// Public keys (JWKS) of who signs tokens that clients log in with. It is read again when it changes. Needs token_issuer and token_audience.
+        /// JWKS file with the public keys for verifying client tokens. Reloaded when it changes.
+        /// Requires token_issuer and token_audience.
         token_keys_file: Maybe<PathBuf> = Maybe(None);
-        /// Who must have made a token: its claim `iss`.
+        /// The required value of a token's `iss` claim.
         token_issuer: String = String::new();
-        /// For whom it must be: what has to be in its claim `aud`.
+        /// The value that a token's `aud` claim must contain.
         token_audience: String = String::new();
-        /// File for the audit trail: logins, refusals and changes, a JSON object a line. none: refusals are in the log only.
+        /// Audit log of authentications, denials and changes, with one JSON object per line.
+        /// "none": denials appear only in the broker log.
         audit_file: Maybe<PathBuf> = Maybe(None);
     }
 
     /// The data directory and its journal.
     storage: StorageSection {
-        /// Where everything is kept. Created if missing; one process at a time may use it.
+        /// The directory for all broker data. Created if missing. Only one process may use it at a
+        /// time.
         data_dir: PathBuf = PathBuf::from("./timberline-data");
         /// Size of the prewritten journal that small appends of all partitions share.
         journal_bytes: ByteSize = ByteSize(128 * MIB), ByteSize(MIB) => ByteSize(16 * GIB);
-        /// A file with at least this much new data in one cycle is synced directly instead of through the journal.
+        /// A segment with at least this much new data in one group commit is synced directly
+        /// instead of through the journal.
         direct_sync_bytes: ByteSize = ByteSize(256 * KIB), ByteSize(4 * KIB) => ByteSize(GIB);
-        /// A checkpoint is due after this many new bytes; recovery reads at most about as many.
+        /// Bytes written between checkpoints. Crash recovery reads at most about this much.
         checkpoint_bytes: ByteSize = ByteSize(256 * MIB), ByteSize(MIB) => ByteSize(TIB);
-        /// Segment files held open, and so mapped, at a time. A Linux host allows about 65,000 maps for each process.
+        /// Maximum number of open, memory-mapped segments. Linux allows about 65,000 mappings per
+        /// process.
         open_files_max: usize = 8000, 16 => 60_000;
-        /// While several records arrive at a time, the journal is synced once in this time, at most: that costs them up to as much and saves processor time for each. A record that arrives alone does not wait. 0ms: as often as the disk can.
+        /// Minimum interval between journal syncs under concurrent writes. Adds up to this much
+        /// latency and saves CPU time. A record that arrives alone does not wait. 0ms: sync as
+        /// often as the disk allows.
         sync_interval: Span = Span(1), Span(0) => Span(SECOND);
-        /// Threads that sync files with much new data, side by side.
+        /// Number of threads that sync segments directly, in parallel.
         sync_threads: usize = 8, 1 => 256;
-        /// Of a segment that a follower writes and nobody reads here, the newest so many bytes stay in the page cache. That saves processor time, and leaves the cache to leaders. More than segment.bytes: all stay.
+        /// How much of the newest data a follower keeps in the page cache for a segment without
+        /// local readers. A low value saves CPU time and leaves the cache to leaders. A value above
+        /// segment.bytes keeps everything.
         follower_cache_bytes: ByteSize = ByteSize(MIB), ByteSize(64 * KIB) => ByteSize(TIB);
-        /// Deleted segments that wait, for five minutes at most, to become new segments of their topic. None wait while the disk has less than this free. Those that are not needed are freed in small steps. 0: segments are deleted at once.
+        /// Maximum total size of deleted segments kept, for up to five minutes, for reuse by their
+        /// topic. None are kept while the disk has less than this free. Unused segments are freed
+        /// gradually. 0: delete segments immediately.
         pool_bytes: ByteSize = ByteSize(4 * GIB), ByteSize(0) => ByteSize(TIB);
     }
 
-    /// The cluster and how its brokers watch each other.
+    /// Cluster membership and failure detection.
     cluster: ClusterSection {
-        /// Peer listeners of the brokers that found the cluster, or through which this one joins it; the same list for all of them. Empty: found a cluster of one broker.
+        /// Peer addresses of the brokers used to bootstrap or join the cluster. Use the same list
+        /// on all brokers. Empty: bootstrap a single-broker cluster.
         seeds: HostPorts = HostPorts::default();
-        /// A leader that was silent for this long is replaced.
+        /// Followers start an election after receiving nothing from the leader for this long.
         election_timeout: Span = Span(300), Span(50) => Span(60 * SECOND);
-        /// How often a leader says that it is there. Must be shorter than election_timeout; a third of it is right.
+        /// Interval between leader heartbeats. Must be shorter than election_timeout; a third of it
+        /// is recommended.
         heartbeat_interval: Span = Span(100), Span(10) => Span(20 * SECOND);
-        /// The replicas of a broker that was gone for this long are rebuilt on others.
+        /// A broker's replicas are rebuilt on other brokers after it has been offline for this
+        /// long.
         replacement_after: Span = Span(300 * SECOND), Span(SECOND) => Span(CENTURY);
-        /// Bytes that this broker sends each second, at most, to build replicas elsewhere.
+        /// Maximum bytes per second that this broker sends to build replicas on other brokers.
         transfer_rate: ByteSize = ByteSize(80 * MIB), ByteSize(64 * KIB) => ByteSize(TIB);
-        /// The feature level of a new cluster: a lower one lets older brokers join it. It has no effect on a cluster that exists.
+        /// The feature level of a new cluster. A lower level lets older brokers join. Has no effect
+        /// on an existing cluster.
         founding_level: u32 = FEATURE_LEVEL_MAX, 1 => FEATURE_LEVEL_MAX;
     }
 
     /// Addresses to listen on.
     listen: ListenSection {
-        /// The clients' gRPC listener. Port 0: one that is free.
+        /// The gRPC listener for clients. Port 0 selects a free port.
         grpc: SocketAddr = loopback(7071);
-        /// HOST:PORT that clients are told to use for gRPC. Empty: the address listened on; where that is 0.0.0.0, the one by which this host reaches the seeds.
+        /// HOST:PORT advertised to gRPC clients. Empty: the listener's address or, for 0.0.0.0, the
+        /// local address used to reach the seeds.
         grpc_advertise: String = String::new();
-        /// The listener for other brokers. Port 0: one that is free.
+        /// The listener for other brokers. Port 0 selects a free port.
         peer: SocketAddr = loopback(7072);
-        /// HOST:PORT that other brokers are told to use. Empty: the address listened on; where that is 0.0.0.0, the one by which this host reaches the seeds.
+        /// HOST:PORT advertised to other brokers. Empty: the listener's address or, for 0.0.0.0,
+        /// the local address used to reach the seeds.
         peer_advertise: String = String::new();
         /// HTTP listener for probes, metrics and the console.
         http: SocketAddr = loopback(7073);
-        /// HOST:PORT that clients are told to use for HTTP. Empty: the address listened on; where that is 0.0.0.0, the one by which this host reaches the seeds.
+        /// HOST:PORT advertised to HTTP clients. Empty: the listener's address or, for 0.0.0.0, the
+        /// local address used to reach the seeds.
         http_advertise: String = String::new();
-        /// The listener for Kafka's protocol. Port 0: one that is free. "none": there is none. Where the default address is in use the broker starts without it.
+        /// The Kafka listener. Port 0 selects a free port. "none": disabled. If the default address
+        /// is in use, the broker starts without this listener.
         kafka: Maybe<SocketAddr> = Maybe(Some(loopback(9092)));
-        /// HOST:PORT that Kafka's clients are told to use. Empty: the address listened on; where that is 0.0.0.0, the one by which this host reaches the seeds.
+        /// HOST:PORT advertised to Kafka clients. Empty: the listener's address or, for 0.0.0.0,
+        /// the local address used to reach the seeds.
         kafka_advertise: String = String::new();
-        /// A second listener for Kafka's protocol, for clients that reach the brokers by other addresses, for example from outside of a container network. "none": there is none.
+        /// A second Kafka listener for clients that use different addresses, for example from
+        /// outside a container network. "none": disabled.
         kafka_external: Maybe<SocketAddr> = Maybe(None);
-        /// HOST:PORT that clients of the second listener are told to use. Empty: the address listened on; where that is 0.0.0.0, the one by which this host reaches the seeds.
+        /// HOST:PORT advertised to clients of the second Kafka listener. Empty: the listener's
+        /// address or, for 0.0.0.0, the local address used to reach the seeds.
         kafka_external_advertise: String = String::new();
-        /// Allows listeners that are not loopback although they admit clients without a certificate: everybody who reaches the port may read and write.
+        /// Allows non-loopback listeners that require neither a client certificate nor
+        /// authentication over TLS. Anyone who reaches the port may be able to read and write.
         insecure: bool = false;
-        /// gRPC connections at a time; more wait in the listener's queue. So do those that would take the last open files of the process.
+        /// Maximum number of gRPC connections. New connections wait in the listen queue at this
+        /// limit, or when the process is low on file descriptors.
         connections_max: usize = 4096, 1 => 1_000_000;
-        /// Connections by Kafka's protocol at a time, for each of its listeners.
+        /// Maximum number of connections per Kafka listener.
         kafka_connections_max: usize = 10_000, 1 => 1_000_000;
-        /// HTTP connections at a time.
+        /// Maximum number of HTTP connections.
         http_connections_max: usize = 256, 1 => 100_000;
-        /// Connections of clients from one address at a time, for each listener. 0: as many as the listener takes.
+        /// Maximum number of client connections per IP address and listener. 0: no separate limit.
         address_connections_max: usize = 0, 0 => 1_000_000;
-        /// A connection that has not finished its HTTP/2 preface by then is closed.
+        /// A connection that does not complete its HTTP/2 preface within this time is closed.
         handshake_timeout: Span = Span(10 * SECOND), Span(100) => Span(600 * SECOND);
     }
 
-    /// Bounds on what clients may ask for and on memory.
+    /// Limits on requests and memory.
     limits: LimitsSection {
-        /// Largest value that a topic's max.message.bytes may have; requests are received up to a little more.
+        /// Upper limit for a topic's max.message.bytes. Requests may be slightly larger.
         message_bytes_max: ByteSize = ByteSize(16 * MIB), ByteSize(KIB) => ByteSize(256 * MIB);
         /// Largest size of a batch after decompression.
         decompressed_bytes_max: ByteSize = ByteSize(64 * MIB), ByteSize(KIB) => ByteSize(GIB);
-        /// Unacknowledged bytes on one produce stream before it is not read any further.
+        /// The broker pauses reading a produce stream that has this many unacknowledged bytes.
         stream_in_flight_bytes: ByteSize = ByteSize(32 * MIB), ByteSize(MIB) => ByteSize(4 * GIB);
-        /// Unacknowledged batches on one produce stream before it is not read any further.
+        /// The broker pauses reading a produce stream that has this many unacknowledged batches.
         stream_in_flight_batches: usize = 8192, 1 => 1_000_000;
-        /// Unacknowledged bytes of one partition before further batches are refused with OVERLOADED.
+        /// Maximum unacknowledged bytes per partition. Further batches are rejected with
+        /// OVERLOADED.
         partition_in_flight_bytes: ByteSize = ByteSize(128 * MIB), ByteSize(MIB) => ByteSize(16 * GIB);
-        /// Unacknowledged bytes of the whole broker before further batches are refused with OVERLOADED.
+        /// Maximum unacknowledged bytes per broker. Further batches are rejected with OVERLOADED.
         broker_in_flight_bytes: ByteSize = ByteSize(512 * MIB), ByteSize(MIB) => ByteSize(TIB);
-        /// Most bytes of batches in one message of a fetch stream.
+        /// Maximum bytes of batches in one fetch stream message.
         fetch_message_bytes: ByteSize = ByteSize(MIB), ByteSize(4 * KIB) => ByteSize(64 * MIB);
-        /// Partitions assigned to one fetch stream at a time.
+        /// Maximum number of partitions per fetch stream.
         fetch_assignments_max: usize = 20_000, 1 => 1_000_000;
-        /// Partitions of one topic.
+        /// Maximum number of partitions per topic.
         topic_partitions_max: usize = 20_000, 1 => 1_000_000;
-        /// Partitions of the whole cluster.
+        /// Maximum number of partitions in the cluster.
         partitions_max: usize = 100_000, 1 => 1_000_000;
-        /// Streams that one connection may have open.
+        /// Maximum number of open streams per connection.
         connection_streams_max: u32 = 1024, 1 => 65_536;
-        /// HTTP/2 receive window of a stream; bytes a peer may have under way unread.
+        /// HTTP/2 receive window of a stream: the bytes that a sender may have in flight.
         stream_window: ByteSize = ByteSize(4 * MIB), ByteSize(64 * KIB) => ByteSize(GIB);
         /// HTTP/2 receive window of a connection.
         connection_window: ByteSize = ByteSize(8 * MIB), ByteSize(64 * KIB) => ByteSize(GIB);
     }
 
-    /// What a topic gets when it does not say otherwise.
+    /// Topic defaults and log maintenance.
     log: LogSection {
-        /// Default of retention.ms: segments whose newest record is older are deleted. "none": kept for ever.
+        /// Default for retention.ms: a segment is deleted once its newest record is older than
+        /// this. "none" retains segments indefinitely.
         retention_time: Maybe<Span> = Maybe(Some(Span(7 * DAY))), Maybe(Some(Span(1))) => Maybe(Some(Span(CENTURY)));
-        /// Default of retention.bytes, for each partition. "none": unlimited.
+        /// Default for retention.bytes, per partition. "none" means unlimited.
         retention_bytes: Maybe<ByteSize> = Maybe(None), Maybe(Some(ByteSize(1))) => Maybe(Some(ByteSize(1 << 60)));
-        /// Default of segment.bytes: a segment file is closed when it would grow beyond.
+        /// Default of segment.bytes: a new segment is started when the active one would exceed this
+        /// size.
         segment_bytes: ByteSize = ByteSize(256 * MIB), ByteSize(MIB) => ByteSize(2 * GIB - 1);
-        /// Default of segment.ms: a segment older than this is closed even if it is not full.
+        /// Default for segment.ms: a segment older than this is closed even if it is not full.
         segment_time: Span = Span(7 * DAY), Span(1) => Span(CENTURY);
-        /// Default of max.message.bytes: the largest batch, as it is sent.
+        /// Default for max.message.bytes: the maximum size of a batch as sent by the producer.
         max_message_bytes: ByteSize = ByteSize(1_048_588), ByteSize(64) => ByteSize(256 * MIB);
-        /// A producer that wrote nothing for this long is forgotten.
+        /// A producer's state expires after this long without a write.
         producer_expiry: Span = Span(DAY), Span(SECOND) => Span(CENTURY);
-        /// How often retention and age are looked at.
+        /// Interval between checks of retention and segment age.
         housekeeping_interval: Span = Span(30 * SECOND), Span(100) => Span(DAY);
-        /// Commands in the metadata log before a full image replaces them.
+        /// Number of commands in the metadata log after which a snapshot replaces them.
         metadata_image_commands: u64 = 20_000, 16 => 10_000_000;
     }
 
-    /// Compaction of topics whose `cleanup.policy` has `compact`.
+    /// Compaction of topics whose `cleanup.policy` includes `compact`.
     compaction: CompactionSection {
-        /// Memory for keys while partitions are compacted, 25 bytes for each; the threads share it. More keys take more passes.
+        /// Memory for keys, shared by all compaction threads. Each key takes 25 bytes. Keys that do
+        /// not fit require additional passes.
         memory: ByteSize = ByteSize(128 * MIB), ByteSize(KIB) => ByteSize(64 * GIB);
-        /// Most bytes a second that compaction reads and writes, all together.
+        /// Maximum bytes per second that compaction reads and writes in total.
         rate: ByteSize = ByteSize(64 * MIB), ByteSize(MIB) => ByteSize(TIB);
-        /// Partitions that are compacted at a time.
+        /// Number of partitions compacted concurrently.
         threads: usize = 1, 1 => 64;
     }
 
     /// Consumer groups.
     groups: GroupsSection {
-        /// How long a member may be silent that does not ask for another session timeout.
+        /// Default session timeout: the maximum time between a member's heartbeats.
         session_timeout: Span = Span(10 * SECOND), Span(500) => Span(1800 * SECOND);
-        /// How long a member may take to release partitions, if it does not ask for another rebalance timeout.
+        /// Default rebalance timeout: the time that a member has to release partitions.
         rebalance_timeout: Span = Span(60 * SECOND), Span(SECOND) => Span(3600 * SECOND);
-        /// How long an application may go without a poll, if its member does not ask for another interval.
+        /// Default maximum time between an application's polls.
         max_poll_interval: Span = Span(300 * SECOND), Span(SECOND) => Span(DAY);
         /// Committed offsets are kept for this long after their group has lost its last member.
         offsets_retention: Span = Span(7 * DAY), Span(SECOND) => Span(CENTURY);
-        /// Members of one group.
+        /// Maximum number of members per group.
         members_max: usize = 10_000, 1 => 100_000;
-        /// Groups of one coordinator; a sixteenth of all groups.
+        /// Maximum number of groups per coordinator. Each coordinator holds a sixteenth of all
+        /// groups.
         groups_max: usize = 100_000, 1 => 10_000_000;
     }
 
     /// Transactions.
     transactions: TransactionsSection {
-        /// The longest time-out that a producer may ask for; readers of committed records wait for it when it dies. Flink asks for an hour.
+        /// Maximum transaction timeout that a producer may request. If a producer dies,
+        /// read_committed consumers wait for its timeout. Flink requests one hour.
         max_timeout: Span = Span(900 * SECOND), Span(SECOND) => Span(7 * DAY);
-        /// Transactional ids that nobody has used for so long are forgotten.
+        /// A transactional ID expires after being unused for this long.
         ids_retention: Span = Span(7 * DAY), Span(SECOND) => Span(CENTURY);
     }
 
-    /// What scrapes of the HTTP listener show.
+    /// Metrics served on the HTTP listener.
     metrics: MetricsSection {
-        /// Consumer groups that have series of their own, for each broker that coordinates some; those with members first, then those that had some last.
+        /// Maximum number of consumer groups with their own series, per coordinating broker. Groups
+        /// with members come first, then the most recently active.
         groups_max: usize = 200, 0 => 100_000;
-        /// Committed offsets of groups, one for each partition, of which lag is looked up, for each broker. Groups that would go beyond have no series.
+        /// Maximum number of group and partition pairs for which each broker computes lag. Groups
+        /// beyond the limit have no series.
         group_partitions_max: usize = 20_000, 0 => 1_000_000;
-        /// How often lag of groups is looked up, as long as somebody scrapes.
+        /// Interval between updates of consumer group lag while metrics are being scraped.
         group_interval: Span = Span(5 * SECOND), Span(100) => Span(600 * SECOND);
     }
 
-    /// Kafka's protocol.
+    /// The Kafka protocol.
     kafka: KafkaSection {
-        /// Create a topic when a client that allows it asks for one that does not exist.
+        /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
-        /// Partitions of topics whose creator leaves their number to the broker.
+        /// Default number of partitions for a new topic.
         partitions: i32 = 3, 1 => 20_000;
-        /// How long the first round of a group waits for further members, from the last that came.
+        /// How long a group's first rebalance waits for more members after the latest join.
         first_rebalance_delay: Span = Span(500), Span(0) => Span(60 * SECOND);
-        /// Answer the end of a transaction when its records can be read. `false`: when it is decided, which is sooner, as Kafka does.
+        /// Respond to a transaction commit or abort only after its markers are written, so that
+        /// committed records are readable. `false`: respond as soon as the outcome is decided, as
+        /// Kafka does.
         wait_for_markers: bool = true;
-        /// Largest request.
+        /// Maximum request size.
         request_bytes_max: ByteSize = ByteSize(100 * MIB), ByteSize(MIB) => ByteSize(GIB);
-        /// Bytes of larger requests that are received at a time, by all connections; more wait.
+        /// Maximum total size of large requests being received on all connections. Further requests
+        /// wait.
         receive_bytes: ByteSize = ByteSize(256 * MIB), ByteSize(MIB) => ByteSize(TIB);
-        /// A client that sends or takes nothing in the middle of a message for so long is hung up.
+        /// A client that stops sending or reading in the middle of a message for this long is
+        /// disconnected.
         stall_timeout: Span = Span(30 * SECOND), Span(100) => Span(600 * SECOND);
-        /// Connections without a request for so long are closed.
+        /// A connection without a request for this long is closed.
         idle_timeout: Span = Span(600 * SECOND), Span(SECOND) => Span(DAY);
     }
 
-    /// A client inside the broker, that measures what clients feel.
+    /// A built-in client that measures latency and availability.
     canary: CanarySection {
-        /// Write to and read from a partition of every broker, again and again.
+        /// Periodically produce to and consume from a partition on every broker.
         enabled: bool = false;
-        /// How often.
+        /// Interval between probes.
         interval: Span = Span(SECOND), Span(10) => Span(600 * SECOND);
-        /// As a Kafka client does, instead of gRPC.
+        /// Use the Kafka protocol instead of gRPC.
         kafka: bool = false;
-        /// How long one try may take before it counts as failed.
+        /// A probe that takes longer than this counts as failed.
         timeout: Span = Span(SECOND), Span(100) => Span(60 * SECOND);
     }
 
     /// The console, on the HTTP listener.
     console: ConsoleSection {
-        /// Serve it, below /console/.
+        /// Serve the console at /console/.
         enabled: bool = true;
-        /// It may also produce a record and drain brokers: everybody who reaches the HTTP listener may then.
+        /// Allow the console to produce records and drain brokers. Without access control, anyone
+        /// who reaches the HTTP listener can then do so.
         write: bool = false;
-        /// Host names under which it answers, beside IP addresses, `localhost` and this machine's name.
+        /// Host names that the console accepts in addition to IP addresses, `localhost` and this
+        /// host's name.
         hosts: HostNames = HostNames::default();
-        /// Pages that watch at a time; one more is answered 503.
+        /// Maximum number of console pages receiving live updates. Further requests get status 503.
         streams_max: usize = 32, 1 => 1000;
     }
 
-    /// Log lines of the process.
+    /// Broker logging.
     logging: LoggingSection {
-        /// What to log, as a filter: `info`, or `info,timberline=debug`.
+        /// Log filter, such as `info` or `info,timberline=debug`.
         filter: String = "info".to_owned();
-        /// How a line looks.
+        /// The format of log lines.
         format: LogFormat = LogFormat::Human;
     }
 
-    /// Spans of batches, sent to an OTLP receiver. Only in a program that was built with the feature `otlp`.
+    /// Tracing of batches, exported over OTLP. Requires a binary built with the `otlp` feature.
     telemetry: TelemetrySection {
-        /// http://HOST:PORT of a receiver of OTLP over gRPC. Empty: no spans are made.
+        /// http://HOST:PORT of an OTLP/gRPC receiver. Empty: tracing is disabled.
         otlp_endpoint: String = String::new();
-        /// Fraction of the batches without a `traceparent` that are traced. Of the others those are that their sender records.
+        /// Fraction of the batches without a `traceparent` that are traced. Other batches follow
+        /// the sender's sampling flag.
         sample_ratio: f64 = 0.01, 0.0 => 1.0;
     }
 

@@ -1,4 +1,4 @@
-//! What a configuration value can be, and how it is read from TOML or from text and printed again.
+//! Configuration value types, parsed from TOML or text and formatted as TOML.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use super::units::{ByteSize, Span};
 
 /// A type that a configuration key can have.
 pub trait Setting: Sized {
-    /// Its name in the reference, e.g. `size`.
+    /// The type's name in the reference, e.g. `size`.
     const TYPE: &'static str;
 
     /// Reads the text of an environment variable or a flag.
@@ -18,13 +18,13 @@ pub trait Setting: Sized {
     /// One sentence that says what is expected.
     fn from_text(text: &str) -> Result<Self, String>;
 
-    /// Prints the value as it would stand in a TOML file.
+    /// Formats the value in TOML syntax.
     fn to_toml(&self) -> String;
 
-    /// Reads a TOML value; a string is read as text, other scalars by their own text.
+    /// Parses a TOML value. Scalars other than strings are converted to text first.
     ///
     /// # Errors
-    /// One sentence that says what is expected.
+    /// A sentence describing the expected value.
     fn from_toml(value: &toml::Value) -> Result<Self, String> {
         match value {
             toml::Value::String(text) => Self::from_text(text),
@@ -68,7 +68,7 @@ impl Setting for f64 {
         number.ok_or_else(|| format!("expected a number such as 0.01, found `{text}`"))
     }
     fn to_toml(&self) -> String {
-        // With its point: a whole number would be of another kind.
+        // Keep the decimal point, or TOML would read an integer.
         format!("{self:?}")
     }
     fn from_toml(value: &toml::Value) -> Result<Self, String> {
@@ -156,10 +156,10 @@ impl Setting for Span {
     }
 }
 
-/// The items of a list that is one text: separated by commas, or as a configuration file has it.
+/// Parses a comma-separated list or a TOML array.
 fn items(text: &str) -> Result<Vec<String>, String> {
     let text = text.trim();
-    // An address of IPv6 begins like a list, and ends with its port.
+    // An IPv6 address starts with a bracket, as a list does, but ends with a port.
     if !(text.starts_with('[') && text.ends_with(']')) {
         return match text.contains('"') {
             true => Err(malformed_list(text)),
@@ -178,17 +178,17 @@ fn malformed_list(text: &str) -> String {
     format!("expected a list such as a,b or [\"a\", \"b\"], found `{text}`")
 }
 
-/// Most addresses in one list.
+/// Maximum number of addresses in a list.
 const ADDRESSES_MAX: usize = 64;
 
-/// Whether a text is HOST:PORT with a port that can be dialed.
+/// Whether a string is HOST:PORT with a valid destination port.
 pub(super) fn is_host_port(text: &str) -> bool {
     let is_host = |host: &str| !host.is_empty() && !host.contains(['/', ' ', '\t']);
     text.rsplit_once(':')
         .is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok_and(|p| p > 0))
 }
 
-/// A list of HOST:PORT; as a text, separated by commas.
+/// A list of HOST:PORT addresses, comma-separated in text form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostPorts(
     /// The addresses as written; names are resolved when they are dialed.
@@ -211,7 +211,7 @@ impl HostPorts {
     }
 }
 
-/// A list of host names without ports; as a text, separated by commas.
+/// A list of host names without ports, comma-separated in text form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostNames(
     /// The names, in lower case.
@@ -256,7 +256,7 @@ fn list_to_toml(items: &[String]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-/// The texts of an array.
+/// Extracts the strings from a TOML array.
 fn list_from_toml<'a>(value: &'a toml::Value, kind: &str) -> Result<Vec<&'a str>, String> {
     let Some(items) = value.as_array() else {
         return Err(format!("expected a {kind}, found a {}", value.type_str()));
@@ -310,14 +310,14 @@ impl<T: Setting> Setting for Maybe<T> {
     }
 }
 
-/// How connections are taken and made while a cluster moves to TLS.
+/// A listener's TLS mode. The intermediate modes support migrating a running cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub enum TlsUse {
-    /// Plain only.
+    /// Plaintext only.
     Off,
-    /// Both are taken; this broker connects plainly.
+    /// Accepts plaintext and TLS. Outgoing connections use plaintext.
     Optional,
-    /// Both are taken; this broker connects by TLS.
+    /// Accepts plaintext and TLS. Outgoing connections use TLS.
     Preferred,
     /// TLS only.
     Required,
@@ -331,7 +331,7 @@ impl TlsUse {
         ("required", TlsUse::Required),
     ];
 
-    /// Whether this broker connects by TLS.
+    /// Whether this broker uses TLS for outgoing connections.
     pub fn dials(self) -> bool {
         self >= TlsUse::Preferred
     }
@@ -351,14 +351,14 @@ impl Setting for TlsUse {
     }
 }
 
-/// Whether callers have to log in, and are held to what they may do.
+/// Whether authentication and ACLs are enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub enum AccessMode {
-    /// Everybody may do everything.
+    /// All requests are allowed.
     Off,
-    /// Likewise, and what would be refused is told.
+    /// All requests are allowed, and those that would be denied are logged.
     Log,
-    /// They have to, and are.
+    /// Clients must authenticate, and ACLs apply.
     Enforce,
 }
 
@@ -384,7 +384,7 @@ impl Setting for AccessMode {
     }
 }
 
-/// A list of users; as a text, separated by commas.
+/// A list of usernames, comma-separated in text form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserNames(
     /// The names.
@@ -416,12 +416,12 @@ impl Setting for UserNames {
     }
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 

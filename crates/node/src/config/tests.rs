@@ -310,7 +310,7 @@ fn arbitrary_text_never_panics() {
     }
 }
 
-/// Compares a file of the repository with what it is made from; `UPDATE_DOCS=1` writes it.
+/// Checks that a generated file in the repository is up to date. `UPDATE_DOCS=1` rewrites it.
 fn file_is(path: &str, expected: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../..")

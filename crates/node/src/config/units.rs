@@ -1,4 +1,4 @@
-//! Values with their unit in the text: sizes (`"1GiB"`) and spans of time (`"250ms"`).
+//! Values written with a unit: sizes (`"1GiB"`) and durations (`"250ms"`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -30,7 +30,7 @@ const SPAN_UNITS: &[(&str, u64)] = &[
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
-/// A span of time in whole milliseconds.
+/// A duration in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(
     /// Milliseconds.
@@ -51,7 +51,8 @@ impl Span {
     }
 }
 
-/// Splits `"250ms"` into number and unit and multiplies. Fractions are refused: a size is exact.
+/// Parses a number with a unit, such as `"250ms"`, into base units. Rejects fractions, because
+/// sizes must be exact.
 fn parse_with(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
     let text = text.trim();
     let split = text

@@ -1,4 +1,5 @@
-//! What waits for one member's stream: a queue that costs nothing while it is empty, and there may be ten thousand.
+//! The message queue of a member's stream. An empty queue holds no buffer, because there may be ten
+//! thousand.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,13 +10,13 @@ use parking_lot::Mutex;
 
 use timberline_state::groups::core::api::Message;
 
-/// Messages that wait for one member's stream; one that reads nothing is cut off then.
+/// Maximum queued messages. A member that exceeds it is disconnected.
 const QUEUE_MAX: usize = 32;
 
 #[derive(Default)]
 struct Queue {
     messages: VecDeque<Message>,
-    /// Either end is gone.
+    /// The sender or the receiver was dropped.
     closed: bool,
 }
 
@@ -25,10 +26,10 @@ struct Shared {
     waker: AtomicWaker,
 }
 
-/// The coordinator's end. Dropped, it ends the stream after what is in the queue.
+/// The coordinator's end. Dropping it ends the stream after the queued messages.
 pub(crate) struct Teller(Arc<Shared>);
 
-/// The stream's end.
+/// The receiving half, held by the member's stream.
 pub(crate) struct Told(Arc<Shared>);
 
 pub(crate) fn link() -> (Teller, Told) {
@@ -37,7 +38,7 @@ pub(crate) fn link() -> (Teller, Told) {
 }
 
 impl Teller {
-    /// Whether there was room and somebody who listens.
+    /// Queues a message. Returns false if the queue is full or closed.
     pub(super) fn tell(&self, message: Message) -> bool {
         {
             let mut queue = self.0.queue.lock();
@@ -59,7 +60,7 @@ impl Drop for Teller {
 }
 
 impl Told {
-    /// The next message; `None` when nothing will come any more.
+    /// The next message; `None` once the queue is closed and empty.
     pub(crate) async fn next(&mut self) -> Option<Message> {
         std::future::poll_fn(|context| self.poll(context)).await
     }

@@ -1,4 +1,4 @@
-//! The groups' topic, and how it is read.
+//! The groups topic and its replay.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use timberline_state::groups::topic::{PARTITIONS, TOPIC, config};
 
 use crate::machines::{self, MachineTopic};
 
-/// Where groups are written.
+/// The internal topic that stores groups.
 pub(crate) const GROUPS_TOPIC: MachineTopic = MachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,

@@ -1,10 +1,10 @@
-//! Coordinators of consumer groups: tasks, queues and the log around the rules of `timberline_state::groups`.
+//! Group coordinators: the tasks, queues and log that run the state machine in
+//! `timberline_state::groups`.
 //!
-//! - here: which coordinators run on this broker, and where the others are. `task`: one coordinator, from replay to stepping down. `log`: the
-//!   internal topic, batches of records, replay. `link`: what waits for a member's stream. `view`: the
-//!   metadata's topics as the rules see them.
+//! This module locates coordinators. `task` runs one, `log` replays the internal topic, `link`
+//! queues messages for a member's stream, and `view` provides the topic metadata.
 //!
-//! Queues: the inboxes of `machines`, and what `link` and the runner bound.
+//! All queues are bounded: the inboxes, the member queues and the runner's.
 
 mod link;
 mod log;
@@ -28,10 +28,10 @@ use timberline_state::groups::core::api::Answer;
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::topics::Topics;
 
-/// Where what comes of an input goes.
+/// The destination of an input's result.
 #[derive(Default)]
 pub(crate) enum Reply {
-    /// A member's stream begins.
+    /// The sender for a newly opened member stream.
     Link(Teller),
     Call(oneshot::Sender<Answer>),
     #[default]
@@ -60,14 +60,14 @@ pub(crate) struct Coordinators {
     pub(crate) running: Running<Groups>,
     view: View,
     creating: tokio::sync::Mutex<()>,
-    /// Groups of each that wait for a repair; none without any.
+    /// Groups awaiting repair, by partition. Partitions without any are absent.
     damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
 }
 
-/// What is wrong with groups whose partitions are led here.
+/// Problems with the groups that this broker coordinates.
 #[derive(Default)]
 pub(crate) struct Troubles {
-    /// Partitions of the groups' topic whose log can't be read: their groups have no coordinator.
+    /// Partitions of the group topic whose log cannot be read. Their groups have no coordinator.
     pub(crate) broken: Vec<i32>,
     /// Groups that wait for a repair.
     pub(crate) damaged: Vec<Arc<str>>,
@@ -85,7 +85,7 @@ impl Coordinators {
         })
     }
 
-    /// What somebody has to know.
+    /// Problems to report to operators.
     pub(crate) fn troubles(&self) -> Troubles {
         Troubles {
             broken: self.running.unreadable().into_keys().collect(),
@@ -107,7 +107,7 @@ impl Coordinators {
         };
     }
 
-    /// The topics now.
+    /// The current topic view.
     fn topics(&self) -> Arc<Topics> {
         let core = &self.core;
         let table = core.metadata.table();
@@ -115,10 +115,10 @@ impl Coordinators {
         self.view.at(revision, &table)
     }
 
-    /// The partition of the groups' topic that a group is written to. Makes the topic, if it is not there.
+    /// The groups topic partition that stores a group. Creates the topic if necessary.
     ///
     /// # Errors
-    /// As [`Coordinators::find`].
+    /// See [`Coordinators::find`].
     pub(crate) async fn partition_of(&self, group: &str) -> Result<i32, ApiError> {
         self.find(group).await?;
         let topic = GROUPS_TOPIC.find(&self.core);
@@ -126,7 +126,7 @@ impl Coordinators {
         Ok(MachineTopic::partition_of(group, count))
     }
 
-    /// Partitions of the groups' topic, if there is one, that are not among these.
+    /// The groups topic partitions that are missing from the given list.
     pub(crate) fn not_among(&self, answered: &[i32]) -> Vec<i32> {
         let count = GROUPS_TOPIC.find(&self.core).map_or(0, |(_, count)| count);
         (0..count)
@@ -134,8 +134,8 @@ impl Coordinators {
             .collect()
     }
 
-    /// Whether a majority confirms that the partition with this number was still led here in this term, so that what its coordinator
-    /// said was true then.
+    /// Confirms with a majority that this broker still leads the partition in `term`, so that its
+    /// coordinator's response was not stale.
     pub(crate) async fn is_confirmed(&self, number: i32, term: u64) -> bool {
         let core = &self.core;
         let topic = GROUPS_TOPIC.find(core);
@@ -158,10 +158,10 @@ impl Coordinators {
             .await
     }
 
-    /// The coordinator of a group. Makes the groups' topic, if it is not there.
+    /// Locates a group's coordinator. Creates the groups topic if necessary.
     ///
     /// # Errors
-    /// `NO_COORDINATOR` while there is none, and what making the topic may meet.
+    /// `NO_COORDINATOR` while there is none, or any error from creating the topic.
     pub(crate) async fn find(&self, group: &str) -> Result<Location<Groups>, ApiError> {
         let core = &self.core;
         let topic = match GROUPS_TOPIC.find(core) {
@@ -176,7 +176,7 @@ impl Coordinators {
     }
 }
 
-/// Runs a coordinator for each partition of the groups' topic that is led here, for as long as the broker runs.
+/// Runs a coordinator for each groups topic partition that this broker leads.
 pub(crate) async fn run(coordinators: Arc<Coordinators>) {
     keep::<task::GroupService>(coordinators).await;
 }

@@ -15,7 +15,7 @@ use super::{Ask, Coordinators, GROUPS_TOPIC, Handle, Reply, Teller};
 use crate::core::Core;
 use crate::machines::{Driver, MachineTopic, Running, Service, now};
 
-/// Tells of what was inconsistent in the log, if something was.
+/// Logs inconsistencies found during replay. Returns whether there were any.
 fn tell_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
     let (first, count) = replay.inconsistencies();
     for one in first {
@@ -36,7 +36,7 @@ pub(super) struct GroupService {
     topics: Arc<Topics>,
     /// Streams of members.
     links: HashMap<u64, Teller>,
-    /// Calls that wait.
+    /// Pending calls.
     calls: HashMap<u64, oneshot::Sender<Answer>>,
 }
 
@@ -132,7 +132,7 @@ impl Service for GroupService {
         for effect in effects {
             match effect {
                 Effect::Answer { call, answer } => {
-                    // Whoever asked may have gone.
+                    // The caller may have disconnected.
                     self.calls.remove(&call).map(|call| call.send(answer));
                 }
                 Effect::Tell { link, message } => {
@@ -149,7 +149,7 @@ impl Service for GroupService {
                 }
             }
         }
-        // One that does not read is as good as gone; its session goes on.
+        // Disconnect members that do not read. Their sessions continue.
         for link in slow {
             if self.links.remove(&link).is_some() {
                 driver.input(Input::Broken { link });

@@ -1,4 +1,4 @@
-//! From the metadata's table to the topics that the core sees.
+//! Builds the group state machine's view of topics from the metadata table.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use timberline_state::topic::name::is_internal;
 pub(super) struct View(Mutex<Option<(u64, Arc<Topics>)>>);
 
 impl View {
-    /// The topics at this revision, or the view before if they are the same.
+    /// The topics at this revision. Reuses the previous view if nothing changed.
     pub(super) fn at(&self, revision: u64, table: &Table) -> Arc<Topics> {
         let mut view = self.0.lock();
         match &mut *view {

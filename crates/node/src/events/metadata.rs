@@ -1,4 +1,4 @@
-//! What changed in the metadata's table since it was looked at last: operations and what operators want of brokers.
+//! Derives events from changes to operations and broker states in the metadata.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use uuid::Uuid;
 use super::{Events, Kind};
 use timberline_state::metadata::table::{BrokerState, Operation, OperationResult, Table};
 
-/// The table as it was at the last look. What a broker finds at its start is no event.
+/// The table's state at the last check. The state at startup produces no events.
 #[derive(Default)]
 pub(crate) struct Followed {
     states: BTreeMap<i32, BrokerState>,
-    /// Bounded as the table's operations are.
+    /// Bounded by the number of operations in the metadata table.
     operations: BTreeMap<Uuid, Option<OperationResult>>,
 }
 
@@ -20,7 +20,7 @@ fn ended(operation: &Operation) -> Option<OperationResult> {
 }
 
 impl Followed {
-    /// Where following begins.
+    /// Captures the state against which later metadata is compared.
     pub(crate) fn of(table: &Table) -> Followed {
         let brokers = table.brokers().iter();
         let operations = table.operations().iter();
@@ -30,7 +30,7 @@ impl Followed {
         }
     }
 
-    /// Records what is different now.
+    /// Records events for the changes since the last check.
     pub(crate) fn look(&mut self, table: &Table, events: &Events) {
         let now = Followed::of(table);
         if now.states != self.states {
@@ -38,7 +38,7 @@ impl Followed {
         }
         if now.operations != self.operations {
             for one in table.operations().iter() {
-                // One that began and ended between two looks is told as ended.
+                // An operation that began and ended between two checks is reported as ended.
                 if self.operations.get(&one.id) != Some(&ended(one)) {
                     events.record(Kind::Operation {
                         id: one.id,
@@ -55,7 +55,7 @@ impl Followed {
 
     fn look_at_brokers(&self, now: &BTreeMap<i32, BrokerState>, events: &Events) {
         for (&broker, state) in now {
-            // One that is new comes up by itself.
+            // A new broker gets a separate event when it connects.
             let before = self.states.get(&broker).copied().unwrap_or_default();
             if before != *state {
                 events.record(match state {

@@ -1,13 +1,13 @@
-//! What this broker saw happen: elections it won, brokers that came and went, what operators asked for. The newest
-//! [`EVENTS_MAX`], in order, each with a number.
+//! The latest [`EVENTS_MAX`] events on this broker, numbered in order: elections won, brokers going
+//! up or down, and operator actions.
 //!
-//! An election is recorded by the broker that came to lead, once it has committed an entry of its term; so that each is
-//! recorded once in a cluster, and with how long nobody served the partition. Who lives is each broker's own view.
+//! The new leader records an election once it has committed in its term, so each election appears
+//! once per cluster, with the partition's downtime. Liveness events reflect each broker's own view.
 //!
-//! **Invariants.** Numbers start at 1 and are dense; they begin again with the process. What was overwritten shows by
-//! [`Since::oldest`].
+//! **Invariants.** Sequence numbers are consecutive and restart at 1 with the process.
+//! [`Since::oldest`] reveals overwritten events.
 //!
-//! What it is not: a log that lasts. It is in memory, and nothing rests on it.
+//! Events are kept only in memory, and nothing depends on them.
 
 mod metadata;
 
@@ -23,32 +23,32 @@ use timberline_state::metadata::table::{OperationKind, OperationResult};
 pub(crate) use metadata::Followed;
 pub(crate) use timberline_replica::{Election, Reason};
 
-/// Events that are remembered; the oldest is forgotten first.
+/// Maximum number of events retained. The oldest is evicted first.
 pub(crate) const EVENTS_MAX: usize = 1024;
 
-/// What happened.
+/// The event's type and details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// This broker came to lead a partition.
+    /// This broker became the leader of a partition.
     LeaderElected {
-        /// The topic's name; its id, if it has no name here yet.
+        /// The topic name, or the topic ID if this broker does not know the name yet.
         topic: String,
         partition: i32,
         election: Election,
     },
-    /// This broker came to lead the metadata: it is the controller.
+    /// This broker became the controller (the metadata leader).
     MetadataLeaderElected { election: Election },
-    /// Another broker is not connected any more.
+    /// Another broker disconnected.
     BrokerDown { broker: i32 },
-    /// Another broker is connected.
+    /// Another broker connected.
     BrokerUp { broker: i32 },
-    /// A broker is to lead nothing: it stops, or somebody drains it.
+    /// A broker is giving up leadership because it is stopping or being drained.
     Draining { broker: i32 },
-    /// A broker is to host nothing.
+    /// A broker's replicas are being moved away.
     Decommissioning { broker: i32 },
-    /// A broker takes part again.
+    /// A broker became active again.
     Active { broker: i32 },
-    /// A broker was taken out of the cluster.
+    /// A broker was removed from the cluster.
     Removed { broker: i32 },
     /// An operation began or ended.
     Operation {
@@ -57,34 +57,34 @@ pub(crate) enum Kind {
         broker: Option<i32>,
         /// Topic and partition.
         partition: Option<(Uuid, i32)>,
-        /// `None`: it began.
+        /// The result, or `None` if the event marks the start of the operation.
         ended: Option<OperationResult>,
     },
 }
 
-/// Something that happened.
+/// A recorded event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
     pub(crate) seq: u64,
-    /// When it was recorded, ms since the epoch.
+    /// When the event was recorded, in milliseconds since the Unix epoch.
     pub(crate) at_ms: i64,
     pub(crate) kind: Kind,
 }
 
-/// What was recorded after a number.
+/// The events after a sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Since {
-    /// In order.
+    /// The events, oldest first.
     pub(crate) events: Vec<Event>,
-    /// Number of the oldest event that is still known; the next one's, if there is none. A reader that asked for less
-    /// than the number before it has missed something.
+    /// Sequence number of the oldest retained event, or of the next event if there are none. A
+    /// reader whose position is below `oldest - 1` has missed events.
     pub(crate) oldest: u64,
 }
 
 /// The newest events.
 pub(crate) struct Events {
     ring: Mutex<VecDeque<Event>>,
-    /// Number of the last event recorded; 0 before the first.
+    /// Sequence number of the latest event, or 0 if there is none.
     newest: watch::Sender<u64>,
 }
 
@@ -98,7 +98,7 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Records what happened now. Does not block.
+    /// Records an event with the current time. Does not block.
     pub(crate) fn record(&self, kind: Kind) {
         tracing::debug!(?kind, "event");
         let mut ring = self.ring.lock();
@@ -111,7 +111,7 @@ impl Events {
             at_ms: clock::now_ms(),
             kind,
         });
-        // Under the lock, so that numbers are in order.
+        // Publish under the lock to keep sequence numbers in order.
         self.newest.send_replace(seq);
     }
 
@@ -127,7 +127,7 @@ impl Events {
         }
     }
 
-    /// The number of the last event, and a way to wait for the next one.
+    /// Subscribes to the sequence number of the latest event.
     pub(crate) fn newest(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }

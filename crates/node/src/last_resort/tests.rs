@@ -1,4 +1,4 @@
-//! What one directory had of the metadata goes on, or nothing was changed, at whatever moment the power goes.
+//! Unclean metadata recovery, including its atomicity under power loss.
 
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{HardState, LogConfig};
@@ -34,7 +34,8 @@ fn directory(id: i32) -> Uuid {
     Uuid::from_u128(id as u128)
 }
 
-/// A directory of broker 1 of three, with the metadata in term 3, of which it does not know the last entry to be committed.
+/// The data directory of broker 1 of 3. Its metadata log is in term 3, and the last entry is not
+/// known to be committed.
 fn written() -> FaultDisk {
     let disk = FaultDisk::new(1);
     let options = StoreOptions {
@@ -115,7 +116,7 @@ fn recover(disk: &FaultDisk, lost: &[i32]) -> Result<Recovered, Error> {
     force_recover(disk_of(disk), Path::new(DIR), lost, false)
 }
 
-/// Who votes on the metadata, by replica id.
+/// The replica IDs of the metadata voters, and the hard state.
 fn voters(disk: &FaultDisk) -> (Vec<u64>, HardState) {
     let opened = Opened::new(disk_of(disk), Path::new(DIR)).unwrap();
     let voters = opened.membership.voters.iter().map(|one| one.node);
@@ -137,14 +138,14 @@ fn a_directory_says_what_it_has_and_goes_on() {
         .map(|one| one.id)
         .collect();
     assert_eq!(voting, [1, 2, 3]);
-    // Nothing is written by looking, nor by trying.
+    // Neither inspection nor a dry run writes anything.
     let tried = force_recover(disk_of(&disk), Path::new(DIR), &[2, 3], true).unwrap();
     assert_eq!(look(&disk), before);
     let done = recover(&disk, &[3, 2]).unwrap();
     assert_eq!(done, tried);
     assert_eq!((&done.lost[..], &done.others[..]), (&[2, 3][..], &[4][..]));
     assert_eq!((done.generation, done.term), (1, 4 + (1 << 20)));
-    // 0 and 1 have one of three left, 2 has two.
+    // Partitions 0 and 1 have one of three replicas left; partition 2 has two.
     assert_eq!(
         (done.partitions_without_majority, done.partitions_gone),
         (2, 0)
@@ -157,7 +158,7 @@ fn a_directory_says_what_it_has_and_goes_on() {
     assert_eq!(voters, [metadata_node_of(directory(1), 1)]);
     assert_ne!(voters, [metadata_node(directory(1))]);
     assert_eq!((hard.term, hard.vote, hard.commit), (done.term, 0, 9));
-    // It is the only one now: there is nothing to force any more.
+    // The broker is now the only voter, so there is nothing left to force.
     let again = recover(&disk, &[4]);
     assert!(matches!(again, Err(Error::Refused(_))), "{again:?}");
 }
@@ -174,7 +175,7 @@ fn what_need_not_be_forced_is_not() {
         );
     }
     assert_eq!(look(&disk), before);
-    // A broker that runs has the directory.
+    // A running broker holds the directory lock.
     let store = Store::open(disk_of(&disk), Path::new(DIR), StoreOptions::default());
     let running = store.unwrap();
     let refused = recover(&disk, &[2, 3]);
@@ -186,7 +187,7 @@ fn what_need_not_be_forced_is_not() {
         "{refused:?}"
     );
     drop(running);
-    // What is no data directory is not made one.
+    // Inspection does not create a data directory.
     let empty = FaultDisk::new(5);
     let refused = inspect(disk_of(&empty), Path::new("/elsewhere"));
     assert!(matches!(refused, Err(Error::Metadata(_))), "{refused:?}");

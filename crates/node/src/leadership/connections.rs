@@ -1,24 +1,25 @@
-//! Which brokers are connected to which, as they tell each other.
+//! Tracks which brokers are connected to each other.
 //!
-//! Two brokers may be cut off from each other while the others reach both. Neither is gone then: each of them hears through the
-//! others that the other one lives, and what it leads.
+//! Two brokers may be disconnected while others reach both. Both still count as live, and the
+//! others relay their liveness and leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// A broker that is not connected here and is for so long to others lives. All notice a broker's death within less.
+/// A broker connected only to other peers for this long counts as live. All peers detect a real
+/// failure sooner.
 const LIVES_AFTER: Duration = Duration::from_secs(1);
 
-/// What this broker knows of connections.
+/// This broker's view of the connections between brokers.
 pub(super) struct Connections {
     me: i32,
     /// Brokers that this one is connected to, itself included.
     here: BTreeSet<i32>,
-    /// Whom those are connected to, as each said last. Older brokers do not say.
+    /// The connections that each peer last reported. Older brokers report none.
     told: BTreeMap<i32, BTreeSet<i32>>,
-    /// Pairs without a connection whose brokers both are connected to another one, the lower id first: since when.
+    /// When each pair of otherwise reachable brokers became disconnected. The lower ID comes first.
     cut: BTreeMap<(i32, i32), Instant>,
-    /// `here`, and who lives although it is not connected here.
+    /// `here` plus the brokers that are connected only to peers.
     live: BTreeSet<i32>,
 }
 
@@ -33,7 +34,7 @@ impl Connections {
         }
     }
 
-    /// A connection came or went. False: that was known.
+    /// Records an opened or closed connection. Returns whether anything changed.
     pub(super) fn set(&mut self, broker: i32, is_there: bool, now: Instant) -> bool {
         let changed = match is_there {
             true => self.here.insert(broker),
@@ -46,7 +47,7 @@ impl Connections {
         changed
     }
 
-    /// Another broker says whom it is connected to. True: others live than before.
+    /// Records a peer's connections. Returns whether the set of live brokers changed.
     pub(super) fn hear(&mut self, from: i32, connected: BTreeSet<i32>, now: Instant) -> bool {
         if self.here.contains(&from) && from != self.me {
             self.told.insert(from, connected);
@@ -54,7 +55,7 @@ impl Connections {
         self.look(now)
     }
 
-    /// Time has passed. True: others live than before.
+    /// Recomputes the set of live brokers and returns whether it changed.
     pub(super) fn look(&mut self, now: Instant) -> bool {
         let known: BTreeSet<i32> = self.told.values().flatten().copied().collect();
         let known: BTreeSet<i32> = known.union(&self.here).copied().collect();
@@ -75,7 +76,7 @@ impl Connections {
         changed
     }
 
-    /// Brokers that live and are not connected to this one for a while.
+    /// Live brokers that have been disconnected from `broker` for some time.
     pub(super) fn cut_off_from(&self, broker: i32, now: Instant) -> Vec<i32> {
         let pairs = self.cut(now);
         let others = pairs.filter_map(|(a, b)| match broker {
@@ -86,7 +87,7 @@ impl Connections {
         others.collect()
     }
 
-    /// Pairs of brokers that live and are not connected to each other for a while.
+    /// Pairs of live brokers that have been disconnected from each other for some time.
     pub(super) fn cut(&self, now: Instant) -> impl Iterator<Item = (i32, i32)> {
         let is_old = move |since: &Instant| now.duration_since(*since) >= LIVES_AFTER;
         let pairs = self.cut.iter().filter(move |(_, since)| is_old(since));
@@ -98,12 +99,12 @@ impl Connections {
         &self.here
     }
 
-    /// Brokers that live, connected or not.
+    /// Live brokers, whether or not they are connected to this broker.
     pub(super) fn live(&self) -> &BTreeSet<i32> {
         &self.live
     }
 
-    /// The one of these brokers that is connected to the most, if those are more than this one is connected to.
+    /// The member of `brokers` with the most connections, if it has more than this broker.
     pub(super) fn best_connected(&self, brokers: &[i32]) -> Option<i32> {
         let count = |id: &i32| self.told.get(id).map_or(0, BTreeSet::len);
         let best = brokers.iter().copied().max_by_key(count)?;
@@ -138,7 +139,7 @@ mod tests {
         assert_eq!(one.here(), &BTreeSet::from([1, 2]));
         assert_eq!(one.cut(began + LATER).collect::<Vec<_>>(), [(1, 3)]);
         assert_eq!(one.best_connected(&[1, 2]), Some(2));
-        // It dies at last, and the other broker notices.
+        // Broker 3 eventually fails, and broker 2 notices.
         assert!(one.hear(2, BTreeSet::from([1, 2]), began + LATER));
         assert_eq!(one.live(), &BTreeSet::from([1, 2]));
         assert_eq!(one.best_connected(&[1, 2]), None);
@@ -154,7 +155,7 @@ mod tests {
         assert_eq!(one.cut_off_from(2, began + LATER), [3]);
         assert_eq!(one.cut_off_from(3, began + LATER), [2]);
         assert_eq!(one.best_connected(&[2, 3]), None);
-        // Connected again, as the first of them says: the other's word is the older one.
+        // The first report of a reconnection counts, because the other broker's report is older.
         one.hear(2, BTreeSet::from([1, 2, 3]), began + LATER);
         one.hear(3, BTreeSet::from([1, 2, 3]), began + LATER);
         assert_eq!(one.cut(began + LATER * 2).count(), 0);

@@ -1,50 +1,52 @@
-//! Whether what this broker knows is current, as it was confirmed last. `cluster::confirm` asks.
+//! Tracks when the local metadata was last confirmed as current by `cluster::confirm`.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
 
-/// How long the metadata here count as current after they were confirmed. Longer than a controller's death is felt.
+/// How long a confirmation stays valid. Longer than a controller failover.
 const CURRENT_FOR: Duration = Duration::from_secs(5);
-/// How old a confirmation may be on which something is destroyed.
+/// Maximum age of a confirmation for destructive actions.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// The metadata here had everything that was committed at `asked_at`. Only [`Currency::confirm_once`] makes one.
+/// Evidence that the local metadata included everything committed at `requested_at`. Created only
+/// by [`Currency::confirm_once`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Confirmed {
     asked_at: Instant,
-    /// Of the metadata: what rests on it names this version of them.
+    /// The confirmed metadata revision.
     pub(crate) revision: u64,
 }
 
 impl Confirmed {
-    /// Whether it is recent enough to destroy something on it: a process may have hung since then.
+    /// Whether the confirmation is recent enough to justify a destructive action. The process may
+    /// have stalled since obtaining it.
     pub(crate) fn is_fresh(&self) -> bool {
         self.asked_at.elapsed() < FRESH_FOR
     }
 }
 
-/// When the metadata here were confirmed.
+/// Tracks when the local metadata was last confirmed to be current.
 #[derive(Default)]
 pub(crate) struct Currency {
     confirmed: Mutex<Option<Confirmed>>,
-    /// One question at a time: who asks meanwhile shares the next.
+    /// Allows one request at a time. Callers that arrive meanwhile share the next one.
     asking: tokio::sync::Mutex<Option<(Instant, Result<Confirmed, ApiError>)>>,
 }
 
 impl Currency {
-    /// Whether replicas here may take a leadership over.
+    /// Whether local replicas may take over leadership.
     pub(crate) fn is_current(&self) -> bool {
         let confirmed = *self.confirmed.lock();
         confirmed.is_some_and(|confirmed| confirmed.asked_at.elapsed() < CURRENT_FOR)
     }
 
-    /// One question, or the answer to one that was asked after this was called. `ask` gives a revision that the metadata here have, and
-    /// that a majority confirmed meanwhile.
+    /// Runs `ask`, or reuses the result of a request started after this call. `ask` returns a
+    /// locally applied revision that a majority has confirmed.
     ///
     /// # Errors
-    /// Those of `ask`.
+    /// `ask` failed.
     pub(crate) async fn confirm_once(
         &self,
         ask: impl Future<Output = Result<u64, ApiError>>,

@@ -1,9 +1,11 @@
-//! Who leads what, who lives, who is in sync: what this broker knows of the others, beside the metadata log.
+//! This broker's view of partition leaders, live brokers and in-sync replicas. None of it is in the
+//! metadata log.
 //!
-//! `currency` says whether the metadata here are current, `connections` which brokers are connected to which, `telling` what the others
-//! hear of this one.
+//! `currency` tracks whether the local metadata is current, `connections` which brokers are
+//! connected, and `gossip` sends this state to peers.
 //!
-//! **Invariants.** Of two claims about a partition's leader the higher term wins. Nothing here is ever written down.
+//! **Invariants.** Of two claims to a partition's leadership, the higher term wins. This state is
+//! never persisted.
 
 mod connections;
 mod currency;
@@ -33,41 +35,42 @@ use crate::peer::{KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, Peers};
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
 
-/// What a client is told to wait while there is no leader: less than an election takes, it asks again.
+/// Retry delay for clients while there is no leader. Shorter than an election.
 const RETRY_WITHOUT_LEADER: Duration = Duration::from_millis(20);
 
-/// A leader that was claimed.
+/// A claim to a partition's leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Claim {
     term: u64,
-    /// `None`: the term has no leader that is known.
+    /// The leader, or `None` if no leader is known for the term.
     broker: Option<i32>,
     in_sync: Vec<i32>,
-    /// The last term in which this broker led, while nobody is known to do so since.
+    /// The last term in which this broker led, while no later leader is known.
     led_in: Option<u64>,
 }
 
-/// What this broker knows of the others.
+/// This broker's view of the cluster.
 pub(crate) struct Cluster {
     me: i32,
-    /// As the metadata has them.
+    /// The registered brokers.
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
-    /// Starts that the metadata log names behind what this broker knew to be committed when it started.
+    /// Boots in metadata entries after the commit index known at startup.
     later_starts: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
     claims: RwLock<HashMap<(Uuid, i32), Claim>>,
-    /// Rung whenever a claim or a broker changes; counts up.
+    /// Incremented whenever a claim or a broker changes.
     changes: watch::Sender<u64>,
     connections: RwLock<Connections>,
-    /// Since when no controller has been known, as [`Cluster::keep_telling`] found it.
+    /// When [`Cluster::keep_telling`] first noticed that no controller is known.
     controller_missed_at: Mutex<Option<Instant>>,
-    /// `None` for a broker that is a cluster of its own.
+    /// `None` for a standalone broker.
     peers: Option<Peers>,
     directory: Arc<Directory>,
-    /// The metadata log's replica here. It is read all the time, so that its leader tells of commits at once.
+    /// The local metadata replica. It has a permanent reader, so that its leader reports commits
+    /// immediately.
     metadata: OnceLock<(Arc<Partition>, ReadHere)>,
     events: Arc<Events>,
     currency: Currency,
-    /// This broker stops, and takes no lead over any more.
+    /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
 }
 
@@ -90,45 +93,45 @@ impl Cluster {
         })
     }
 
-    /// From now on no lead is taken over here: this broker stops.
+    /// Stops accepting leadership because the broker is stopping.
     pub(crate) fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Whether this broker stops.
+    /// Whether this broker is shutting down.
     pub(crate) fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// When the metadata here were confirmed.
+    /// Tracks when the local metadata was last confirmed to be current.
     pub(crate) fn currency(&self) -> &Currency {
         &self.currency
     }
 
-    /// What this broker saw happen.
+    /// Recent events.
     pub(crate) fn events(&self) -> &Arc<Events> {
         &self.events
     }
 
-    /// A topic's name; its id, if it has none here yet.
+    /// A topic's name, or its ID if this broker does not know the name yet.
     pub(crate) fn topic_name(&self, topic: Uuid) -> String {
         let known = self.directory.by_id(topic);
         known.map_or_else(|| topic.to_string(), |known| known.name.clone())
     }
 
-    /// Names the metadata log's replica.
+    /// Sets the local metadata replica.
     pub(crate) fn set_metadata(&self, partition: &Arc<Partition>) {
         let _ = self
             .metadata
             .set((Arc::clone(partition), partition.read_here()));
     }
 
-    /// The metadata log's replica, once it is there.
+    /// The local metadata replica, once it is set.
     pub(crate) fn metadata_partition(&self) -> Option<&Arc<Partition>> {
         self.metadata.get().map(|(partition, _)| partition)
     }
 
-    /// Who leads the metadata, as its replica here knows it.
+    /// The metadata group's leader, as known to the local replica.
     pub(crate) fn metadata_lead(&self) -> Lead {
         self.metadata
             .get()
@@ -144,17 +147,18 @@ impl Cluster {
         self.peers.as_ref()
     }
 
-    /// Whether all brokers that are connected know Kafka's protocol, and what it brings into the logs.
+    /// Whether all connected brokers support the Kafka protocol and the log entries that it
+    /// introduces.
     pub(crate) fn knows_kafka(&self) -> bool {
         self.all_speak(KNOWS_KAFKA)
     }
 
-    /// Whether they know groups with members of both protocols.
+    /// Whether all connected brokers support consumer groups with members of both protocols.
     pub(crate) fn knows_upgrades(&self) -> bool {
         self.all_speak(KNOWS_UPGRADES)
     }
 
-    /// Whether they know transactions with epochs of their own.
+    /// Whether all connected brokers support per-transaction epochs.
     pub(crate) fn knows_epochs(&self) -> bool {
         self.all_speak(KNOWS_EPOCHS)
     }
@@ -164,12 +168,12 @@ impl Cluster {
         peers.is_none_or(|peers| peers.versions().common >= version)
     }
 
-    /// The brokers as the metadata has them.
+    /// The brokers registered in the metadata.
     pub(crate) fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
         self.brokers.load_full()
     }
 
-    /// Called by the metadata's backend.
+    /// Called by the metadata backend.
     pub(crate) fn set_brokers(&self, brokers: &BTreeMap<i32, Broker>) {
         if **self.brokers.load() != *brokers {
             self.brokers.store(Arc::new(brokers.clone()));
@@ -177,12 +181,14 @@ impl Cluster {
         }
     }
 
-    /// Keeps what an older copy of a directory is told by, until the metadata are known. Once.
+    /// Stores the boots used to detect rolled-back directories until the metadata is current.
+    /// Called once.
     pub(crate) fn set_later_starts(&self, starts: BTreeMap<i32, (Uuid, Boot)>) {
         let _ = self.later_starts.set(starts);
     }
 
-    /// Whether a start of a broker's directory may follow those that are known here.
+    /// Checks that a boot of a broker's data directory is a valid successor of the boots known to
+    /// this broker.
     ///
     /// # Errors
     /// `DIRECTORY_IS_OLDER`.
@@ -201,7 +207,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A way to wait for changes of leaders and brokers.
+    /// Subscribes to leader and broker changes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -210,7 +216,7 @@ impl Cluster {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// A broker's prompt connection came or went.
+    /// Records that a peer's priority connection opened or closed.
     pub(crate) fn set_live(&self, broker: i32, lives: bool) {
         let changed = self.connections.write().set(broker, lives, Instant::now());
         self.tell_connected();
@@ -223,7 +229,7 @@ impl Cluster {
         }
     }
 
-    /// Another broker says whom it is connected to.
+    /// Records which brokers a peer is connected to.
     pub(crate) fn hear_connected(&self, from: i32, brokers: BTreeSet<i32>) {
         let now = Instant::now();
         if self.connections.write().hear(from, brokers, now) {
@@ -231,15 +237,15 @@ impl Cluster {
         }
     }
 
-    /// Messages of groups that must not wait.
+    /// Sends Raft messages on the priority connection.
     pub(crate) fn send(&self, broker: i32, messages: Vec<Envelope>) {
         if let Some(peers) = &self.peers {
             peers.send(broker, messages);
         }
     }
 
-    /// Has a shard send the entries that it has for a broker, as far as there is room: `entries` gives as many of them,
-    /// and says whether there are more. The shard hears when there is room again.
+    /// Sends as many of a shard's entries as fit. `entries` returns them and whether more remain,
+    /// in which case the shard is notified when space frees up.
     pub(crate) fn send_entries(
         &self,
         broker: i32,
@@ -258,14 +264,15 @@ impl Cluster {
         }
     }
 
-    /// A shard of this broker is alive.
+    /// Records a local shard's heartbeat.
     pub(crate) fn shard_beat(&self, shard: u16) {
         if let Some(peers) = &self.peers {
             peers.shard_beat(shard);
         }
     }
 
-    /// A replica here knows more of its leader. Returns what others should hear, if it is this broker that leads, or did.
+    /// Records a local replica's view of its leader. Returns the update for peers if this broker
+    /// leads or has stepped down.
     pub(crate) fn note_lead(&self, partition: &Partition, lead: Lead) -> Option<pb::Leadership> {
         let place = (partition.topic, partition.number);
         let led_in = self.claim(place, lead.term, lead.leader, partition.in_sync());
@@ -276,7 +283,7 @@ impl Cluster {
         })
     }
 
-    /// The term in which this broker led, if it steps down by that.
+    /// Records a claim. If this broker thereby steps down, returns the term in which it led.
     fn claim(
         &self,
         place: (Uuid, i32),
@@ -288,7 +295,7 @@ impl Cluster {
         let mut claim = Claim {
             term,
             broker,
-            // A leader is in sync with itself, whoever else is.
+            // The in-sync set always includes the leader.
             in_sync: if told {
                 in_sync
             } else {
@@ -301,19 +308,21 @@ impl Cluster {
             let mut claims = self.claims.write();
             match claims.get_mut(&place) {
                 Some(known) if known.term > term => return None,
-                // A leader that is known is not forgotten for one that is not, within its term, but by itself: it has
-                // stepped down.
+                // Within a term, an unknown leader does not replace a known one, unless this broker
+                // has stepped down.
                 Some(known)
                     if known.term == term && broker.is_none() && known.broker != Some(self.me) =>
                 {
                     return None;
                 }
-                // Only the leader knows who is in sync with it; a follower's own view says nothing about that.
+                // Only the leader knows the in-sync set, so a follower's view must not overwrite
+                // it.
                 Some(known) if known.term == term && known.broker == broker && !told => {
                     return None;
                 }
                 Some(known) => {
-                    // Who was in sync last is asked when a majority is lost, and nobody leads then.
+                    // Keep the last in-sync set, which unclean recovery needs when there is no
+                    // leader.
                     if broker.is_none() {
                         claim.in_sync.clone_from(&known.in_sync);
                         led_in = (known.broker == Some(self.me)).then_some(known.term);
@@ -333,7 +342,7 @@ impl Cluster {
         led_in
     }
 
-    /// Another broker says that it leads no more since this term. Who was heard to do so in a later one goes on.
+    /// Records that a peer stepped down in this term. Claims from later terms remain.
     fn forget_lead(&self, place: (Uuid, i32), term: u64, broker: i32) {
         {
             let mut claims = self.claims.write();
@@ -347,7 +356,7 @@ impl Cluster {
         self.changed();
     }
 
-    /// What another broker claims. Those hear it, too, that are cut off from it.
+    /// Applies a peer's claims and relays them to brokers that are disconnected from it.
     pub(crate) fn hear(&self, from: i32, leaderships: Vec<pb::Leadership>) {
         let cut_off = self.connections.read().cut_off_from(from, Instant::now());
         if let (Some(peers), false) = (&self.peers, cut_off.is_empty()) {
@@ -370,32 +379,34 @@ impl Cluster {
         }
     }
 
-    /// For how long no controller has been known.
+    /// How long this broker has been without a known controller.
     pub(crate) fn without_controller_for(&self) -> Option<Duration> {
         let missed = *self.controller_missed_at.lock();
         missed.map(|at| at.elapsed())
     }
 
-    /// The highest term in which anybody claimed to lead the partition, and who was in sync then, whether or not it lives.
+    /// The term and in-sync set of the partition's highest-term leadership claim, whether or not
+    /// that leader is live.
     pub(crate) fn last_claim(&self, topic: Uuid, number: i32) -> (u64, Vec<i32>) {
         let claims = self.claims.read();
         let claim = claims.get(&(topic, number));
         claim.map_or((0, Vec::new()), |claim| (claim.term, claim.in_sync.clone()))
     }
 
-    /// Forgets a deleted topic.
+    /// Removes the leadership claims of a deleted topic.
     pub(crate) fn forget(&self, topic: Uuid) {
         self.claims.write().retain(|(id, _), _| *id != topic);
     }
 
-    /// `NOT_LEADER` with where to go, or `NO_LEADER`. `lead` is what the replica here knows, if there is one.
+    /// Builds a `NOT_LEADER` error with a leader hint, or `NO_LEADER`. `lead` is the local
+    /// replica's leadership state, if there is a local replica.
     pub(crate) fn not_leader(&self, topic: Uuid, number: i32, lead: Option<Lead>) -> ApiError {
         let heard = self.claims.read().get(&(topic, number)).cloned();
         let local = lead.map(|lead| (lead.term, lead.leader));
         let heard = heard.map(|claim| (claim.term, claim.broker));
         let best = local.into_iter().chain(heard).max();
         let (term, leader) = best.unwrap_or_default();
-        // Nobody is sent to a broker that is gone.
+        // Never redirect a client to a dead broker.
         let there = |leader: &i32| *leader != self.me && self.lives(*leader);
         let Some(leader) = leader.filter(there) else {
             return ApiError::new(
@@ -418,7 +429,7 @@ impl Cluster {
     }
 
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `NOT_LEADER`, `NO_LEADER` unless the partition is led here.
+    /// `UNKNOWN_TOPIC`, `NOT_LEADER` or `NO_LEADER`, unless this broker leads the partition.
     pub(crate) fn check_leads(&self, partition: &Partition) -> Result<(), ApiError> {
         partition.check_open()?;
         let lead = partition.lead();
@@ -428,7 +439,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a leader that lives says that this broker's replica is in sync.
+    /// Whether a live leader reports this broker's replica as in sync.
     pub(crate) fn is_in_sync_here(&self, partition: &Partition) -> bool {
         let claims = self.claims.read();
         let claim = claims.get(&(partition.topic, partition.number));
@@ -449,7 +460,7 @@ impl Cluster {
     }
 }
 
-/// A claim, as it is told.
+/// Builds the wire form of a claim.
 pub(crate) fn leadership(
     place: (Uuid, i32),
     term: u64,
@@ -466,18 +477,19 @@ pub(crate) fn leadership(
     }
 }
 
-/// What the rules ask for ([`Leadership`]).
+/// The queries that planning needs ([`Leadership`]).
 impl Cluster {
-    /// Term and broker of the leader that is known with the highest term; `None` when none is known now.
+    /// Term and broker ID of the highest-term known leader, or `None` if no leader is currently
+    /// known.
     pub(crate) fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)> {
         let claims = self.claims.read();
         let claim = claims.get(&(topic, partition))?;
-        // A claim outlives its broker; a leader that is gone is none.
+        // A claim outlives its broker, but a dead broker is not a leader.
         let broker = claim.broker.filter(|id| self.lives(*id))?;
         Some((claim.term, broker))
     }
 
-    /// Brokers whose replica is in sync, the leader's included; empty without one.
+    /// Brokers with an in-sync replica, including the leader. Empty if there is no leader.
     pub(crate) fn in_sync(&self, topic: Uuid, partition: i32) -> Vec<i32> {
         let claims = self.claims.read();
         claims
@@ -486,8 +498,8 @@ impl Cluster {
             .map_or_else(Vec::new, |claim| claim.in_sync.clone())
     }
 
-    /// As [`Cluster::in_sync`], of the replicas that the metadata have: a leader hears of a removal a moment later. Where the leader is gone, nobody
-    /// says who else is: brokers that are gone are left out.
+    /// Like [`Cluster::in_sync`], limited to replicas in the metadata, because a leader learns of a
+    /// removal slightly later. Without a leader, dead brokers are also excluded.
     pub(crate) fn in_sync_of(
         &self,
         topic: Uuid,
@@ -502,12 +514,12 @@ impl Cluster {
         brokers
     }
 
-    /// Brokers that live: those that are connected, this one included, and those that are so to others alone.
+    /// Live brokers: this one, its connected peers, and those connected only to other peers.
     pub(crate) fn live_brokers(&self) -> BTreeSet<i32> {
         self.connections.read().live().clone()
     }
 
-    /// Whether a broker lives.
+    /// Whether a broker is live.
     pub(crate) fn lives(&self, broker: i32) -> bool {
         self.connections.read().live().contains(&broker)
     }
@@ -517,13 +529,13 @@ impl Cluster {
         self.connections.read().here().clone()
     }
 
-    /// Pairs of brokers that live, and have no connection to each other.
+    /// Pairs of live brokers that are disconnected from each other.
     pub(crate) fn cut(&self) -> Vec<(i32, i32)> {
         self.connections.read().cut(Instant::now()).collect()
     }
 
-    /// A broker that is in sync with the metadata and connected to more brokers than this one: those that this one can't reach hear
-    /// of no change while it controls.
+    /// An in-sync metadata replica with more connections than this broker. Brokers that the
+    /// controller cannot reach receive no changes.
     pub(crate) fn better_controller(&self) -> Option<i32> {
         let in_sync = self.in_sync(METADATA.0, METADATA.1);
         self.connections.read().best_connected(&in_sync)

@@ -1,4 +1,5 @@
-//! What this broker tells the others: whom it is connected to, what it leads, and what those lead whom another one can't hear.
+//! Sends this broker's connections and leadership to peers, and relays leadership between
+//! disconnected peers.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -10,9 +11,9 @@ use uuid::Uuid;
 use super::{Cluster, leadership};
 use crate::partition::METADATA;
 
-/// Between two looks for the controller.
+/// Interval between checks of the controller and connections.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often a broker says again what it leads and who is in sync.
+/// Interval for resending leadership and in-sync replicas.
 const TELL_AGAIN_EVERY: Duration = Duration::from_secs(5);
 
 impl Cluster {
@@ -22,7 +23,7 @@ impl Cluster {
         }
     }
 
-    /// Tells all other brokers.
+    /// Sends leadership updates to all peers.
     pub(crate) fn announce(&self, leaderships: Vec<pb::Leadership>) {
         let Some(peers) = self.peers.as_ref().filter(|_| !leaderships.is_empty()) else {
             return;
@@ -34,7 +35,8 @@ impl Cluster {
         }
     }
 
-    /// Looks for the controller, and says again what this broker leads: news may get lost, and nobody would notice.
+    /// Monitors the controller and periodically resends leadership, because updates can be lost
+    /// silently.
     pub(crate) async fn keep_telling(self: Arc<Self>) {
         let mut told_at = Instant::now();
         let mut unknown = HashSet::new();
@@ -57,7 +59,7 @@ impl Cluster {
         }
     }
 
-    /// Brokers that are cut off from each other since the last look are told what the other one leads.
+    /// Relays leadership between brokers that became disconnected since the last check.
     fn look_at_connections(&self, before: &mut BTreeSet<(i32, i32)>) {
         let now = Instant::now();
         let changed = self.connections.write().look(now);
@@ -78,8 +80,8 @@ impl Cluster {
         }
     }
 
-    /// Forgets who leads topics that were not in the metadata the last time either: who has not heard yet that they are deleted tells
-    /// of them once more.
+    /// Drops claims for topics missing from the metadata in two consecutive checks. A lagging peer
+    /// may still report deleted topics.
     fn forget_unknown(&self, before: &mut HashSet<Uuid>) {
         let mut claims = self.claims.write();
         let topics: HashSet<Uuid> = claims.keys().map(|(topic, _)| *topic).collect();
@@ -97,7 +99,8 @@ impl Cluster {
         }
     }
 
-    /// Tells one broker everything that this one leads, what it led last, and what those lead that are cut off from that broker.
+    /// Announces to broker `to` the partitions that this broker leads or was the last to lead, and
+    /// those led by brokers disconnected from `to`.
     pub(crate) fn announce_all(&self, to: i32) {
         let Some(peers) = &self.peers else { return };
         let cut_off = self.connections.read().cut_off_from(to, Instant::now());

@@ -1,4 +1,4 @@
-//! What this broker believes of the others, whatever the order in which it hears it.
+//! The leadership view does not depend on the order of updates.
 
 use super::*;
 
@@ -17,7 +17,8 @@ fn who_steps_down_is_forgotten_and_unseats_no_successor() {
     assert_eq!(cluster.leader_of(place.0, place.1), Some((4, 1)));
     cluster.hear(1, vec![ended.clone()]);
     assert_eq!(cluster.leader_of(place.0, place.1), None);
-    // The news of both may come in any order, also to a broker that takes the first one for a claim.
+    // The two announcements may arrive in any order, even at a broker that interprets the first as
+    // a leadership claim.
     cluster.hear(1, vec![leads(5, 2), ended, leads(4, 1)]);
     assert_eq!(cluster.leader_of(place.0, place.1), Some((5, 2)));
 }

@@ -1,4 +1,4 @@
-//! Coordinators that run here, how they are asked, and where the others are.
+//! Locates coordinators and sends requests to local ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,29 +14,29 @@ use uuid::Uuid;
 use super::MachineTopic;
 use crate::core::Core;
 
-/// Inputs that wait for one coordinator. Streams wait for room, and so do calls, for a while.
+/// Capacity of a coordinator's inbox. Senders wait while it is full.
 const INBOX_MAX: usize = 8192;
 /// How long a call waits for room in an inbox.
 const ROOM_WAIT: Duration = Duration::from_secs(1);
-/// What a caller is told to wait while there is no coordinator.
+/// The retry delay suggested while there is no coordinator.
 const RETRY_WITHOUT: Duration = Duration::from_millis(20);
 
-/// A machine that is asked from outside.
+/// A state machine that serves requests.
 pub(crate) trait Coordinator: Machine<Input: Send> + 'static {
     type Answer: Send;
-    /// Where what comes of an input goes; nowhere by default.
+    /// The destination of an input's result. The default discards it.
     type Reply: From<oneshot::Sender<Self::Answer>> + Default + Send;
-    /// What has a coordinator, for people.
+    /// The coordinated entity's name in error messages.
     const OF: &'static str;
 }
 
-/// An input on its way.
+/// An input and its reply channel.
 pub(crate) struct Ask<M: Coordinator> {
     pub(crate) input: M::Input,
     pub(crate) reply: M::Reply,
 }
 
-/// A coordinator that runs here.
+/// A handle to a local coordinator.
 pub(crate) struct Handle<M: Coordinator> {
     inbox: mpsc::Sender<Ask<M>>,
     pub(crate) term: u64,
@@ -58,7 +58,7 @@ impl<M: Coordinator> Handle<M> {
     }
 
     /// # Errors
-    /// `NO_COORDINATOR` once it has stepped down, `OVERLOADED` when there is no room for long.
+    /// `NO_COORDINATOR` if the coordinator has stepped down, `OVERLOADED` if its inbox stays full.
     pub(crate) async fn send(&self, ask: Ask<M>) -> Result<(), ApiError> {
         let sent = self.inbox.send_timeout(ask, ROOM_WAIT).await;
         sent.map_err(|error| match error {
@@ -70,10 +70,11 @@ impl<M: Coordinator> Handle<M> {
         })
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
-    /// As [`Handle::send`]; after `TIMEOUT` the outcome is unknown: the coordinator stepped down meanwhile.
+    /// See [`Handle::send`]. `TIMEOUT` means that the coordinator stepped down and the outcome is
+    /// unknown.
     pub(crate) async fn call(
         &self,
         input: impl FnOnce(u64) -> M::Input,
@@ -81,10 +82,10 @@ impl<M: Coordinator> Handle<M> {
         self.queue(input).await?.answer().await
     }
 
-    /// Asks. What is asked after this has returned is done after it.
+    /// Queues a request. Requests are applied in queue order.
     ///
     /// # Errors
-    /// As [`Handle::send`].
+    /// See [`Handle::send`].
     pub(crate) async fn queue(
         &self,
         input: impl FnOnce(u64) -> M::Input,
@@ -96,13 +97,14 @@ impl<M: Coordinator> Handle<M> {
         Ok(Queued(answer))
     }
 
-    /// Says something that nobody waits for, however long there is no room. False: the coordinator has gone.
+    /// Sends an input that needs no reply, waiting indefinitely for inbox space. Returns false if
+    /// the coordinator has stopped.
     pub(crate) async fn tell(&self, input: M::Input) -> bool {
         let reply = M::Reply::default();
         self.inbox.send(Ask { input, reply }).await.is_ok()
     }
 
-    /// As [`Handle::tell`], from where nobody can wait.
+    /// Like [`Handle::tell`], for callers that cannot wait.
     pub(crate) fn tell_later(&self, input: M::Input) {
         let reply = M::Reply::default();
         let refused = self.inbox.try_send(Ask { input, reply });
@@ -135,37 +137,37 @@ impl<M: Coordinator> Queued<M> {
     }
 }
 
-/// The id of a link or a call.
+/// A unique ID for a link or call.
 pub(crate) fn fresh_id() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The answer while the coordinator changes, or reads its log.
+/// The error returned while a coordinator is moving or replaying its log.
 pub(crate) fn moving<M: Coordinator>() -> ApiError {
     let why = format!("{}'s coordinator is changing", M::OF);
     ApiError::new(Reason::NoCoordinator, why).with_retry_after(RETRY_WITHOUT)
 }
 
-/// Where the coordinator of something is.
+/// A coordinator's location.
 pub(crate) enum Location<M: Coordinator> {
     Here(Handle<M>),
     Elsewhere(OtherBroker),
 }
 
-/// A broker that coordinates instead, in this term.
+/// A remote coordinator's broker and term.
 pub(crate) struct OtherBroker {
     pub(crate) id: i32,
-    /// For clients of gRPC.
+    /// The broker's gRPC address.
     pub(crate) address: String,
     pub(crate) term: u64,
 }
 
 impl<M: Coordinator> Location<M> {
-    /// The coordinator, if it is here.
+    /// Returns the coordinator if it is local.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR`, with where to go.
+    /// `NOT_COORDINATOR`, with the coordinator's address.
     pub(crate) fn here(self) -> Result<Handle<M>, ApiError> {
         match self {
             Location::Here(handle) => Ok(handle),
@@ -175,7 +177,7 @@ impl<M: Coordinator> Location<M> {
 }
 
 impl OtherBroker {
-    /// `NOT_COORDINATOR`, with where to go.
+    /// A `NOT_COORDINATOR` error that redirects to this broker.
     pub(crate) fn refusal<M: Coordinator>(&self) -> ApiError {
         let why = format!("{} is coordinated by broker {}", M::OF, self.id);
         ApiError::new(Reason::NotCoordinator, why)
@@ -185,7 +187,7 @@ impl OtherBroker {
     }
 }
 
-/// Coordinators of a kind that run here, by partition of their topic.
+/// The local coordinators of one kind, by partition.
 pub(crate) struct Running<M: Coordinator> {
     handles: Arc<Mutex<HashMap<i32, Handle<M>>>>,
     /// Partitions whose coordinator cannot start, with the error.
@@ -202,7 +204,7 @@ impl<M: Coordinator> Default for Running<M> {
 }
 
 impl<M: Coordinator> Running<M> {
-    /// The coordinator can be asked from here on, for as long as the answer lives.
+    /// Registers a coordinator until the returned guard is dropped.
     pub(crate) fn enter(&self, number: i32, handle: &Handle<M>) -> Entered<M> {
         self.handles.lock().insert(number, handle.clone());
         Entered {
@@ -235,10 +237,10 @@ impl<M: Coordinator> Running<M> {
             .collect()
     }
 
-    /// Where the coordinator of a partition of its topic is.
+    /// Locates the coordinator for a partition of the internal topic.
     ///
     /// # Errors
-    /// `NO_COORDINATOR` while there is none.
+    /// `NO_COORDINATOR` while the partition has no coordinator.
     pub(crate) fn locate(
         &self,
         core: &Core,
@@ -278,7 +280,7 @@ impl<M: Coordinator> Running<M> {
     }
 }
 
-/// A coordinator that can be asked.
+/// Unregisters a coordinator on drop.
 pub(crate) struct Entered<M: Coordinator> {
     all: Arc<Mutex<HashMap<i32, Handle<M>>>>,
     number: i32,
@@ -288,7 +290,7 @@ pub(crate) struct Entered<M: Coordinator> {
 impl<M: Coordinator> Drop for Entered<M> {
     fn drop(&mut self) {
         let mut all = self.all.lock();
-        // A successor of a later term may be there already.
+        // A successor with a later term may already be registered.
         if all
             .get(&self.number)
             .is_some_and(|one| one.term == self.term)

@@ -1,4 +1,4 @@
-//! A task for each partition of an internal topic that is led here, for as long as the broker runs.
+//! Supervises one task for each internal topic partition that this broker leads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -12,12 +12,12 @@ use super::task::{Service, run};
 use crate::core::Core;
 use crate::partition::Partition;
 
-/// Before a task is begun again that ended although its partition is led here.
+/// Delay before restarting a task that ended while this broker still leads its partition.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// Before one begins again that met a defect of its own.
+/// Delay before restarting a task that panicked.
 const AFTER_DEFECT: Duration = Duration::from_secs(1);
 
-/// By partition: the term in which each began.
+/// Each partition's task and the term in which it started.
 type Tasks = HashMap<i32, (u64, JoinHandle<()>)>;
 
 /// Runs a coordinator for each partition of the service's topic that this broker leads.
@@ -34,7 +34,7 @@ pub(crate) async fn keep<S: Service>(owner: Arc<S::Shared>) {
         let begin = |partition, term| run::<S>(Weak::clone(&weak), partition, term).boxed();
         let ended = start_missing(S::core(&owner), S::TOPIC.name, &begin, &mut tasks);
         drop(owner);
-        // One that ended although it leads is begun again, but not in a tight loop.
+        // Delay restarts to avoid a tight loop.
         let again = async {
             match ended {
                 true => tokio::time::sleep(AGAIN_AFTER).await,
@@ -50,7 +50,7 @@ pub(crate) async fn keep<S: Service>(owner: Arc<S::Shared>) {
     }
 }
 
-/// The one that has ended must be taken out before the next call.
+/// Waits for any task to end. That task must be removed before the next call.
 async fn first_ended(tasks: &mut Tasks) {
     use std::future::poll_fn;
     use std::pin::Pin;
@@ -65,7 +65,7 @@ async fn first_ended(tasks: &mut Tasks) {
     .await;
 }
 
-/// Takes out all that have ended. Whether one of them should run.
+/// Removes finished tasks and starts missing ones. Returns whether any needs a delayed restart.
 fn start_missing(
     core: &Core,
     topic: &str,

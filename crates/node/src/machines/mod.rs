@@ -1,12 +1,12 @@
-//! State machines on partitions that are led here: consumer groups, transactions.
+//! Runs the group and transaction state machines on partitions that this broker leads.
 //!
-//! - here: what drives one, from the inputs of its task to batches in the log and effects that may leave. `coordinator`: how one is asked that runs here, and where
-//!   the others are. `topic`: the internal topic that
-//!   a kind of machine has. `keep`: a task for each partition of it that is led here.
-//! - `task`: startup and event loop. `replay`: reading the log, and the damage policy.
+//! - This module turns inputs into log batches and releases their effects.
+//! - `coordinator`: locating and calling coordinators. `topic`: their internal topics.
+//! - `supervisor`: one task per partition. `task`: startup and event loop.
+//! - `replay`: reading the log, and the damage policy.
 //!
-//! **Invariants.** Effects leave only after the commit of all records before them, while the term in which those were appended lasts. One
-//! batch of a machine is on its way at a time.
+//! **Invariants.** An effect is released only after all preceding records are committed, and only
+//! in the term in which they were appended. Each state machine has at most one batch in flight.
 
 mod coordinator;
 mod keep;
@@ -37,20 +37,20 @@ use crate::partition::{Outcome, Partition, Signal};
 use crate::refusals;
 use crate::shard::Work;
 
-/// Most bytes of a batch, and so of a record.
+/// Maximum size of a batch, and therefore of a record.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Before a batch is offered again that did not fit into the bounds on unacknowledged bytes.
+/// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
 const RETRY_OVERLOADED: Duration = Duration::from_millis(20);
-/// How long between two looks at a lead that is not settled, if nothing is heard of it.
+/// Interval between leadership checks when no signal arrives.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A machine on a partition that is led here in one term.
+/// Drives a partition's state machine for one leadership term.
 pub(crate) struct Driver<M: Machine> {
     pub(crate) core: Arc<Core>,
     pub(crate) partition: Arc<Partition>,
     term: u64,
     pub(crate) runner: Runner<M>,
-    /// The batch on its way.
+    /// The batch awaiting commit.
     flying: Option<oneshot::Receiver<Outcome>>,
 }
 
@@ -74,15 +74,15 @@ impl<M: Machine> Driver<M> {
         now(&self.core)
     }
 
-    /// Takes an input in. What comes of it comes with the next [`Driver::advance`].
+    /// Applies an input. [`Driver::advance`] returns its effects.
     pub(crate) fn input(&mut self, input: M::Input) {
         self.runner.input(now(&self.core), input);
     }
 
-    /// Does what is due, and appends what can be appended. Returns what may be said and done now.
+    /// Fires due timers, appends the next batch and returns the released effects.
     ///
     /// # Errors
-    /// Why the machine has to go.
+    /// The reason the state machine must stop.
     pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
         self.runner.tick(now(&self.core));
         if self.flying.is_none()
@@ -102,7 +102,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Appends a batch, again and again while there is no room for it.
+    /// Appends a batch, retrying while the broker is overloaded.
     fn hand_over(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
         let (sender, outcome) = oneshot::channel();
         let core = Arc::clone(&self.core);
@@ -117,7 +117,7 @@ impl<M: Machine> Driver<M> {
                     },
                     Err(error) => error,
                 };
-                // Only this says for certain that nothing was written and that it may fit later.
+                // Only OVERLOADED guarantees that nothing was written and that a retry may succeed.
                 let again = error.reason == Some(Reason::Overloaded);
                 if !again || !leads(&partition, term) || sender.is_closed() {
                     break Err(Box::new(error));
@@ -129,7 +129,8 @@ impl<M: Machine> Driver<M> {
         outcome
     }
 
-    /// The outcome of the batch on its way, for [`Driver::batch_ended`]; for ever, if there is none.
+    /// Waits for the in-flight batch's outcome, for [`Driver::batch_ended`]. Never resolves if
+    /// there is none.
     pub(crate) async fn committed(&mut self) -> Outcome {
         match &mut self.flying {
             Some(outcome) => outcome
@@ -140,7 +141,7 @@ impl<M: Machine> Driver<M> {
     }
 
     /// # Errors
-    /// Why the machine has to go.
+    /// The reason the state machine must stop.
     pub(crate) fn batch_ended(&mut self, outcome: Outcome) -> Result<(), &'static str> {
         self.flying = None;
         let acked = match outcome {
@@ -151,7 +152,7 @@ impl<M: Machine> Driver<M> {
             }
         };
         if let Some(log_start) = self.runner.batch_committed(acked.base_offset) {
-            // Nobody waits for it: what is not trimmed now is with the next image.
+            // Ignore the result: the next snapshot trims again.
             let (reply, _) = oneshot::channel();
             let replica = self.partition.replica;
             let before = Some(log_start);
@@ -178,13 +179,14 @@ impl<M: Machine> Driver<M> {
     }
 }
 
-/// Whether the replica here still leads in this term.
+/// Whether the local replica is still the leader in `term`.
 pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
     let lead = partition.lead();
     lead.here && lead.term == term
 }
 
-/// Waits until the leader here has committed something in its term; false when it does not lead.
+/// Waits until the local leader has committed an entry in its term. Returns false if it loses
+/// leadership.
 async fn settled<T>(
     owner: &Weak<T>,
     core: impl Fn(&T) -> &Arc<Core>,
@@ -208,7 +210,7 @@ async fn settled<T>(
     }
 }
 
-/// The time, as machines want it.
+/// The current time for state machines.
 pub(crate) fn now(core: &Core) -> Now {
     Now {
         mono_ms: core.started.elapsed().as_millis() as u64,
@@ -217,10 +219,10 @@ pub(crate) fn now(core: &Core) -> Now {
     }
 }
 
-/// Hands encoded records to the partition's shard; the answer comes when they are committed.
+/// Submits encoded records to the partition's shard. The receiver resolves on commit.
 ///
 /// # Errors
-/// `OVERLOADED`, and a batch that can't be built.
+/// `OVERLOADED`, or an error from building the batch.
 fn append(
     core: &Core,
     partition: &Arc<Partition>,

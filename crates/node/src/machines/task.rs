@@ -58,7 +58,7 @@ pub(crate) trait Service: Sized + Send + 'static {
     /// Whether any client has a timeout running.
     fn has_timeouts(machine: &Self::Machine) -> bool;
 
-    /// Brings the machine up to date with the cluster's metadata.
+    /// Updates the state machine from the cluster metadata.
     fn refresh(&mut self, _: &mut Driver<Self::Machine>) {}
 
     /// Applies one request.

@@ -1,4 +1,4 @@
-//! The internal topic of a kind of machine: how it comes about, and what is where.
+//! Creates a state machine's internal topic and maps keys to its partitions.
 
 use std::collections::HashMap;
 
@@ -9,33 +9,33 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::core::Core;
 
-/// An internal topic whose partitions are logs of machines.
+/// An internal topic whose partitions are state machine logs.
 pub(crate) struct MachineTopic {
     pub(crate) name: &'static str,
-    /// For ever: the place of a key is a hash modulo their number.
+    /// Must never change, because keys are placed by hash modulo this count.
     pub(crate) partitions: i32,
     pub(crate) config: fn() -> HashMap<String, String>,
-    /// Has the controller make it.
+    /// The controller call that creates the topic.
     pub(crate) create: &'static str,
 }
 
 impl MachineTopic {
-    /// Id and number of partitions, if it is there.
+    /// The topic's ID and partition count, if it exists.
     pub(crate) fn find(&self, core: &Core) -> Option<(Uuid, i32)> {
         let table = core.metadata.table();
         let topic = table.topic_named(self.name)?;
         Some((topic.id, topic.partitions.len() as i32))
     }
 
-    /// The partition of a key, of so many.
+    /// The partition of a key, given the partition count.
     pub(crate) fn partition_of(key: &str, count: i32) -> i32 {
         (xxh3_64(key.as_bytes()) % count.max(1) as u64) as i32
     }
 
-    /// Makes the topic, if it is not there.
+    /// Creates the topic if it does not exist.
     ///
     /// # Errors
-    /// Those of a change of the metadata.
+    /// Any error from the metadata change.
     pub(crate) async fn ensure(&self, core: &Core) -> Result<Option<(Uuid, i32)>, ApiError> {
         if self.find(core).is_none() {
             let result = if core.metadata.is_controller() {
@@ -53,10 +53,10 @@ impl MachineTopic {
         Ok(self.find(core))
     }
 
-    /// Makes the topic, at the controller.
+    /// Creates the topic. Runs on the controller.
     ///
     /// # Errors
-    /// As [`MachineTopic::ensure`]; `TOPIC_EXISTS`.
+    /// `TOPIC_EXISTS`, or see [`MachineTopic::ensure`].
     pub(crate) async fn make(&self, core: &Core) -> Result<(), ApiError> {
         let live = core.cluster.live_brokers();
         let config = (self.config)();

@@ -1,4 +1,4 @@
-//! What backend and frontend share: the table as it was committed, and how far it is.
+//! The committed table and its revision, shared by backend and frontend.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,23 +16,24 @@ use super::waiting::Waiting;
 use timberline_state::access::Rights;
 use timberline_state::metadata::table::Table;
 
-/// What backend and frontend share.
+/// State shared by the metadata backend and frontend.
 pub(crate) struct Committed {
     /// The table as of `applied`.
     pub(crate) table: RwLock<Table>,
-    /// What the table says of access, arranged for questions.
+    /// The table's ACLs, indexed for authorization checks.
     pub(crate) rights: ArcSwap<Rights>,
     /// Index of the last entry applied; also the revision that clients see.
     pub(crate) applied: watch::Sender<u64>,
-    /// Replicas found on disk that the table does not know, or not yet; left alone.
+    /// Replicas found on disk that are not (yet) in the metadata table. They are left untouched.
     pub(crate) quarantined: Mutex<HashSet<ReplicaId>>,
-    /// Images of the table in the log, as far as they were applied.
+    /// The applied snapshots.
     pub(crate) images: Mutex<Images>,
-    /// What could not be carried out yet.
+    /// Work to retry.
     pub(crate) waiting: Waiting,
-    /// Damage took entries that nobody else has: what the table says of retention may be wrong.
+    /// Entries were permanently lost, so the table's retention settings may be wrong.
     pub(super) lacks_entries: AtomicBool,
-    /// Why replicas that this directory should have and lacks may have been in it; then none of them is new.
+    /// If set, missing replicas may have been lost, for this reason, and must not be treated as
+    /// new.
     doubt: Mutex<Option<Arc<str>>>,
     inbox: Mutex<Inbox>,
     filled: Condvar,
@@ -40,9 +41,9 @@ pub(crate) struct Committed {
 
 #[derive(Default)]
 struct Inbox {
-    /// The log's commit index, as it was told last.
+    /// The last reported commit index of the log.
     committed: u64,
-    /// Who asks whether the thread's loop turns.
+    /// Pending liveness pings.
     asked: Vec<oneshot::Sender<()>>,
     /// See [`Committed::admit`].
     admitted: bool,
@@ -65,13 +66,13 @@ impl Committed {
         })
     }
 
-    /// Entries were committed. Called by the log's shard; does not block.
+    /// Reports a new commit index. Called by the log's shard; does not block.
     pub(crate) fn committed(&self, index: u64) {
         self.inbox.lock().committed = index;
         self.filled.notify_one();
     }
 
-    /// Answered when the backend's loop comes around; let go once it has ended.
+    /// Pings the backend thread. The sender is dropped if the thread has stopped.
     pub(crate) fn ask(&self, turned: oneshot::Sender<()>) {
         let mut inbox = self.inbox.lock();
         if !inbox.stop {
@@ -80,8 +81,8 @@ impl Committed {
         }
     }
 
-    /// The table has all that was committed when this was asked, after this start, and names this data directory as the broker's: what
-    /// is its own is known from now on. Before, no replica is made here: an old table names old ones.
+    /// Allows replica creation. Call after the table has been confirmed since startup and registers
+    /// this data directory, because a stale table lists stale replicas.
     pub(crate) fn admit(&self) {
         let mut inbox = self.inbox.lock();
         if !std::mem::replace(&mut inbox.admitted, true) {
@@ -94,7 +95,8 @@ impl Committed {
         self.inbox.lock().admitted
     }
 
-    /// The directory may have lost replicas, and what they acknowledged. Said before it is admitted.
+    /// Records that the directory may have lost replicas with acknowledged entries. Call before
+    /// admission.
     pub(crate) fn doubt(&self, why: Arc<str>) {
         self.doubt.lock().get_or_insert(why);
     }
@@ -103,7 +105,7 @@ impl Committed {
         self.doubt.lock().clone()
     }
 
-    /// Deletes replicas that were found at the start and are no more. Blocking. Only on confirmed metadata.
+    /// Deletes obsolete replicas found at startup. Blocking. Requires confirmed metadata.
     pub(crate) fn carry_out(&self, store: &Store) {
         let mut due: Vec<ReplicaId> = self.quarantined.lock().iter().copied().collect();
         due.retain(|replica| self.may_delete(store, *replica));
@@ -112,8 +114,8 @@ impl Committed {
         }
     }
 
-    /// Whether a replica has a tombstone, or the table does not know it and it has no records. Such a one comes of an old view of the
-    /// metadata, that still had a topic whose tombstones are forgotten by now.
+    /// Whether a replica has a tombstone, or is both unknown and empty. The latter comes from stale
+    /// metadata about a topic whose tombstones have expired.
     pub(super) fn may_delete(&self, store: &Store, replica: ReplicaId) -> bool {
         let table = self.table.read();
         if table.tombstones().contains_key(&replica.0) {
@@ -131,7 +133,7 @@ impl Committed {
         !is_known && replica.0 < table.next_replica_id()
     }
 
-    /// Tombstones of a broker, `max` at most, of which nothing is on its disk any more, whatever happens: the table may forget them.
+    /// Up to `max` of the broker's tombstones whose replicas are durably deleted.
     pub(crate) fn buried(&self, broker: i32, store: &Store, max: usize) -> Vec<u64> {
         let mut dead: Vec<u64> = {
             let table = self.table.read();
@@ -140,7 +142,7 @@ impl Committed {
         };
         dead.retain(|replica| store.log(ReplicaId(*replica)).is_none());
         dead.truncate(max);
-        // Otherwise a loss of power brings back what nothing tells to delete any more.
+        // Otherwise a power loss could restore a replica whose tombstone is gone.
         match dead.is_empty() || store.are_removals_durable() {
             true => dead,
             false => Vec::new(),
@@ -153,12 +155,13 @@ impl Committed {
         self.filled.notify_one();
     }
 
-    /// Waits until entries from `next` on are committed, this directory is admitted and was not, or it is time; false at the end.
+    /// Waits until entry `next` is committed, this directory is newly admitted, or `until` passes.
+    /// Returns false on shutdown.
     pub(super) fn wait(&self, next: u64, was_admitted: bool, until: Option<Instant>) -> bool {
         let mut inbox = self.inbox.lock();
         loop {
             for turned in inbox.asked.drain(..) {
-                // Who asked may not wait any longer.
+                // The caller may have stopped waiting.
                 let _ = turned.send(());
             }
             if inbox.committed >= next || inbox.admitted != was_admitted || inbox.stop {
@@ -174,11 +177,11 @@ impl Committed {
     }
 }
 
-/// Carries a tombstone out.
+/// Deletes a replica.
 pub(super) fn bury(store: &Store, committed: &Committed, replica: ReplicaId) {
     let removed = match store.log(replica) {
         Some(_) => store.remove_replica(replica),
-        // It was lost with a disk, or never made.
+        // The replica was lost with a disk, or never created.
         None => Ok(()),
     };
     match removed {

@@ -1,10 +1,11 @@
-//! Changes of the metadata: checked, proposed, and answered when they are committed and applied here.
+//! Validates and proposes metadata changes, and responds once they are committed and applied
+//! locally.
 //!
-//! Changes are pipelined: each is checked against a table that has all earlier proposals in it, so that many callers
-//! share a sync. When a proposal is refused, what was planned on top of it may not fit; the table of proposals is then
-//! made anew from the committed one as soon as nothing is under way. An image is made at such a moment only, of the
-//! committed table: it never holds what may yet be refused. Whether a change took place is read off the
-//! committed table by its request id, never guessed.
+//! Changes are pipelined: each is validated against a table that includes all earlier proposals, so
+//! many callers share a sync. A rejected proposal may invalidate later ones, so that table is
+//! rebuilt from the committed one when the pipeline is empty. Snapshots are taken only at such
+//! times, from the committed table. A change's outcome is always looked up by request ID in the
+//! committed table.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -33,18 +34,19 @@ use timberline_state::access::Rights;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
 
-/// Changes under way at a time; more wait. Well below `REQUESTS_REMEMBERED`, by which their outcome is read.
+/// Maximum number of concurrent changes; further changes wait. Well below `REQUESTS_REMEMBERED`,
+/// the size of the history from which their outcomes are read.
 const CHANGES_MAX: usize = 1024;
-/// A change whose outcome is not known by then is answered with TIMEOUT.
+/// A change fails with TIMEOUT if its outcome is still unknown after this long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Producer ids begin with the time: metadata that went back to an older copy, or lost their end, would give ids out a second time, and
-/// what their new owners write would pass for repetitions. Still exact in JSON, where numbers have 53 bits.
+/// Producer IDs are based on the time. Otherwise rolled-back or truncated metadata would reissue
+/// IDs, and new batches would be taken for duplicates. The IDs still fit JSON's 53 bits.
 const PRODUCER_IDS_PER_MS: i64 = 1000;
-/// How long a call waits for this broker's table to show what another one has changed.
+/// How long a call waits for the local metadata to reflect a change made by another broker.
 const SHOW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The one way to change the metadata, and to look at it.
+/// The only interface for reading and changing the metadata.
 pub(crate) struct Frontend {
     committed: Arc<Committed>,
     cluster: Arc<Cluster>,
@@ -54,19 +56,20 @@ pub(crate) struct Frontend {
     pub(crate) bounds: Bounds,
     image_commands: usize,
     pipeline: Mutex<Pipeline>,
-    /// Rung whenever a change ends.
+    /// Signaled whenever a change completes.
     ended: Notify,
     slots: Semaphore,
     producer_ids: tokio::sync::Mutex<std::ops::Range<i64>>,
 }
 
 struct Pipeline {
-    /// The committed table with everything proposed on top.
+    /// The committed table with all pending proposals applied.
     ahead: Table,
     under_way: usize,
-    /// A proposal was refused: `ahead` is wrong until it is made anew.
+    /// Set when a proposal was rejected: the table of pending proposals is invalid until rebuilt.
     stale: bool,
-    /// The term that `ahead` is of; others may have proposed in between.
+    /// The term in which the table of pending proposals was built. Other leaders may have proposed
+    /// changes since.
     term: u64,
 }
 
@@ -101,12 +104,12 @@ impl Frontend {
         })
     }
 
-    /// Answered when the metadata thread's loop comes around.
+    /// Pings the metadata thread.
     pub(crate) fn ask(&self, turned: oneshot::Sender<()>) {
         self.committed.ask(turned);
     }
 
-    /// The committed table. Hold it shortly.
+    /// The committed table. Hold the guard only briefly.
     pub(crate) fn table(&self) -> parking_lot::RwLockReadGuard<'_, Table> {
         self.committed.table.read()
     }
@@ -116,7 +119,7 @@ impl Frontend {
         self.committed.admit();
     }
 
-    /// Whether this data directory was confirmed to be the broker's, since this start.
+    /// Whether this data directory has been confirmed as this broker's since startup.
     pub(crate) fn is_admitted(&self) -> bool {
         self.committed.is_admitted()
     }
@@ -126,35 +129,35 @@ impl Frontend {
         self.committed.doubt(Arc::clone(why));
     }
 
-    /// What the committed table says of access.
+    /// The committed ACLs.
     pub(crate) fn rights(&self) -> Arc<Rights> {
         self.committed.rights.load_full()
     }
 
-    /// Revision of the committed table, and a way to wait for the next.
+    /// Subscribes to the revision of the committed table.
     pub(crate) fn revisions(&self) -> tokio::sync::watch::Receiver<u64> {
         self.committed.applied.subscribe()
     }
 
-    /// Whether the metadata is led here, and what was committed before is known.
+    /// Whether this broker leads the metadata group and has committed in its term.
     pub(crate) fn is_controller(&self) -> bool {
         let lead = self.cluster.metadata_lead();
         lead.here && lead.settled
     }
 
-    /// Waits, not for ever, until the committed table has this revision.
+    /// Waits, up to a timeout, until the committed table reaches `revision`.
     pub(crate) async fn shows(&self, revision: u64) {
         self.shows_within(revision, SHOW_TIMEOUT).await;
     }
 
-    /// Whether the committed table has this revision, at once or within `patience`.
+    /// Returns whether the committed table reaches this revision within the timeout.
     pub(crate) async fn shows_within(&self, revision: u64, patience: Duration) -> bool {
         let mut applied = self.committed.applied.subscribe();
         let wait = applied.wait_for(|index| *index >= revision);
         matches!(tokio::time::timeout(patience, wait).await, Ok(Ok(_)))
     }
 
-    /// Deletes what was found at the start and has a tombstone, if the metadata are confirmed.
+    /// Deletes tombstoned replicas found at startup, if the metadata is confirmed to be current.
     pub(crate) async fn carry_out(&self, store: &Store) {
         let current = self.cluster.currency().is_current();
         if !current || self.committed.quarantined.lock().is_empty() {
@@ -164,7 +167,8 @@ impl Frontend {
         let _ = tokio::task::spawn_blocking(move || committed.carry_out(&store)).await;
     }
 
-    /// Replicas on disk that the metadata does not know. Without a controller the metadata may have more to tell: none.
+    /// Replicas on disk but not in the metadata. Empty without a controller, because the metadata
+    /// may be stale.
     pub(crate) fn quarantined(&self) -> HashSet<ReplicaId> {
         match self.cluster.metadata_lead().leader {
             Some(_) => self.committed.quarantined.lock().clone(),
@@ -172,22 +176,22 @@ impl Frontend {
         }
     }
 
-    /// Tombstones of this broker, `max` at most, that were carried out for good.
+    /// Up to `max` of this broker's tombstones whose replicas are durably deleted.
     pub(crate) fn buried(&self, store: &Store, max: usize) -> Vec<u64> {
         self.committed.buried(self.cluster.me(), store, max)
     }
 
-    /// Whether the metadata log is so long that it should be cut.
+    /// Whether the metadata log is long enough to be trimmed.
     pub(crate) fn is_long(&self) -> bool {
         images::is_long(&self.log)
     }
 
-    /// Replicas that belong here and can't take part now.
+    /// Number of replicas assigned to this broker that currently cannot participate in replication.
     pub(crate) fn waiting(&self) -> usize {
         self.committed.waiting.count()
     }
 
-    /// Brokers that vote on the metadata; while the voters change, those before and after.
+    /// The metadata group's voters. Holds both the old and the new set during a membership change.
     pub(crate) fn voters(&self) -> Vec<Vec<i32>> {
         let (_, payload) = self.log.last_membership();
         let Ok(entry) = ConfigEntry::decode(&payload) else {
@@ -200,7 +204,7 @@ impl Frontend {
         groups.map(|group| brokers(group)).collect()
     }
 
-    /// Partitions hosted here, and how many of them lack records that were acknowledged.
+    /// Counts the hosted partitions, and those among them that are missing acknowledged records.
     pub(crate) fn partition_counts(&self) -> (usize, usize) {
         let (mut hosted, mut damaged) = (0, 0);
         for topic in self.directory.topics() {
@@ -213,11 +217,12 @@ impl Frontend {
         (hosted, damaged)
     }
 
-    /// Plans a change against everything proposed so far, proposes it, and waits until it is applied. The answer is the
-    /// topic it concerned. A change with a request id that was applied before is not planned again.
+    /// Plans a change on top of all pending proposals, proposes it, and waits until it is applied.
+    /// Returns the affected topic. A request ID that was already applied is not planned again.
     ///
     /// # Errors
-    /// Those of `plan`; of the log; `TIMEOUT`, after which the outcome is unknown and the request may be retried.
+    /// Any error from `plan` or the log, or `TIMEOUT`, after which the outcome is unknown and the
+    /// request may be retried.
     pub(crate) async fn change(
         self: &Arc<Self>,
         request_id: &str,
@@ -225,7 +230,7 @@ impl Frontend {
     ) -> Result<Uuid, ApiError> {
         plan::check_request_id(request_id)?;
         let slot = self.slots.acquire().await.map_err(|_| refusals::gone())?;
-        // Every change has an id: its outcome is looked up by it.
+        // Every change needs an ID, by which its outcome is looked up.
         let request = if request_id.is_empty() {
             Uuid::new_v4().to_string()
         } else {
@@ -256,7 +261,7 @@ impl Frontend {
                 return Err(self.cluster.not_leader(topic, number, Some(lead)));
             }
             if self.pipeline.lock().term != lead.term {
-                // Plans of a new term begin on all that was committed in the ones before.
+                // Plans in a new term must build on everything committed in earlier terms.
                 self.shows(self.log.commit_index()).await;
                 let mut pipeline = self.pipeline.lock();
                 pipeline.stale |= pipeline.term != lead.term;
@@ -291,13 +296,15 @@ impl Frontend {
             };
             match reply {
                 Some(reply) => return self.outcome(reply, request).await,
-                // The same request is under way, or the pipeline must drain: look again when something ended.
+                // The same request is in progress, or the pipeline must drain. Check again when a
+                // change completes.
                 None => ended.await,
             }
         }
     }
 
-    /// Applies the command to the table ahead and hands it to the log, in this order for all.
+    /// Applies the command to the table of pending proposals and submits it to the log, so that
+    /// both see commands in the same order.
     fn propose(
         self: &Arc<Self>,
         pipeline: &mut Pipeline,
@@ -320,12 +327,12 @@ impl Frontend {
         Ok(self.submit(pipeline, &command))
     }
 
-    /// Has an image made where one is welcome and nobody waits for a change. Without a change there is none, and whoever starts would
-    /// read what came since the last one again and again.
+    /// Takes a worthwhile snapshot while idle. Otherwise only a change would trigger one, and every
+    /// startup would replay the same commands.
     pub(crate) fn tidy(self: &Arc<Self>) {
         let lead = self.cluster.metadata_lead();
         let mut pipeline = self.pipeline.lock();
-        // The first change of a term makes sure that everything from before is applied.
+        // The first change in a term ensures that all earlier entries are applied.
         let is_at_rest = lead.here
             && lead.settled
             && pipeline.term == lead.term
@@ -336,7 +343,7 @@ impl Frontend {
         }
     }
 
-    /// Hands the log an image of the committed table. Nothing is under way: the table ahead is that table.
+    /// Proposes a snapshot of the committed table. The pipeline must be empty.
     fn propose_image(self: &Arc<Self>, pipeline: &mut Pipeline) {
         self.committed.images.lock().proposed();
         let image = pb::MetadataImage {
@@ -347,12 +354,13 @@ impl Frontend {
             command: Some(Command::Image(image)),
             request_id: String::new(),
         };
-        // What the broker made of its own table fits; if not, the next change finds the table stale.
+        // The broker's own snapshot should apply. If not, the next change rebuilds the table.
         pipeline.stale |= pipeline.ahead.apply(INDEX_UNKNOWN, &image).is_err();
         drop(self.submit(pipeline, &image));
     }
 
-    /// Hands the command to the log. A task of its own sees it through, whether or not the caller stays.
+    /// Submits the command to the log. A separate task completes it even if the caller is
+    /// cancelled.
     fn submit(
         self: &Arc<Self>,
         pipeline: &mut Pipeline,
@@ -384,7 +392,7 @@ impl Frontend {
         outcome
     }
 
-    /// Waits for the commit and then for the table to have it.
+    /// Waits until the command is committed and applied to the table.
     async fn see_through(
         &self,
         committed: oneshot::Receiver<crate::partition::Outcome>,
@@ -416,10 +424,10 @@ impl Frontend {
         })
     }
 
-    /// Checks a change without making it.
+    /// Validates a change without applying it.
     ///
     /// # Errors
-    /// Those of `plan`.
+    /// Any error from `plan`.
     pub(crate) fn check_only(
         &self,
         plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
@@ -427,10 +435,10 @@ impl Frontend {
         plan(&self.table()).map(drop)
     }
 
-    /// A producer id that nobody had.
+    /// Allocates an unused producer ID.
     ///
     /// # Errors
-    /// Those of a change, when a new range has to be reserved.
+    /// Reserving a new range failed.
     pub(crate) async fn next_producer_id(self: &Arc<Self>) -> Result<i64, ApiError> {
         let mut ids = self.producer_ids.lock().await;
         if let Some(id) = ids.next() {
@@ -450,10 +458,11 @@ impl Frontend {
         ids.next().ok_or_else(refusals::gone)
     }
 
-    /// The next epoch of a producer id, granted to this caller alone; or a new id with epoch 0 when the id is used up.
+    /// Grants the next epoch of a producer ID exclusively to this caller, or a new ID with epoch 0
+    /// if the epochs are exhausted.
     ///
     /// # Errors
-    /// Those of [`plan::raise_epoch`] and of a change.
+    /// Any error from [`plan::raise_epoch`] or from committing the change.
     pub(crate) async fn raise_epoch(
         self: &Arc<Self>,
         id: i64,

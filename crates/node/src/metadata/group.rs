@@ -1,4 +1,4 @@
-//! Groups of replicas, from founding to opening.
+//! Bootstraps and opens Raft groups.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use crate::Error;
 use crate::partition::METADATA_REPLICA;
 use timberline_replica::LogGroup;
 
-/// Gives a log without members its founding entry, the same on every founder. It is committed by being there: nobody
-/// founds a group twice.
+/// Writes the bootstrap entry to a log without members. It is identical on all initial replicas and
+/// a group is bootstrapped only once, so it is committed immediately.
 ///
 /// # Errors
-/// Those of the log.
+/// The append failed.
 pub(crate) fn found_group(log: &Arc<Log>, founders: Vec<Member>, now_ms: i64) -> Result<(), Error> {
     if log.last_membership().0 > 0 {
         return Ok(());
@@ -30,7 +30,7 @@ pub(crate) fn found_group(log: &Arc<Log>, founders: Vec<Member>, now_ms: i64) ->
     Ok(())
 }
 
-/// Has a log that damage left unproven go on with what it has: nobody else voted on that, and there were never other members.
+/// Accepts an unverified log as it is. Only for groups that never had other members.
 pub(super) fn trust(log: &Arc<Log>) {
     if log.unproven().is_some() {
         log.commit_to(log.last_index());
@@ -38,18 +38,19 @@ pub(super) fn trust(log: &Arc<Log>) {
     }
 }
 
-/// Opens a replica's group.
+/// Opens a replica's Raft group.
 ///
 /// # Errors
-/// When the log is not one of a group, or can't prove what it has: then it takes no part (INV-6). [`Error::Metadata`] for that log,
-/// [`Error::Refused`] for a topic's.
+/// Fails if the log does not belong to a Raft group or its contents cannot be verified; the replica
+/// then does not participate (INV-6). The error is [`Error::Metadata`] for the metadata log and
+/// [`Error::Refused`] for a topic's log.
 pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<LogGroup, Error> {
     let spec = log.spec();
     let tag = chain_seed(spec.topic, spec.partition);
     let options = GroupOptions {
         node,
         tag,
-        // Voters have turns of their own: chance only spreads the groups of a broker.
+        // Voters have fixed election slots. Randomness only spreads out a broker's groups.
         seed: tag,
         timing,
     };
@@ -65,7 +66,7 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
         .map_err(|error| refused(format!("replica {}: {error}", spec.replica)))
 }
 
-/// The metadata log's place on every broker.
+/// The replica spec of the metadata log, which is the same on every broker.
 pub(crate) fn metadata_spec() -> ReplicaSpec {
     ReplicaSpec {
         replica: METADATA_REPLICA,
@@ -74,11 +75,11 @@ pub(crate) fn metadata_spec() -> ReplicaSpec {
     }
 }
 
-/// Settings of the metadata log, wherever it is opened. Retention has no say in it, and what frees space on a full disk is written
-/// to it.
+/// The metadata log's settings. Retention does not apply, and it stays writable on a full disk so
+/// that space can be freed.
 pub(crate) fn metadata_log_config() -> LogConfig {
     LogConfig {
-        // A start reads the newest files whole, to find the last image.
+        // Startup reads the newest segments in full to find the last snapshot.
         segment_bytes: 1 << 20,
         segment_ms: u64::MAX,
         retention_bytes: None,

@@ -1,11 +1,12 @@
-//! Images in the metadata log: each says all that was committed before it, so that nobody has to read that any more.
+//! Snapshots in the metadata log. Each replaces all entries committed before it.
 //!
 //! ```text
-//!  commands ─► image ─► commands ─► image ─► commands
-//!  └── may go ─┘└────── kept: whoever starts reads from the last one on, and from the one before where that is damaged
+//!  commands ─► snapshot ─► commands ─► snapshot ─► commands
+//!  └ trimmable ┘└──────────────── retained ───────────────┘
 //! ```
 //!
-//! The controller makes them (`frontend`), each broker lets files go by itself (`backend`).
+//! Startup reads from the last snapshot, or from the previous one if that is damaged. The
+//! controller takes snapshots (`frontend`), and each broker trims its own log (`backend`).
 
 use std::sync::Arc;
 
@@ -14,34 +15,34 @@ use prost::Message;
 use timberline_proto::internal as pb;
 use timberline_storage::{EntryKind, EntryRef, Error as StorageError, Log};
 
-/// Commands between two images take fewer bytes…
+/// Bytes of commands after which a snapshot is due.
 const BETWEEN_BYTES: u64 = 2 << 20;
-/// …or this part of an image, where that is more.
+/// Raises that threshold to the snapshot size divided by this value.
 const BETWEEN_SHARE: u64 = 4;
-/// While nobody waits, an image is made of fewer commands: whoever starts next has less to apply…
+/// Commands after which an idle controller takes a snapshot, to shorten the next startup.
 const AT_REST_COMMANDS: usize = 1_000;
-/// …unless it is so much larger than they are.
+/// An idle snapshot is skipped if it is this many times larger than the commands.
 const AT_REST_SHARE: u64 = 4;
-/// The log is cut where it is larger.
+/// The log is trimmed above this size.
 const CUT_FROM_BYTES: u64 = 8 << 20;
-/// Or has more files: a start after a crash begins one.
+/// The log is also trimmed above this many segments. Each crash recovery adds one.
 const CUT_FROM_FILES: usize = 32;
 
-/// The images that a broker has applied or found, and what came behind the last one.
+/// The applied snapshots and the commands since the last one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Images {
-    /// Index of the last one; 0: none.
+    /// Index of the latest snapshot, or 0 if there is none.
     last: u64,
     before_last: u64,
-    /// Bytes of the last one.
+    /// Size of the latest snapshot in bytes.
     bytes: u64,
-    /// Commands since.
+    /// Number of commands since the latest snapshot.
     commands: usize,
     command_bytes: u64,
 }
 
 impl Images {
-    /// An entry was applied, or read.
+    /// Records that an entry was applied or read.
     pub(crate) fn note(&mut self, index: u64, bytes: usize, is_image: bool) {
         if is_image {
             *self = Images {
@@ -56,40 +57,41 @@ impl Images {
         }
     }
 
-    /// One is on its way.
+    /// Records that a snapshot was proposed.
     pub(crate) fn proposed(&mut self) {
         (self.commands, self.command_bytes) = (0, 0);
     }
 
-    /// Whether changes wait until there is another one.
+    /// Whether changes must wait for a new snapshot.
     pub(crate) fn is_due(&self, commands_max: usize) -> bool {
         let bytes = BETWEEN_BYTES.max(self.bytes / BETWEEN_SHARE);
         self.commands >= commands_max || self.command_bytes >= bytes
     }
 
-    /// Whether there should be another one while nobody waits.
+    /// Whether a snapshot is worthwhile while idle.
     pub(crate) fn is_welcome(&self, log: &Log) -> bool {
         let many =
             self.commands >= AT_REST_COMMANDS && self.command_bytes >= self.bytes / AT_REST_SHARE;
         many || self.commands > 0 && log.segments() > CUT_FROM_FILES
     }
 
-    /// The entry before which the log may be cut. The last image is not the only one that is kept: it may be damaged.
+    /// The index before which the log may be trimmed. Two snapshots are kept in case the last is
+    /// damaged.
     pub(crate) fn cut(&self) -> Option<u64> {
         (self.before_last > 0).then_some(self.before_last)
     }
 }
 
-/// Whether so much lies in the log that it should be cut.
+/// Whether the log is large enough to be trimmed.
 pub(crate) fn is_long(log: &Log) -> bool {
     log.size_bytes() > CUT_FROM_BYTES || log.segments() > CUT_FROM_FILES
 }
 
-/// The first committed entry of a metadata log that has to be applied: the last image, or the first entry of all, which may be gone.
-/// Blocking: it looks from the newest file on.
+/// The index to replay from: the last committed snapshot, or else 1, which may be trimmed.
+/// Blocking; searches from the newest segment.
 ///
 /// # Errors
-/// Those of reading, but for damage: what can't be read is no image.
+/// Read errors. Damaged entries are skipped.
 pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
     let mut end = log.commit_index();
     for first in log.files_begin().into_iter().rev() {
@@ -110,10 +112,10 @@ pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
     Ok(1)
 }
 
-/// The first entry of all, where the log still has it. Blocking.
+/// Reads the bootstrap (first) entry, if the log still contains it. Blocking.
 ///
 /// # Errors
-/// Those of reading, but for damage.
+/// Any read error other than damage.
 pub(crate) fn founding(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
     let mut founding = None;
     if log.first_stored_index() == 1 && log.commit_index() > 0 {
@@ -125,7 +127,7 @@ pub(crate) fn founding(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
     Ok(founding)
 }
 
-/// Whether a command is an image. Nothing of what is in it is looked at.
+/// Whether a command is a snapshot, without decoding its contents.
 fn is_image(payload: Bytes) -> bool {
     pb::MaybeImage::decode(payload).is_ok_and(|command| command.image.is_some())
 }
@@ -163,7 +165,7 @@ mod tests {
         assert!(!images.is_due(3));
         images.note(5, 40 << 20, true);
         assert_eq!(images.cut(), None);
-        // Where images are large, more lies between them.
+        // Large snapshots are taken less often.
         images.note(6, 9 << 20, false);
         assert!(!images.is_due(3));
         images.note(7, 1 << 20, false);

@@ -1,14 +1,16 @@
-//! The cluster's metadata at work: a log of commands (group 0), replayed into the table of `timberline_state`.
+//! Runs the cluster metadata: a log of commands (Raft group 0), replayed into the table of
+//! `timberline_state`.
 //!
-//! - `frontend` checks a change against everything that is proposed already, proposes it, and waits.
-//! - `backend` follows the committed entries: table, local logs, directory. `recover` is its step after a lost majority,
-//!   `regain` names partitions again that damage took from the metadata, `waiting` what could not be carried out yet.
-//! - `images` says when the whole table is written to the log, and what need not be read any more then.
-//! - `committed` is what both know. `group` founds and opens the groups of replicas.
+//! - `frontend` validates a change against all earlier proposals, proposes it and waits.
+//! - `backend` applies committed entries to the table, local logs and directory. `recover` handles
+//!   unclean recovery, `regain` restores partitions lost from damaged metadata, and `waiting`
+//!   tracks work to retry.
+//! - `snapshots` decides when the whole table is written to the log and what can then be trimmed.
+//! - `committed` is shared by frontend and backend. `group` bootstraps and opens Raft groups.
 //! - `simulated` is the backend without its thread.
 //!
-//! Absence is not deletion: a replica on disk that the table does not know is left alone, counted and logged; only a
-//! tombstone with its id deletes one.
+//! Absence is not deletion: a replica on disk that is missing from the table is kept, counted and
+//! logged. Only a tombstone deletes a replica that has records.
 
 pub(crate) mod backend;
 pub(crate) mod committed;

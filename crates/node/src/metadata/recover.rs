@@ -1,11 +1,11 @@
-//! The local step of a recovery by force: a survivor's log becomes that of the partition's next incarnation.
+//! The local step of unclean recovery: a surviving log becomes the partition's next incarnation.
 //!
-//! Two things are written, each by one cycle of the journal, and each is done again by whoever finds it undone: the log
-//! is the new replica's (`Store::rename_replica`), and it ends in a membership of that replica alone, in a term that nobody
-//! was in. What says that they are due is the table; nothing is remembered beside it.
+//! There are two idempotent writes, each in one group commit: the log is renamed to the new replica
+//! (`Store::rename_replica`), and a membership of only that replica is appended in an unused term.
+//! The table alone determines whether they are due.
 //!
-//! **Invariant.** The group is opened after both. Before, its log names voters that take no part any more; then it names
-//! one, which can be no part of a majority of theirs.
+//! **Invariant.** The group is opened only after both. Before, the log lists retired voters;
+//! afterwards, one voter that cannot be part of their majority.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,15 +16,16 @@ use timberline_storage::{EntryKind, Error as StorageError, HardState, Log, Repli
 use crate::{Error, clock};
 use timberline_state::metadata::table::Recovery;
 
-/// How long syncs under way are waited for.
+/// How long to wait for syncs in progress.
 const SETTLE_WAIT: Duration = Duration::from_secs(30);
-/// Between two looks.
+/// Retry interval.
 const SETTLE_EVERY: Duration = Duration::from_millis(5);
 
-/// Makes the survivor's log the new replica's. Its group has let it go. Blocking, while something is on its way to the disk.
+/// Transfers the surviving replica's log, already released by its Raft group, to the new replica.
+/// Blocks while disk writes are pending.
 ///
 /// # Errors
-/// Those of the log; it is as it was then.
+/// Any log error, in which case the log is unchanged.
 pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, StorageError> {
     let deadline = Instant::now() + SETTLE_WAIT;
     let (old, new) = (ReplicaId(recovery.survivor), ReplicaId(recovery.replica));
@@ -38,20 +39,21 @@ pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, 
     }
 }
 
-/// Gives the log the membership of the new incarnation, unless it has it. All that the survivor had is committed by it.
+/// Appends the new incarnation's membership unless the log already has it. This commits all of the
+/// surviving replica's entries.
 ///
 /// # Errors
-/// Those of the log; [`Error::Metadata`] when it holds a membership that can't be read.
+/// Any log error, or [`Error::Metadata`] if the log contains an unreadable membership.
 pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<(), Error> {
     let (index, payload) = log.last_membership();
     let last = match index {
         0 => ConfigEntry::founding(Vec::new()),
         _ => ConfigEntry::decode(&payload).map_err(|error| Error::Metadata(error.to_string()))?,
     };
-    // By the term, which is far above all that the survivors had. Not by the revision: after a recovery of the metadata an index
-    // may be given a second time. Nor by who is a member: this replica may have been moved away since.
+    // Decide by term, which is far above any survivor's. Revisions can repeat after a metadata
+    // recovery, and this replica may have left the membership since.
     if log.last_term() >= recovery.term {
-        // Behind a later change this one was committed, which the group finds by itself.
+        // If a later change exists, this one is committed, and the group detects that itself.
         if last.is_set_to(recovery.replica) {
             log.commit_to(index);
         }
@@ -61,7 +63,7 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
         node: recovery.replica,
         broker,
     };
-    // A group refuses a membership that is not newer than its last.
+    // A Raft group rejects a membership that is not newer than its current one.
     let revision = recovery.revision.max(last.revision + 1);
     append(log, &last.result, sole, revision, recovery.term)?;
     tracing::warn!(
@@ -74,10 +76,10 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
     Ok(())
 }
 
-/// Ends a log with a membership of one, in a new term, and commits all of it.
+/// Appends a single-member configuration in a new term and commits the whole log.
 ///
 /// # Errors
-/// Those of the log.
+/// Any log error.
 pub(crate) fn append(
     log: &Arc<Log>,
     before: &Membership,
@@ -134,7 +136,8 @@ mod tests {
         assert_eq!(log.last_index(), 2);
         begin(&log, &recovery, 1).unwrap();
         assert_eq!(log.last_index(), 2);
-        // It moved away, and the metadata do not say so here yet: alone it would lead again.
+        // The replica was moved, but the local metadata does not show that yet. As the sole member,
+        // it would become leader again.
         let sole = Membership::of_voters(vec![member(9, 1)]);
         append(&log, &sole, member(12, 2), 60, recovery.term).unwrap();
         begin(&log, &recovery, 1).unwrap();

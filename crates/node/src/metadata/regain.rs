@@ -1,8 +1,8 @@
-//! Partitions on disk that damage took from the metadata, where nobody else knows of them.
+//! Restores partitions that are on disk but lost from damaged metadata that no peer has.
 //!
-//! Each log says of which topic and partition it is, but not what the topic was called nor how it was configured. So it comes back
-//! under a name made of its id, and keeps everything until somebody says otherwise. What comes back is written as an image of the
-//! table, beside what is left of it: an image takes replica ids as they are.
+//! A log stores its topic ID and partition, but not the topic's name or configuration. The topic is
+//! therefore named after its ID and gets unlimited retention. The result is written as a snapshot,
+//! which preserves replica IDs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use uuid::Uuid;
 
 use timberline_state::metadata::table::{Table, id_bytes};
 
-/// The logs of one topic by partition; the newest replica of each.
+/// The log of the newest replica of each partition of a topic.
 type Logs = BTreeMap<i32, Arc<Log>>;
 
-/// The table as an image, with the partitions it lacks; `None` when it lacks none.
+/// A snapshot of the table plus the missing partitions. `None` if none are missing.
 pub(super) fn image(
     table: &Table,
     on_disk: &HashMap<ReplicaId, Arc<Log>>,
@@ -50,7 +50,7 @@ pub(super) fn image(
         for number in topic.partitions.len() as i32..=last {
             let replica_id = match logs.get(&number) {
                 Some(log) => log.spec().replica.0,
-                // Nothing was ever written to it, or its files are gone as well.
+                // The partition was never written to, or its files were lost too.
                 None => {
                     next_id += 1;
                     next_id - 1
@@ -73,7 +73,7 @@ pub(super) fn image(
     Some(image)
 }
 
-/// What is on disk, is no tombstone, and is of a partition that the table does not have.
+/// Logs on disk that have neither a partition in the table nor a tombstone.
 fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> BTreeMap<Uuid, Logs> {
     let mut lost: BTreeMap<Uuid, Logs> = BTreeMap::new();
     for (replica, log) in on_disk {
@@ -93,7 +93,7 @@ fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> BTreeMap<Uuid,
     lost
 }
 
-/// A topic without partitions yet.
+/// Builds a topic definition with no partitions yet.
 fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
     let is_groups = table.topic_named(groups::TOPIC).is_none() && are_of_groups(logs.values());
     let (name, config) = match is_groups {
@@ -115,7 +115,8 @@ fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
     }
 }
 
-/// Whether logs of a topic without a name are those of the groups: each that has records begins with one of theirs. Blocking.
+/// Whether an unnamed topic's logs belong to the consumer groups topic: every non-empty log must
+/// start with a group coordinator record. Blocking.
 fn are_of_groups<'a>(logs: impl Iterator<Item = &'a Arc<Log>>) -> bool {
     let mut firsts = logs.filter_map(first_value).peekable();
     firsts.peek().is_some() && firsts.all(|value| Record::decode(&value).is_ok())
@@ -123,7 +124,7 @@ fn are_of_groups<'a>(logs: impl Iterator<Item = &'a Arc<Log>>) -> bool {
 
 fn first_value(log: &Arc<Log>) -> Option<bytes::Bytes> {
     let mut cursor = log.cursor(log.log_start());
-    // One batch, however large.
+    // Read one batch, regardless of its size.
     let batches = log.read_blocking(&mut cursor, 1).ok()?;
     let batch = Batch::parse(batches.into_iter().next()?).ok()?;
     let record = batch.records(&Limits::default()).ok()?.next()?.ok()?;

@@ -1,4 +1,4 @@
-//! The backend without its thread, for a simulator: that says when it looks, and does what it asks of the shards.
+//! The backend without its thread. A simulator drives it and handles its requests to the shards.
 
 use std::sync::Arc;
 
@@ -24,25 +24,25 @@ pub fn metadata_config() -> LogConfig {
     metadata_log_config()
 }
 
-/// Where every broker has its replica of the metadata log.
+/// The replica spec of the metadata log, which is the same on every broker.
 pub fn metadata_log() -> ReplicaSpec {
     metadata_spec()
 }
 
-/// What a leader does next, so that its group becomes what the table wants.
+/// A leader's next step toward the replica assignment in the metadata.
 #[derive(Debug)]
 pub enum Step {
-    /// Nothing yet.
+    /// No action is possible yet.
     Wait,
-    /// Leaves the lead to this broker.
+    /// Transfers leadership to this broker.
     HandOver(i32),
-    /// Changes the members.
+    /// Changes the membership.
     Change(Vec<Change>),
-    /// Says that it is done.
+    /// Reports that the reassignment is complete.
     Done,
 }
 
-/// The next step of replica `leader`, as brokers take it.
+/// The next step for replica `leader`, using the same logic as a real broker.
 pub fn next_step(view: &View, leader: NodeId, partition: &Replicas) -> Step {
     match reassign::next_step(view, leader, partition) {
         reassign::Step::Wait => Step::Wait,
@@ -52,11 +52,11 @@ pub fn next_step(view: &View, leader: NodeId, partition: &Replicas) -> Step {
     }
 }
 
-/// What the backend asks of the shards.
+/// A request from the backend to the shards.
 pub enum Asked {
-    /// Have this replica take part.
+    /// Start this replica.
     Adopt(ReplicaId, Box<LogGroup>),
-    /// Let it go, and then do this.
+    /// Stop this replica, then run the callback.
     Release(ReplicaId, Box<dyn FnOnce() + Send>),
 }
 
@@ -81,10 +81,11 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Replays the metadata log of a broker that has peers; `others` are the other logs that its start found.
+    /// Replays the metadata log of a broker that has peers. `others` lists the other logs found at
+    /// startup.
     ///
     /// # Errors
-    /// The broker would not start.
+    /// Any error that would prevent the broker from starting.
     pub fn start(
         broker: i32,
         store: &Store,
@@ -118,20 +119,20 @@ impl Follower {
         Ok(Follower { backend, shards })
     }
 
-    /// Looks at what is committed; whether all of it could be applied.
+    /// Applies committed entries and returns whether all succeeded.
     pub fn follow(&mut self) -> bool {
         let is_followed = self.backend.follow();
         self.backend.publish();
         is_followed
     }
 
-    /// Tries again what could not be done when it was due.
+    /// Retries work that failed earlier.
     pub fn try_again(&mut self) {
         self.backend.try_again();
     }
 
-    /// The metadata here were confirmed: makes what is missing, if they name this data directory as the broker's, and deletes what was found
-    /// at the start and has a tombstone.
+    /// Handles confirmation of the local metadata: creates missing replicas if this data directory
+    /// is registered for the broker, and deletes tombstoned replicas found at startup.
     pub fn confirm(&mut self) {
         if self.backend.is_registered() {
             self.backend.committed.admit();
@@ -140,19 +141,19 @@ impl Follower {
         self.backend.committed.carry_out(&self.backend.store);
     }
 
-    /// Cuts the metadata log, however short it is.
+    /// Trims the metadata log regardless of its size.
     pub fn cut(&self) {
         self.backend.cut();
     }
 
-    /// Tombstones of this broker that the table may forget.
+    /// This broker's tombstones that can be removed from the metadata table.
     pub fn buried(&self) -> Vec<u64> {
         let backend = &self.backend;
         let committed = &backend.committed;
         committed.buried(backend.broker_id, &backend.store, usize::MAX)
     }
 
-    /// What was asked of the shards since the last time.
+    /// Takes the pending requests to the shards.
     pub fn asked(&self) -> Vec<Asked> {
         std::mem::take(&mut self.shards.0.lock())
     }
@@ -162,18 +163,18 @@ impl Follower {
         *self.backend.committed.applied.borrow()
     }
 
-    /// The table as of then.
+    /// The metadata table as of the last applied entry.
     pub fn table(&self) -> Table {
         self.backend.committed.table.read().clone()
     }
 
-    /// The replica of a partition that calls are answered from, if there is one.
+    /// The local replica that serves requests for a partition, if any.
     pub fn hosted(&self, topic: Uuid, number: i32) -> Option<ReplicaId> {
         let hosted = self.backend.directory.by_id(topic)?.hosted_here(number)?;
         Some(hosted.replica)
     }
 
-    /// Replicas that belong here and can't take part now.
+    /// Number of replicas assigned to this broker that currently cannot participate in replication.
     pub fn waiting(&self) -> usize {
         self.backend.committed.waiting.count()
     }

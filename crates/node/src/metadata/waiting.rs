@@ -1,7 +1,6 @@
-//! What of the metadata could not be carried out here: told once, counted, and tried again.
+//! Metadata changes that failed locally. Each is logged once, counted and retried.
 //!
-//! A replica that can't be opened costs that replica. Its partition has other ones, and other partitions have nothing to do
-//! with it.
+//! A replica that cannot be opened does not affect other replicas or partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,19 +11,19 @@ use uuid::Uuid;
 
 use crate::Error;
 
-/// Between two tries.
+/// Retry interval.
 pub(super) const TRY_EVERY: Duration = Duration::from_secs(2);
 
-/// Why what waits does so. One entry for each partition of the table at most.
+/// The errors of pending work. At most one entry per partition.
 #[derive(Default)]
 pub(crate) struct Waiting {
     replicas: Mutex<BTreeMap<(Uuid, i32), String>>,
-    /// The entry of the metadata log that can't be applied.
+    /// The error for the metadata log entry that cannot be applied, if any.
     metadata: Mutex<Option<String>>,
 }
 
 impl Waiting {
-    /// A replica can't be opened.
+    /// Records that a replica cannot be opened.
     pub(super) fn replica(&self, topic: Uuid, number: i32, replica: ReplicaId, error: &Error) {
         let why = error.to_string();
         let before = self.replicas.lock().insert((topic, number), why.clone());
@@ -33,7 +32,7 @@ impl Waiting {
         }
     }
 
-    /// It is there, or is not to be any more.
+    /// Records that the replica is open or no longer needed.
     pub(super) fn opened(&self, topic: Uuid, number: i32) {
         self.replicas.lock().remove(&(topic, number));
     }
@@ -42,10 +41,10 @@ impl Waiting {
         self.replicas.lock().contains_key(&(topic, number))
     }
 
-    /// Topics with replicas that can't be opened; each once.
+    /// The distinct topics with replicas that cannot be opened.
     pub(super) fn topics(&self) -> Vec<Uuid> {
         let replicas = self.replicas.lock();
-        // The metadata log's own replica is no topic's.
+        // The metadata replica does not belong to a topic.
         let topics = replicas.keys().map(|(id, _)| *id);
         let mut topics: Vec<Uuid> = topics.filter(|id| !id.is_nil()).collect();
         topics.dedup();
@@ -56,17 +55,17 @@ impl Waiting {
         self.replicas.lock().retain(|(id, _), _| *id != topic);
     }
 
-    /// Replicas that can't be opened now.
+    /// Number of replicas that currently cannot be opened.
     pub(crate) fn count(&self) -> usize {
         self.replicas.lock().len()
     }
 
-    /// Whether it could be when it was tried last.
+    /// Whether the last replay succeeded.
     pub(super) fn is_followed(&self) -> bool {
         self.metadata.lock().is_none()
     }
 
-    /// Whether the metadata log could be followed to its end.
+    /// Records and returns whether the metadata log was applied to its end.
     pub(super) fn followed(&self, result: &Result<(), Error>) -> bool {
         let why = result.as_ref().err().map(ToString::to_string);
         let mut known = self.metadata.lock();

@@ -1,15 +1,15 @@
-//! Every metric: its name, what it is, where it is served and what bounds its series. `docs/metrics.md` is this list, see
-//! [`reference_markdown`]; a test holds what is served against it.
+//! Declares every metric: name, type, endpoint and cardinality. [`reference_markdown`] generates
+//! `docs/metrics.md` from this list, and a test compares it with the served metrics.
 
 use std::fmt::Write;
 
-/// What a metric is, to Prometheus.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
     Counter,
     Gauge,
     Histogram,
-    /// Of a name that another program gave it, and that breaks Prometheus' own rules for its type.
+    /// For names from another exporter that violate the Prometheus naming rules for their type.
     Untyped,
 }
 
@@ -24,7 +24,7 @@ impl Type {
     }
 }
 
-/// Where it is served.
+/// The endpoint that serves a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Page {
     /// `/metrics`
@@ -66,9 +66,9 @@ pub(crate) struct Spec {
     pub(crate) kind: Type,
     pub(crate) labels: &'static [&'static str],
     pub(crate) page: Page,
-    /// Series of one broker, at most; of a histogram, times its buckets.
+    /// Maximum number of series per broker. For a histogram, multiply by the number of buckets.
     pub(crate) bound: &'static str,
-    /// One sentence. Begins a `# HELP` line, too.
+    /// A one-sentence description, which also starts the `# HELP` line.
     pub(crate) help: &'static str,
 }
 
@@ -83,13 +83,13 @@ macro_rules! metrics {
             help: $help,
         }; )*
 
-        /// All of them, in the order of the page.
+        /// All metrics, in page order.
         pub(crate) const ALL: &[&Spec] = &[$( &$id, )*];
     };
 }
 
 metrics! {
-    // Who leads.
+    // Leadership.
     ELECTIONS: Counter "timberline_raft_elections_total" ["reason"] Broker ("4")
         "Partition and metadata elections won by this broker, by reason: startup (no previous leader known), timeout (missed heartbeats), connection_lost (the leader disconnected), transfer (leadership transfer).";
     LEADER_CHANGES: Counter "timberline_raft_leader_changes_total" [] Broker ("1")
@@ -177,7 +177,7 @@ metrics! {
         "Streams ended because of a malformed message.";
     PEER_CONNECTIONS: Counter "timberline_peer_connections_total" [] Broker ("1") "Connections made to other brokers.";
 
-    // What waits.
+    // Queues.
     QUEUE_BYTES: Gauge "timberline_queue_bytes" ["queue"] Broker ("4")
         "Queued bytes: in_flight (unacknowledged batches), unsynced (appended, waiting for a sync), shard_inbox (entries from other brokers), peers (messages to other brokers).";
     QUEUE_ITEMS: Gauge "timberline_queue_items" ["queue"] Broker ("1") "Items queued in shard_inbox.";
@@ -248,7 +248,7 @@ metrics! {
     PAIR_LAG_SECONDS: Gauge "timberline_group_partition_lag_seconds" ["group", "topic", "partition"] Detailed ("`metrics.group_partitions_max`")
         "Age of the oldest record that the group has not committed; 0 without lag. Reported by the coordinator; omitted while the partition leader does not respond.";
 
-    // As kafka_exporter has them.
+    // Metrics compatible with kafka_exporter.
     K_BROKERS: Gauge "kafka_brokers" [] Kafka ("1") "Live brokers.";
     K_PARTITIONS: Gauge "kafka_topic_partitions" ["topic"] Kafka ("topics") "Partitions of the topic.";
     K_CURRENT: Gauge "kafka_topic_partition_current_offset" ["partition", "topic"] Kafka ("partitions led by this broker")
@@ -274,7 +274,7 @@ metrics! {
     K_MEMBERS: Gauge "kafka_consumergroup_members" ["consumergroup"] Kafka ("`metrics.groups_max`") "Members of the group.";
 }
 
-/// The unit, as the name says it.
+/// The unit implied by the metric's name.
 fn unit(spec: &Spec) -> &'static str {
     let name = spec.name;
     let ends = |end: &str| name.strip_suffix("_total").unwrap_or(name).ends_with(end);
@@ -287,7 +287,7 @@ fn unit(spec: &Spec) -> &'static str {
     }
 }
 
-/// The page of metrics as Markdown; `docs/metrics.md` is this text.
+/// Generates the metrics reference, `docs/metrics.md`.
 pub fn reference_markdown() -> String {
     let mut text = String::from(
         "# Metrics\n\nGenerated from `crates/node/src/metrics/catalog.rs`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nEvery broker serves metrics on its HTTP port in the Prometheus text format. Unknown values are omitted. Some values are reported by only one broker (the partition leader, the group coordinator or the controller), so sums over all brokers are correct. *Series* is the maximum number of series per broker, and per bucket for a histogram.\n\n- The cost of scraping is bounded: one page is rendered at a time, and concurrent requests share the result.\n- Consumer lag is updated in the background every `metrics.group_interval` while metrics are being scraped, so the first scrape does not include it. Partitions without a committed offset add no lag. Lag in records and in seconds is as of the last update.\n- `metrics.groups_max` and `metrics.group_partitions_max` limit the group series. Groups with members come first, then the most recently active. `timberline_groups_left_out` counts the rest. Set `metrics.groups_max` to 0 to disable group series.\n- `timberline_partition_unavailable_seconds` is an upper bound, because a leader's last message can precede its failure by one heartbeat interval. It excludes the time, at most 0.1 s, that a leadership transfer waits for the successor to catch up.\n",

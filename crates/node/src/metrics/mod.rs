@@ -1,6 +1,6 @@
-//! What the broker counts as things happen. One registry of its own; `pages` shows it.
+//! Metrics updated as events occur, in the broker's own registry. `pages` serves them.
 //!
-//! `catalog` has every metric, once. Hot paths touch handles made once.
+//! `catalog` declares every metric. Hot paths use cached handles.
 
 pub(crate) mod catalog;
 
@@ -21,7 +21,7 @@ const LATENCY_SECONDS: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1.0,
     2.5, 5.0, 10.0, 30.0,
 ];
-/// From a hand-over to an operator who has to come.
+/// Buckets ranging from a leadership transfer to a manual intervention.
 const UNAVAILABLE_SECONDS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 10.0, 30.0, 120.0,
     600.0,
@@ -30,7 +30,7 @@ const BATCH_RECORDS: &[f64] = &[
     1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0, 16384.0, 65536.0,
 ];
 
-/// All metrics that are counted as things happen.
+/// Metrics that are updated as events occur, rather than at scrape time.
 pub struct Metrics {
     registry: Registry,
     requests: HistogramVec,
@@ -66,7 +66,7 @@ fn options(spec: &Spec) -> Opts {
     Opts::new(spec.name, spec.help)
 }
 
-/// Makes metrics and registers them.
+/// Creates and registers metrics.
 struct Maker<'a>(&'a Registry);
 
 impl Maker<'_> {
@@ -107,7 +107,7 @@ impl Metrics {
             catalog::ELECTIONS.labels,
         ))?;
         for reason in Reason::ALL {
-            // All are there from the start, so that a first one is an increase.
+            // Initialize every series, so that the first event shows as an increase.
             elections.with_label_values(&[reason.name()]);
         }
         let transactions: IntCounterVec = make.register(IntCounterVec::new(
@@ -157,12 +157,12 @@ impl Metrics {
         })
     }
 
-    /// All of them, as they are now.
+    /// The current values of all metrics.
     pub(crate) fn gathered(&self) -> Vec<prometheus::proto::MetricFamily> {
         self.registry.gather()
     }
 
-    /// It is decided how a transaction ends.
+    /// Counts a transaction whose outcome was decided.
     pub(crate) fn transaction_ended(&self, commits: bool) {
         match commits {
             true => self.committed_transactions.inc(),
@@ -170,28 +170,29 @@ impl Metrics {
         }
     }
 
-    /// A replica here leads in a new term; `changed`: another broker led before.
+    /// Records that a local replica won an election. `changed` is true if another broker was the
+    /// previous leader.
     pub(crate) fn elected(&self, reason: Reason, changed: bool) {
         self.elections.with_label_values(&[reason.name()]).inc();
         self.leader_changes.inc_by(u64::from(changed));
     }
 
-    /// A replica here serves after nobody did, for so long at most.
+    /// Records an upper bound on how long a partition had no leader.
     pub(crate) fn unavailable(&self, span: Duration) {
         self.unavailable.observe(span.as_secs_f64());
     }
 
-    /// A produce stream was not read for so long.
+    /// Records how long a produce stream was throttled.
     pub(crate) fn throttled_produce(&self, span: Duration) {
         self.throttled_produce.inc_by(span.as_secs_f64());
     }
 
-    /// Segments for another broker waited so long.
+    /// Records how long a segment transfer to another broker was throttled.
     pub(crate) fn throttled_transfer(&self, span: Duration) {
         self.throttled_transfer.inc_by(span.as_secs_f64());
     }
 
-    /// The canary's figures for a broker.
+    /// The canary metrics for a broker.
     pub(crate) fn canary(&self, broker: i32) -> (Histogram, Counter) {
         let broker = broker.to_string();
         (
@@ -200,22 +201,22 @@ impl Metrics {
         )
     }
 
-    /// A broker is no more: nor are the canary's figures for it.
+    /// Drops the canary metrics of a removed broker.
     pub(crate) fn forget_canary(&self, broker: i32) {
         let broker = broker.to_string();
-        // Who has none has nothing to lose.
+        // The series may not exist.
         let _ = self.canary_latency.remove_label_values(&[&broker]);
         let _ = self.canary_unavailable.remove_label_values(&[&broker]);
     }
 
-    /// A call was answered.
+    /// Records a completed request.
     pub(crate) fn answered(&self, api: &str, code: Code, took: Duration) {
         self.requests
             .with_label_values(&[api, code_name(code)])
             .observe(took.as_secs_f64());
     }
 
-    /// A batch got its answer.
+    /// Records the response to a produced batch.
     pub(crate) fn committed(&self, code: Code, took: Duration) {
         if code == Code::Ok {
             let seconds = took.as_secs_f64();
@@ -226,14 +227,14 @@ impl Metrics {
         }
     }
 
-    /// A client's batch is in the log.
+    /// Records that a client's batch was appended to the log.
     pub(crate) fn appended(&self, records: u64, bytes: u64) {
         self.records_in.inc_by(records);
         self.bytes_in.inc_by(bytes);
         self.batch_records.observe(records as f64);
     }
 
-    /// Batches went to a consumer.
+    /// Records that batches were sent to a consumer.
     pub(crate) fn sent(&self, records: u64, bytes: u64) {
         self.records_out.inc_by(records);
         self.bytes_out.inc_by(bytes);
@@ -261,7 +262,8 @@ impl Metrics {
         }
     }
 
-    /// Syncs of records since the start that took at most so many seconds, by rising bound.
+    /// Cumulative histogram of record sync durations since startup, as ascending pairs of upper
+    /// bound in seconds and count.
     pub(crate) fn sync_buckets(&self) -> Vec<(f64, u64)> {
         let kinds = [&self.fsync_journal, &self.fsync_direct];
         let families = kinds.into_iter().flat_map(Collector::collect);
@@ -289,7 +291,7 @@ impl Metrics {
     }
 }
 
-/// What went in and out since the start.
+/// Inbound and outbound traffic since startup.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Totals {
     pub(crate) records_in: u64,
@@ -297,7 +299,7 @@ pub(crate) struct Totals {
     pub(crate) bytes_out: u64,
 }
 
-/// A code as gRPC spells it.
+/// The canonical name of a gRPC status code.
 pub(crate) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

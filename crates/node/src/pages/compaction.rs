@@ -1,4 +1,4 @@
-//! Compaction, over all replicas here.
+//! Compaction metrics, aggregated over all local replicas.
 
 use timberline_storage::StoreStats;
 

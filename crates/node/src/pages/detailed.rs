@@ -1,4 +1,4 @@
-//! `/metrics/detailed`: series for each partition, made while they are asked for and kept nowhere.
+//! `/metrics/detailed`: per-partition series, computed on request and not stored.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::metrics::catalog::{
 use crate::partition::Partition;
 use timberline_state::topic::name::is_internal;
 
-/// A partition that this broker hosts, as labels have it.
+/// A hosted partition and its label values.
 struct Hosted {
     topic: Arc<str>,
     number: String,
     partition: Arc<Partition>,
 }
 
-/// Those of topics that are not internal, in the order of their names.
+/// The hosted partitions of non-internal topics, sorted by topic name.
 fn hosted(core: &Core) -> Vec<Hosted> {
     let mut topics = core.directory.topics();
     topics.retain(|topic| !is_internal(&topic.name));
@@ -38,7 +38,7 @@ fn hosted(core: &Core) -> Vec<Hosted> {
     all
 }
 
-/// The text. Blocking: where followers are far behind it looks into the log.
+/// Renders the page. May block to read the log when followers are lagging significantly.
 pub(super) fn detailed(pages: &Pages) -> String {
     let core = &*pages.core;
     let all = hosted(core);

@@ -1,11 +1,12 @@
-//! Lag of consumer groups: looked up in rounds beside the scrapes, for as long as somebody scrapes.
+//! Updates consumer lag in the background while metrics are being scraped.
 //!
-//! A round asks the coordinators that run here for offsets, and the leaders of the partitions, in one call for each broker,
-//! where those end and how old the first record behind each offset is. A scrape shows what the last round found, of
-//! coordinators that are still here; what could not be told is left out.
+//! Each pass gets committed offsets from the local coordinators, then fetches end offsets and
+//! record ages from the partition leaders, with one request per broker. A scrape shows the last
+//! pass for coordinators that are still local and omits unknown values.
 //!
-//! **Bounds.** One round at a time, at most every `metrics.group_interval`. Groups by `metrics.groups_max`, offsets by
-//! `metrics.group_partitions_max`; groups with members come first, then those that had some last, and the others are counted.
+//! **Bounds.** One pass at a time, at most every `metrics.group_interval`, limited by
+//! `metrics.groups_max` and `metrics.group_partitions_max`. Groups with members come first, then
+//! the most recently active. The rest are only counted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,31 +22,31 @@ use crate::lifecycle::Phase;
 use crate::positions::{Question, ask};
 use timberline_state::groups::core::api::{Answer, Input, Measured};
 
-/// For how long after a scrape rounds go on.
+/// How long updates continue after a scrape.
 const WANTED_FOR: Duration = Duration::from_secs(120);
-/// What was found so many intervals ago, and so long ago, is not known any more.
+/// Results expire once they are older than both of these limits.
 const STALE_INTERVALS: u32 = 3;
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
-/// What is behind an offset.
+/// The lag of a committed offset.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Lag {
     pub(crate) records: i64,
-    /// Age of the first of them, 0 without one.
+    /// Age of the oldest uncommitted record, or 0.
     pub(crate) seconds: f64,
 }
 
-/// A group's offset of one partition.
+/// A group's committed offset for one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Pair {
     pub(crate) topic: Arc<str>,
     pub(crate) number: String,
     pub(crate) committed: i64,
-    /// `None`: the leader did not say.
+    /// `None` if the leader did not respond.
     pub(crate) lag: Option<Lag>,
 }
 
-/// One group.
+/// The metrics of one consumer group.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupFigure {
     pub(crate) id: Arc<str>,
@@ -55,31 +56,31 @@ pub(crate) struct GroupFigure {
 }
 
 impl GroupFigure {
-    /// Over all partitions; `None` if one is not known.
+    /// Total lag over all partitions, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_records(&self) -> Option<i64> {
         let records = self.pairs.iter().map(|pair| Some(pair.lag?.records));
         records.sum()
     }
 
-    /// Of the partition that is furthest behind; `None` if one is not known.
+    /// The largest time lag of any partition, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_seconds(&self) -> Option<f64> {
         let mut seconds = self.pairs.iter().map(|pair| Some(pair.lag?.seconds));
         seconds.try_fold(0.0, |most: f64, seconds| Some(most.max(seconds?)))
     }
 }
 
-/// What a round found of one coordinator.
+/// One coordinator's results in a pass.
 struct OfCoordinator {
     term: u64,
     groups: Vec<GroupFigure>,
     left_out: usize,
-    /// Those of them that have members.
+    /// Omitted groups that have members.
     busy_left_out: usize,
 }
 
 struct Round {
     at: Instant,
-    /// By partition of the groups' topic.
+    /// Keyed by partition of the consumer groups topic.
     coordinators: HashMap<i32, OfCoordinator>,
 }
 
@@ -90,10 +91,10 @@ impl Round {
     }
 }
 
-/// What is known of groups that are coordinated here.
+/// The collected metrics of the groups that this broker coordinates.
 pub(crate) struct CurrentRound {
     round: Arc<Round>,
-    /// Partitions of the groups' topic whose coordinator is the one that was asked.
+    /// Partitions of the consumer groups topic whose coordinator has not changed since collection.
     valid: Vec<i32>,
 }
 
@@ -103,14 +104,14 @@ impl CurrentRound {
         valid.filter_map(|number| self.round.coordinators.get(number))
     }
 
-    /// In the order of their names.
+    /// The groups, sorted by name.
     pub(crate) fn groups(&self) -> Vec<&GroupFigure> {
         let mut groups: Vec<_> = self.coordinators().flat_map(|one| &one.groups).collect();
         groups.sort_by(|a, b| a.id.cmp(&b.id));
         groups
     }
 
-    /// Groups that are not among them, and how many of those have members.
+    /// Counts the groups omitted from the metrics, and those among them that have members.
     pub(crate) fn left_out(&self) -> (usize, usize) {
         let all = self.coordinators().map(|one| one.left_out).sum();
         let busy = self.coordinators().map(|one| one.busy_left_out).sum();
@@ -118,11 +119,11 @@ impl CurrentRound {
     }
 }
 
-/// The rounds, and what the last one found.
+/// The background updater and its latest result.
 pub(crate) struct GroupFigures {
     coordinators: Arc<Coordinators>,
     last: Mutex<Option<Arc<Round>>>,
-    /// When somebody scraped last.
+    /// The time of the last scrape.
     wanted_at: Mutex<Option<Instant>>,
     wanted: Notify,
 }
@@ -137,7 +138,7 @@ impl GroupFigures {
         })
     }
 
-    /// What the last round found, if that is still worth something. Asks for more rounds.
+    /// The latest result, unless it has expired. Keeps the updates running.
     pub(crate) fn found(&self) -> Option<CurrentRound> {
         *self.wanted_at.lock() = Some(Instant::now());
         self.wanted.notify_one();
@@ -168,7 +169,7 @@ impl GroupFigures {
         at.is_some_and(|at| at.elapsed() < WANTED_FOR)
     }
 
-    /// Makes rounds until the broker stops.
+    /// Runs updates until the broker stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let core = &self.coordinators.core;
         let stopped = core.lifecycle.reached(Phase::Stopped);
@@ -201,7 +202,7 @@ impl GroupFigures {
     }
 }
 
-/// One round.
+/// Runs one pass.
 async fn look(served: &Coordinators) -> Round {
     let core = &served.core;
     let config = &core.config.metrics;
@@ -229,7 +230,7 @@ async fn look(served: &Coordinators) -> Round {
             coordinators.insert(number, known);
         }
     }
-    // What each coordinator kept within the bounds may be beyond them in sum.
+    // Each coordinator respects the limits, but their sum may not.
     asked.sort_by(|a, b| a.1.rank().cmp(&b.1.rank()));
     let mut room = (config.groups_max, config.group_partitions_max);
     asked.retain(|(number, group)| {
@@ -280,7 +281,7 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupFigure
         let mut pairs = Vec::with_capacity(group.offsets.len());
         for (tp, committed) in &group.offsets {
             let answer = answers.next();
-            // One whose topic is gone is about to be forgotten.
+            // Offsets of a deleted topic are about to expire.
             let Some(topic) = name_of(Uuid::from_u128(tp.topic.0)) else {
                 continue;
             };

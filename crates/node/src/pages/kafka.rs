@@ -1,6 +1,7 @@
-//! `/metrics/kafka`: the names and labels of kafka_exporter, so that dashboards made for it go on.
+//! `/metrics/kafka`: the names and labels of kafka_exporter, for existing dashboards.
 //!
-//! Each thing is told by one broker: a partition by its leader, a group by its coordinator, the cluster by its controller.
+//! A partition is reported by its leader, a group by its coordinator and the cluster by its
+//! controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::metrics::catalog::{
 };
 use timberline_state::topic::name::is_internal;
 
-/// A partition that is led here.
+/// A partition that this broker leads.
 struct Led {
     topic: String,
     number: String,
@@ -26,7 +27,7 @@ struct Led {
     whole: bool,
 }
 
-/// The text.
+/// Renders `/metrics/kafka`.
 pub(super) fn kafka(pages: &Pages) -> String {
     let core = &*pages.core;
     let mut text = Text::default();
@@ -69,7 +70,7 @@ fn led(core: &Core) -> Vec<Led> {
         }
         let hosted = core.directory.by_id(topic.id);
         let hosted = hosted.and_then(|topic| topic.hosted_here(number));
-        // Before it has committed anything of its term it does not know the end.
+        // A leader does not know the end offset until it has committed in its term.
         let Some(hosted) = hosted.filter(|hosted| hosted.lead().settled) else {
             continue;
         };
@@ -152,7 +153,8 @@ fn partitions(core: &Core) -> BTreeMap<String, usize> {
         .collect()
 }
 
-/// Partitions without a committed offset, of topics of which the group has committed others.
+/// Partitions without a committed offset, in topics where the group has committed offsets for other
+/// partitions.
 fn uncommitted<'a>(
     group: &'a GroupFigure,
     partitions: &'a BTreeMap<String, usize>,
@@ -169,7 +171,7 @@ fn uncommitted<'a>(
     })
 }
 
-/// For each topic, where all of its partitions have a value.
+/// Per-topic sums, for topics in which every partition has a value.
 fn sums(
     group: &GroupFigure,
     value: impl Fn(&super::groups::Pair) -> Option<i64>,

@@ -1,9 +1,11 @@
-//! The pages of metrics, for whoever asks: one is made at a time, and all who asked before it was begun get the same text.
+//! Renders metrics pages, one at a time. All requests that arrived before a rendering began share
+//! its result.
 //!
-//! - `scrape`, `detailed`, `kafka`: the pages. `text`: the format. `process`: of the process. `replicas`: how far followers are.
-//! - `groups`: lag of groups, looked up beside the scrapes.
+//! - `scrape`, `detailed`, `kafka`: the pages. `text`: the format. `process`: process metrics.
+//!   `replicas`: follower lag.
+//! - `groups`: consumer lag, updated in the background.
 //!
-//! What is only looked at (partitions, disk, process) is read when somebody scrapes. A value that is not known is left out.
+//! Partition, disk and process values are read at scrape time. Unknown values are omitted.
 
 mod compaction;
 mod detailed;
@@ -24,42 +26,42 @@ use crate::transactions::Transactions;
 
 use groups::GroupFigures;
 
-/// Makes one page.
+/// Renders a metrics page.
 type Render = fn(&Pages) -> String;
 
-/// One page's texts.
+/// The rendered output of one metrics page.
 #[derive(Default)]
 struct Slot {
-    /// Counts those that were begun.
+    /// The number of renderings started.
     begun: u64,
-    /// The one begun last; `None` until it is made.
+    /// The latest rendering. `None` while it is in progress.
     last: Option<Bytes>,
 }
 
-/// The pages of one broker.
+/// A broker's metrics pages.
 pub(crate) struct Pages {
     core: Arc<Core>,
     coordinators: Arc<Coordinators>,
     transactions: Arc<Transactions>,
-    /// What is known of groups.
+    /// Consumer group metrics.
     pub(crate) figures: Arc<GroupFigures>,
     turns: Turns,
 }
 
-/// Who makes a page, and who takes one that is made.
+/// Serializes rendering and shares the results.
 #[derive(Default)]
 struct Turns {
-    /// Held while a page is made, whichever it is, and whether or not somebody still waits for it.
+    /// Held while any page is rendered, even if its request was cancelled.
     turn: Arc<tokio::sync::Mutex<()>>,
     slots: Arc<parking_lot::Mutex<[Slot; 4]>>,
 }
 
-/// Which page.
+/// A metrics endpoint.
 #[derive(Clone, Copy)]
 pub enum Which {
     /// `/metrics`
     Broker,
-    /// The same without names of groups.
+    /// `/metrics` without consumer group names.
     Nameless,
     /// `/metrics/detailed`
     Detailed,
@@ -92,7 +94,7 @@ impl Pages {
         })
     }
 
-    /// A page that was begun after this call was. `None`: the broker stops.
+    /// A page rendered after this call began. `None` if the broker is stopping.
     pub(crate) async fn get(self: &Arc<Self>, which: Which) -> Option<Bytes> {
         let (render, pages) = (which.render(), Arc::clone(self));
         let make = move || render(&pages);

@@ -1,14 +1,14 @@
-//! The process's own figures, out of `/proc`, under the names that Prometheus clients use.
+//! Process metrics from `/proc`, under the standard Prometheus client names.
 
 use super::text::Text;
 use crate::metrics::catalog::{CPU, MAX_FDS, OPEN_FDS, RESIDENT, STARTED, THREADS, VIRTUAL};
 
-/// Clock ticks a second in `/proc/self/stat`; 100 on every Linux this runs on.
+/// Clock ticks per second in `/proc/self/stat`: 100 on every supported Linux platform.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What could be read; the rest is left out.
+/// Writes the metrics that could be read.
 pub(super) fn write(text: &mut Text) {
-    // Fields are counted behind the name, which is in parentheses and may hold anything.
+    // Count fields after the process name, which is in parentheses and may contain anything.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat
         .rsplit_once(')')
@@ -38,7 +38,7 @@ pub(super) fn write(text: &mut Text) {
     }
 }
 
-/// Start of the machine, which does not change.
+/// The host's boot time, cached because it does not change.
 fn boot_time() -> Option<f64> {
     static BOOT: std::sync::OnceLock<Option<f64>> = std::sync::OnceLock::new();
     *BOOT.get_or_init(|| {

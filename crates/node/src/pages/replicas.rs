@@ -1,4 +1,4 @@
-//! How far the followers of partitions led here are behind, as their leaders saw it last.
+//! Follower lag for the partitions that this broker leads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,19 +8,19 @@ use timberline_storage::{Error, FramesOutcome, Log};
 use crate::core::Core;
 use crate::partition::{Partition, Progress};
 
-/// Ranges that are verified while one position is looked for.
+/// Maximum number of ranges verified during one position lookup.
 const COLD_MAX: usize = 16;
 
-/// Over all partitions led here.
+/// Replication lag, summed over all partitions that this broker leads.
 #[derive(Default)]
 pub(super) struct Lags {
-    /// Records that each other broker lacks; only brokers that have replicas of them.
+    /// Lag in records for each peer that hosts a replica of these partitions.
     pub(super) records: BTreeMap<i32, i64>,
-    /// Bytes that learners lack.
+    /// Total learner lag in bytes.
     pub(super) learner_gap_bytes: u64,
 }
 
-/// Blocking.
+/// Computes the replication lag of each broker. Blocking.
 pub(super) fn of_brokers(core: &Core) -> Lags {
     let mut lags = Lags::default();
     for topic in core.directory.topics() {
@@ -33,7 +33,7 @@ pub(super) fn of_brokers(core: &Core) -> Lags {
     lags
 }
 
-/// Of one partition, by broker; none where it is not led here. Blocking.
+/// A partition's replication lag by broker. Empty unless this broker is the leader. Blocking.
 pub(super) fn lags(partition: &Partition) -> Vec<(i32, i64)> {
     lags_of(partition, &mut 0)
 }
@@ -54,7 +54,7 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
     lags.collect()
 }
 
-/// Records behind an entry, as of the leader's look; `None` where that can't be told.
+/// The number of records after an entry at the leader's last check, if known.
 fn records_behind(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i64> {
     if matched >= progress.last_index {
         return Some(0);
@@ -67,7 +67,7 @@ fn records_behind(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i
                 return Some((progress.end_offset - header.base_offset).max(0));
             }
             Ok(FramesOutcome::Cold(cold)) => cold.run().ok()?,
-            // It lacks what is not kept any more: all that is.
+            // The follower needs trimmed entries, so it lacks the whole log.
             Err(Error::IndexOutOfRange { .. }) if next < log.first_index() => {
                 return Some((progress.end_offset - log.log_start()).max(0));
             }

@@ -1,4 +1,4 @@
-//! `/metrics`: the registry, and what is read at the moment somebody asks.
+//! `/metrics`: the registry plus values read at scrape time.
 
 use std::collections::HashMap;
 
@@ -25,12 +25,12 @@ use crate::peer::PeerStats;
 use timberline_state::metadata::leaders::rack_loss_survivable;
 use timberline_state::metadata::moves;
 
-/// The text of `/metrics`. Blocking: it reads `/proc`, and now and then an index.
+/// Renders `/metrics`. Blocks to read `/proc` and occasionally an index.
 pub(super) fn scrape(pages: &Pages) -> String {
     page(pages, true)
 }
 
-/// As [`scrape`], without the series that name groups.
+/// Like [`scrape`], but omits series that contain group names.
 pub(super) fn nameless(pages: &Pages) -> String {
     page(pages, false)
 }
@@ -87,7 +87,7 @@ fn disk(core: &Core, text: &mut Text) {
         .add(&["shard_inbox"], core.shards.queued());
 }
 
-/// By the host's clock, as TLS judges it.
+/// Reports the certificate's remaining validity by the host's clock, which TLS also uses.
 fn certificate(core: &Core, text: &mut Text) {
     let now_s = now_ms() / 1000;
     let valid = core.tls.as_ref().and_then(|tls| tls.validity_s());
@@ -111,7 +111,8 @@ fn cluster(core: &Core, text: &mut Text) {
     text.one(&CONTROLLER, core.metadata.is_controller());
 }
 
-/// Each partition counts once in a cluster: where it is led, or, without a leader, at the controller.
+/// Each partition is counted once per cluster: by its leader, or by the controller if it has no
+/// leader.
 fn partitions(core: &Core, text: &mut Text) {
     let (_, damaged) = core.metadata.partition_counts();
     let (mut led, mut leaderless, mut under_replicated, mut under_quorum) =
@@ -125,7 +126,7 @@ fn partitions(core: &Core, text: &mut Text) {
         let mine = leader.is_some_and(|(_, leader)| leader == core.cluster.me());
         if controls || mine {
             let mut in_sync = core.cluster.in_sync(topic.id, number);
-            // A list outlives those on it where nobody is left to lead.
+            // Without a leader, the in-sync list may still contain dead brokers.
             in_sync.retain(|id| live.contains(id));
             in_sync_of.insert((topic.id, number), in_sync);
         }
@@ -140,7 +141,7 @@ fn partitions(core: &Core, text: &mut Text) {
                 under_quorum += u64::from(whole * 2 <= partition.replicas.len());
             }
             Some((_, leader)) if live.contains(&leader) => {}
-            // A leader that is gone is none.
+            // A dead leader counts as no leader.
             _ => leaderless += u64::from(controls),
         }
     }

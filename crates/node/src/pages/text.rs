@@ -1,22 +1,22 @@
-//! Prometheus' text format, written as it is made: samples of one metric after its head, and no head without samples.
+//! A streaming writer for the Prometheus text format. Metrics without samples get no header.
 
 use std::fmt::Write;
 
 use crate::metrics::catalog::Spec;
 
-/// A page in the making.
+/// A metrics page being built.
 #[derive(Default)]
 pub(super) struct Text {
     text: String,
 }
 
 impl Text {
-    /// Goes on behind text that is one already.
+    /// Appends to existing text.
     pub(super) fn behind(text: String) -> Text {
         Text { text }
     }
 
-    /// Begins a metric, which is given once.
+    /// Starts a metric. Each metric may appear only once.
     pub(super) fn metric<'a>(&'a mut self, spec: &'a Spec) -> Samples<'a> {
         Samples {
             text: &mut self.text,
@@ -25,7 +25,7 @@ impl Text {
         }
     }
 
-    /// A metric without labels.
+    /// Writes a metric without labels.
     pub(super) fn one(&mut self, spec: &Spec, value: impl Number) {
         self.metric(spec).add(&[], value);
     }
@@ -43,7 +43,7 @@ pub(super) struct Samples<'a> {
 }
 
 impl Samples<'_> {
-    /// One sample, with the values of the metric's labels.
+    /// Writes one sample with the given label values.
     pub(super) fn add(&mut self, labels: &[&str], value: impl Number) {
         let Spec { name, .. } = *self.spec;
         debug_assert_eq!(labels.len(), self.spec.labels.len(), "{name}");
@@ -68,7 +68,7 @@ impl Samples<'_> {
     }
 }
 
-/// A label's value as the format has it.
+/// Escapes a label value for the Prometheus text format.
 fn escape(value: &str, into: &mut String) {
     for character in value.chars() {
         match character {
@@ -80,7 +80,7 @@ fn escape(value: &str, into: &mut String) {
     }
 }
 
-/// What a sample may be.
+/// A type that can be written as a sample value.
 pub(super) trait Number {
     fn write(self, into: &mut String);
 }

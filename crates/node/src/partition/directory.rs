@@ -1,4 +1,5 @@
-//! From topic ids and names to the partitions hosted here. Written by the metadata backend, read by every call.
+//! Maps topic IDs and names to locally hosted partitions. Written by the metadata backend and read
+//! by every request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use timberline_state::metadata::plan::{unknown_topic, unknown_topic_named};
 use timberline_state::metadata::table::topic_id;
 use timberline_state::topic::config::TopicConfig;
 
-/// A topic as calls need it.
+/// The topic state needed to serve requests.
 pub(crate) struct TopicHandle {
     pub(crate) id: Uuid,
     pub(crate) name: String,
     pub(crate) config: ArcSwap<TopicConfig>,
-    /// Indexed by partition; `None` is hosted elsewhere.
+    /// Indexed by partition number. `None` means that the partition is hosted elsewhere.
     partitions: RwLock<Vec<Option<Arc<Partition>>>>,
 }
 
@@ -54,13 +55,14 @@ impl TopicHandle {
         .with("partitions", count))
     }
 
-    /// The partition, if it is hosted here.
+    /// The partition, if this broker hosts it.
     pub(crate) fn hosted_here(&self, number: i32) -> Option<Arc<Partition>> {
         let partitions = self.partitions.read();
         partitions.get(usize::try_from(number).ok()?)?.clone()
     }
 
-    /// Takes a replica in, in place of another one or of none. Partitions in between are hosted elsewhere.
+    /// Adds or replaces a partition's local replica. Skipped partition numbers count as hosted
+    /// elsewhere.
     pub(crate) fn set(&self, number: i32, partition: Option<Arc<Partition>>) {
         let mut partitions = self.partitions.write();
         let at = usize::try_from(number).unwrap_or(0);
@@ -70,7 +72,7 @@ impl TopicHandle {
         partitions[at] = partition;
     }
 
-    /// The partitions hosted here.
+    /// The partitions that this broker hosts.
     pub(crate) fn hosted(&self) -> Vec<Arc<Partition>> {
         self.partitions
             .read()
@@ -105,7 +107,7 @@ impl Directory {
     }
 
     /// # Errors
-    /// `UNKNOWN_TOPIC`, or `INVALID_ARGUMENT` for an id that is not 16 bytes.
+    /// `UNKNOWN_TOPIC`, or `INVALID_ARGUMENT` for an ID that is not 16 bytes long.
     pub(crate) fn by_id_bytes(&self, bytes: &[u8]) -> Result<Arc<TopicHandle>, ApiError> {
         let id = topic_id(bytes)
             .ok_or_else(|| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
@@ -137,7 +139,7 @@ impl Directory {
         topics.by_id.insert(topic.id, topic);
     }
 
-    /// Takes a topic out; its partitions are closed.
+    /// Removes a topic and closes its partitions.
     pub(crate) fn remove(&self, id: Uuid) -> Option<Arc<TopicHandle>> {
         let topic = {
             let mut topics = self.topics.write();
@@ -151,7 +153,7 @@ impl Directory {
         Some(topic)
     }
 
-    /// Every topic, in no order.
+    /// All topics, in no particular order.
     pub(crate) fn topics(&self) -> Vec<Arc<TopicHandle>> {
         self.topics.read().by_id.values().map(Arc::clone).collect()
     }

@@ -1,25 +1,25 @@
-//! Where a partition begins and ends: whoever reads, lists or denies an offset asks here.
+//! A partition's start and end offsets, used for all reads, offset listings and range checks.
 
 use timberline_proto::error::ApiError;
 
 use super::Partition;
 use crate::refusals;
 
-/// The ends of a partition, as its replica here knows them.
+/// A partition's start and end offsets, as known to the local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ends {
-    /// The first record that is kept.
+    /// Offset of the first retained record.
     pub log_start: i64,
-    /// What Kafka calls the last stable offset: behind it a transaction is open. Without transactions it is the high watermark.
+    /// The last stable offset: the start of the first open transaction, or else the high watermark.
     pub stable: i64,
-    /// Behind the last record that can be read.
+    /// The offset after the last readable record.
     pub high_watermark: i64,
 }
 
 impl Partition {
-    /// The ends now. A replica that follows may be behind the leader's.
+    /// The current offsets. A follower's may lag the leader's.
     pub(crate) fn ends(&self) -> Ends {
-        // In this order: none lies behind the next one.
+        // Read in this order, so that the stable offset never exceeds the high watermark.
         let stable = self.log.stable_offset();
         Ends {
             log_start: self.log.log_start(),
@@ -28,10 +28,11 @@ impl Partition {
         }
     }
 
-    /// The ends, for who goes to the end or is refused because of it.
+    /// The offsets for seeking to the end or rejecting an offset as out of range.
     ///
     /// # Errors
-    /// `OFFSET_NOT_AVAILABLE` from a leader that has committed nothing yet: it may not know of all that was acknowledged before it.
+    /// `OFFSET_NOT_AVAILABLE` if the leader has not committed in its term and may not know all
+    /// acknowledged records.
     pub(crate) fn settled_ends(&self) -> Result<Ends, ApiError> {
         let lead = self.lead();
         match lead.here && !lead.settled {

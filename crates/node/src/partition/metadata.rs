@@ -1,23 +1,23 @@
-//! The metadata log as a partition, and its replicas: each broker finds their ids by itself.
+//! Identifiers of the metadata log and its replicas, which each broker derives independently.
 
 use timberline_consensus::{ConfigEntry, NodeId};
 use timberline_storage::chain_seed;
 use uuid::Uuid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// The metadata log, as a partition.
+/// The topic ID and partition number that identify the metadata log.
 pub(crate) const METADATA: (Uuid, i32) = (Uuid::nil(), 0);
 
-/// Recoveries of the metadata by force that a directory may have gone through.
+/// Maximum number of unclean metadata recoveries.
 pub(crate) const GENERATIONS_MAX: u32 = 64;
 
-/// A broker's replica of the metadata group: as unique as its data directory, so that nobody has to hand it out.
+/// The metadata replica's ID, derived from the directory ID so that it needs no allocation.
 pub(crate) fn metadata_node(directory: Uuid) -> NodeId {
-    // Half the range: sums of ids stay in range. 0 is nobody.
+    // Use half the range so that sums of IDs do not overflow. 0 means none.
     (xxh3_64(directory.as_bytes()) >> 1).max(1)
 }
 
-/// The same after the metadata were recovered by force on that directory: the id of before takes no part any more.
+/// The replica ID after an unclean recovery from this directory, which retires the previous ID.
 pub(crate) fn metadata_node_of(directory: Uuid, generation: u32) -> NodeId {
     if generation == 0 {
         return metadata_node(directory);
@@ -38,7 +38,7 @@ pub(crate) fn metadata_tag() -> u64 {
     chain_seed(METADATA.0, METADATA.1 as u32)
 }
 
-/// The cluster's id: as unique as its founding entry, which every founder writes alike.
+/// The cluster ID, derived from the bootstrap entry that all initial brokers share.
 pub(crate) fn cluster_id(founding: &ConfigEntry) -> Uuid {
     let digest = xxh3_128(&founding.encode());
     uuid::Builder::from_custom_bytes(digest.to_le_bytes()).into_uuid()

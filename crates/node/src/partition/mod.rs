@@ -1,7 +1,8 @@
-//! One partition as every thread sees it: its log for reading, its bounds, and who waits for its high watermark.
+//! Partition state shared by all threads: the log for reading, in-flight limits and waiting
+//! readers.
 //!
-//! The write side belongs to the partition's shard (`crate::shard`). A partition without traffic costs this struct and
-//! its log, nothing else: no task, no timer, no metric.
+//! The write side belongs to the partition's shard (`crate::shard`). An idle partition costs only
+//! this struct and its log: no task, timer or metric.
 
 mod directory;
 mod ends;
@@ -35,23 +36,24 @@ pub(crate) struct Partition {
     pub(crate) number: i32,
     pub(crate) replica: ReplicaId,
     pub(crate) log: Arc<Log>,
-    /// Bytes proposed and not answered yet.
+    /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
     lead: Mutex<Lead>,
-    /// Brokers whose replica has what is committed, as its leader here sees it; empty elsewhere.
+    /// Brokers whose replica has all committed entries. Empty unless this broker is the leader.
     in_sync: Mutex<Vec<i32>>,
-    /// `None` unless the leader is here and has followers.
+    /// `None` unless this broker is the leader and has followers.
     progress: Mutex<Option<Box<Progress>>>,
-    /// Set when its topic is deleted; whoever still holds it answers UNKNOWN_TOPIC.
+    /// Set when the topic is deleted. Remaining holders of the partition respond with
+    /// UNKNOWN_TOPIC.
     closed: AtomicBool,
-    /// Why it takes no writes and is read all the same: nobody else has what it has.
+    /// Why the partition is read-only: this replica is incomplete and the only copy.
     read_only: OnceLock<String>,
     waiters: Waiters,
-    /// Readers here that need no leader.
+    /// Number of local readers that do not require leadership.
     readers: AtomicUsize,
 }
 
-/// Counts as a reader of a replica, which need not lead, as long as it lives.
+/// A guard that counts one reader of a local replica, leader or follower.
 pub(crate) struct ReadHere(Arc<Partition>);
 
 impl Drop for ReadHere {
@@ -82,17 +84,17 @@ impl Partition {
         })
     }
 
-    /// The leader's term, as clients know it.
+    /// The Raft term as the leader epoch that clients see.
     pub(crate) fn leader_epoch(&self) -> i32 {
         timberline_replica::epoch_of(self.lead.lock().term)
     }
 
-    /// Who leads it.
+    /// The current leadership.
     pub(crate) fn lead(&self) -> Lead {
         *self.lead.lock()
     }
 
-    /// Called by the shard when that changes. Readers look again: they may have to go elsewhere.
+    /// Called by the shard on a leadership change. Wakes readers, which may have to switch brokers.
     pub(crate) fn set_lead(&self, lead: Lead) {
         let before = std::mem::replace(&mut *self.lead.lock(), lead);
         if before.here != lead.here || before.settled != lead.settled {
@@ -100,12 +102,12 @@ impl Partition {
         }
     }
 
-    /// Brokers whose replica is in sync; empty unless the leader is here.
+    /// Brokers with an in-sync replica. Empty unless this broker is the leader.
     pub(crate) fn in_sync(&self) -> Vec<i32> {
         self.in_sync.lock().clone()
     }
 
-    /// Called by the shard; whether it changed.
+    /// Sets the in-sync set and returns whether it changed. Called by the shard.
     pub(crate) fn set_in_sync(&self, brokers: Vec<i32>) -> bool {
         let mut in_sync = self.in_sync.lock();
         let changed = *in_sync != brokers;
@@ -113,7 +115,7 @@ impl Partition {
         changed
     }
 
-    /// How far the replicas are; `None` unless the leader is here and has followers.
+    /// Replication progress. `None` unless this broker is the leader and has followers.
     pub(crate) fn progress(&self) -> Option<Progress> {
         self.progress.lock().as_deref().cloned()
     }
@@ -136,12 +138,12 @@ impl Partition {
         Ok(())
     }
 
-    /// Why it takes no writes, and is read without a leader.
+    /// The reason, if any, why the partition is read-only and can be read without a leader.
     pub(crate) fn read_only(&self) -> Option<&String> {
         self.read_only.get()
     }
 
-    /// Lets readers have what is left of a partition whose last records are lost everywhere. It takes no writes as long as it lives.
+    /// Makes a partition permanently read-only because its last records are lost on all replicas.
     pub(crate) fn serve_what_is_left(&self) {
         if let Some(why) = self.log.unproven() {
             let _ = self.read_only.set(format!(
@@ -150,7 +152,7 @@ impl Partition {
         }
     }
 
-    /// Marks the topic as deleted and wakes everybody who waits here.
+    /// Marks the topic as deleted and wakes all waiters on this partition.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.waiters.wake();
@@ -161,29 +163,29 @@ impl Partition {
         self.waiters.wake();
     }
 
-    /// Counts a reader that needs no leader.
+    /// Registers a reader that does not require leadership.
     pub(crate) fn read_here(self: &Arc<Self>) -> ReadHere {
         self.readers.fetch_add(1, Ordering::Relaxed);
         ReadHere(Arc::clone(self))
     }
 
-    /// Whether there is such a reader.
+    /// Whether the partition has a reader that does not require leadership.
     pub(crate) fn is_read_here(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
-    /// Where readers register that are caught up.
+    /// The wait list for readers that have caught up.
     pub(crate) fn waiters(&self) -> &Waiters {
         &self.waiters
     }
 
-    /// Takes `bytes` of the partition's bound.
+    /// Reserves `bytes` against the partition's in-flight limit.
     ///
     /// # Errors
-    /// `OVERLOADED` when they do not fit; nothing is taken then.
+    /// `OVERLOADED` if the limit would be exceeded, in which case nothing is reserved.
     fn take(&self, bytes: u64, max: u64) -> Result<(), ApiError> {
         let taken = self.in_flight.fetch_add(bytes, Ordering::Relaxed);
-        // One is taken in any case, however large.
+        // Always admit one batch, however large.
         if taken > 0 && taken + bytes > max {
             self.in_flight.fetch_sub(bytes, Ordering::Relaxed);
             return Err(overloaded("this partition has", taken));
@@ -200,10 +202,10 @@ fn overloaded(who: &str, bytes: u64) -> ApiError {
     .with_retry_after(RETRY_AFTER_OVERLOAD)
 }
 
-/// What a refused writer is told to wait: a few group commits.
+/// Retry delay for a rejected producer: a few group commits.
 const RETRY_AFTER_OVERLOAD: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// The bounds on unacknowledged bytes, of each partition and of the broker.
+/// The per-partition and broker-wide limits on unacknowledged bytes.
 pub(crate) struct Budget {
     in_flight: AtomicU64,
     broker_max: u64,
@@ -219,12 +221,12 @@ impl Budget {
         })
     }
 
-    /// Bytes proposed and not answered, in the whole broker.
+    /// Bytes proposed and still awaiting a response, across the broker.
     pub(crate) fn in_flight(&self) -> u64 {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// Takes `bytes` of both bounds until the permit is dropped.
+    /// Reserves `bytes` against both limits until the permit is dropped.
     ///
     /// # Errors
     /// `OVERLOADED`.
@@ -251,7 +253,7 @@ impl Budget {
     }
 }
 
-/// Bytes taken of the bounds, given back when dropped.
+/// A reservation of in-flight bytes, released on drop.
 pub(crate) struct Permit {
     partition: Arc<Partition>,
     budget: Arc<Budget>,
@@ -259,7 +261,7 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// The partition it is for.
+    /// The partition that the permit applies to.
     pub(crate) fn partition(&self) -> &Arc<Partition> {
         &self.partition
     }

@@ -1,7 +1,7 @@
-//! What became of a proposal, for whoever proposed it.
+//! The result of a proposal.
 
 use timberline_proto::error::ApiError;
 use timberline_replica::Acked;
 
-/// What became of a proposal. Errors are rare and large, so they are boxed.
+/// The result of a proposal. Errors are rare and large, so they are boxed.
 pub type Outcome = Result<Acked, Box<ApiError>>;

@@ -1,8 +1,8 @@
-//! Waiting for a partition to move on, without a task or a timer for each.
+//! Lets readers wait for partitions to advance without a task or timer per partition.
 //!
-//! A reader has one [`Signal`] for all its partitions and leaves a weak reference with each partition that it has caught
-//! up with. A registration is used once: the wake takes it. Register first, then look at the high watermark again;
-//! otherwise a wake in between is lost.
+//! A reader has one [`Signal`] for all its partitions and registers a weak reference with each
+//! partition that it has caught up with. A wakeup consumes the registration. Register first, then
+//! check the high watermark again; otherwise a wakeup in between is lost.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -11,10 +11,11 @@ use std::task::{Context, Poll};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-/// Registrations of readers that are gone are swept out when there are this many, and then at each doubling.
+/// Registrations of dropped readers are purged when the list reaches this length, and again each
+/// time it doubles.
 const SWEEP_AT: usize = 16;
 
-/// A reader's bell: the keys of the partitions that moved.
+/// Wakes a reader and collects the keys of the partitions that advanced.
 #[derive(Default)]
 pub struct Signal {
     /// Bounded by the registrations, one for each partition of the reader.
@@ -23,7 +24,7 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// One that nobody rang.
+    /// Creates an empty signal.
     pub fn new() -> Arc<Signal> {
         Arc::new(Signal::default())
     }
@@ -33,7 +34,7 @@ impl Signal {
         self.waker.wake();
     }
 
-    /// Moves the keys that rang into `keys`; `Pending` if there are none.
+    /// Moves the signaled keys into `keys`. Returns `Pending` if there are none.
     pub fn poll(&self, context: &mut Context<'_>, keys: &mut Vec<u64>) -> Poll<()> {
         self.waker.register(context.waker());
         let mut moved = self.moved.lock();
@@ -44,34 +45,36 @@ impl Signal {
         Poll::Ready(())
     }
 
-    /// Waits until anything rings.
+    /// Waits until any partition signals.
     pub async fn wait(&self) {
         let mut keys = Vec::new();
         std::future::poll_fn(|context| self.poll(context, &mut keys)).await;
     }
 }
 
-/// Who waits for one partition.
+/// The readers waiting for one partition.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    /// Whether the list may hold anybody, so that a commit nobody waits for costs one load.
+    /// Whether the list may be non-empty, so that a commit without waiters costs one load.
     any: AtomicBool,
     list: Mutex<Vec<(Weak<Signal>, u64)>>,
 }
 
 impl Waiters {
-    /// Registers once. `key` is what the signal will report.
+    /// Registers for a single wakeup, which the signal reports as `key`.
     pub(crate) fn register(&self, signal: &Arc<Signal>, key: u64) {
         let mut list = self.list.lock();
         if list.len() >= SWEEP_AT && list.len().is_power_of_two() {
             list.retain(|(signal, _)| signal.strong_count() > 0);
         }
         list.push((Arc::downgrade(signal), key));
-        // Before the caller's second look at the high watermark: either it sees the move, or `wake` sees this.
+        // Set before the caller rechecks the high watermark, so that either the caller sees the
+        // advance or `wake` sees this flag.
         self.any.store(true, Ordering::SeqCst);
     }
 
-    /// Takes a registration back, if it still stands: a reader that moves about must not leave one each time.
+    /// Cancels a pending registration, so that a reader that seeks repeatedly does not accumulate
+    /// them.
     pub(crate) fn forget(&self, signal: &Arc<Signal>, key: u64) {
         let mut list = self.list.lock();
         let mine = |other: &Weak<Signal>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(signal));
@@ -80,7 +83,7 @@ impl Waiters {
         }
     }
 
-    /// Wakes everybody and forgets them.
+    /// Wakes and removes all waiters.
     pub(crate) fn wake(&self) {
         std::sync::atomic::fence(Ordering::SeqCst);
         if !self.any.load(Ordering::SeqCst) {

@@ -1,4 +1,4 @@
-//! Questions that one broker asks another, by name.
+//! Requests between brokers, identified by method name.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use timberline_proto::internal as pb;
 use super::connection::unreachable;
 use super::{PeerState, Peers};
 
-/// How long another broker may take to make a change for us.
+/// Timeout for a change forwarded to another broker.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// A question of this broker's own.
+/// Builds a request on the broker's own behalf.
 pub(crate) fn question(method: &str, payload: Bytes) -> pb::ForwardRequest {
     pb::ForwardRequest {
         method: method.to_owned(),
@@ -23,10 +23,10 @@ pub(crate) fn question(method: &str, payload: Bytes) -> pb::ForwardRequest {
 }
 
 impl Peers {
-    /// Has another broker do something, and gives back its answer and the revision that shows it.
+    /// Sends a request and returns the response with the metadata revision that reflects it.
     ///
     /// # Errors
-    /// Those of the transport and of the other broker.
+    /// A transport error or the peer's error.
     pub(crate) async fn ask(
         &self,
         broker: i32,
@@ -35,10 +35,11 @@ impl Peers {
         answered(self.forward(broker, request, FORWARD_TIMEOUT).await?)
     }
 
-    /// As [`Peers::ask`], in less time, and for what changes no metadata. One that hangs is waited for until its prompt connection ends.
+    /// Like [`Peers::ask`], with a custom timeout, for requests that change no metadata. Fails
+    /// early if the priority connection is lost.
     ///
     /// # Errors
-    /// As [`Peers::ask`].
+    /// See [`Peers::ask`].
     pub(crate) fn ask_within(
         &self,
         broker: i32,
@@ -47,7 +48,8 @@ impl Peers {
     ) -> BoxFuture<'_, Result<Bytes, ApiError>> {
         Box::pin(async move {
             let link = self.link(broker)?;
-            // One that refuses this broker's streams answers questions all the same, also why it does.
+            // A peer that rejects this broker's streams still serves requests, including for the
+            // reason.
             let is_away = |state: PeerState| {
                 let refused = state
                     .last_error

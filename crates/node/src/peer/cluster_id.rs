@@ -1,16 +1,18 @@
-//! Keeps single calls within a cluster. They go to an address without a hello, and a broker of another cluster may listen there by now:
-//! it would make changes in its own cluster, and say truthfully that the caller is no member.
+//! Restricts unary calls to one cluster. They have no handshake, and their address may now belong
+//! to a broker of another cluster, which would change its own cluster or report that the caller is
+//! not a member.
 
 use timberline_proto::error::{ApiError, Reason};
 use tonic::Request;
 
 use super::Peers;
 
-/// Header with the id of the caller's cluster. Brokers that have no cluster yet, and older releases, send none.
+/// Header carrying the caller's cluster ID. Omitted by older releases and by brokers that have not
+/// joined a cluster.
 const HEADER: &str = "timberline-cluster";
 
 impl Peers {
-    /// A request that only a broker of this cluster takes.
+    /// Builds a request that only brokers in this cluster accept.
     pub(super) fn within_cluster<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let id = self.shared.cluster.borrow();
@@ -20,10 +22,10 @@ impl Peers {
         request
     }
 
-    /// The message of a request, unless it is meant for another cluster.
+    /// Unwraps a request unless it is addressed to another cluster.
     ///
     /// # Errors
-    /// `PEER_UNREACHABLE`: the broker that the caller wants is not here.
+    /// `PEER_UNREACHABLE`, because this is not the broker that the caller intended to reach.
     pub(super) fn check_cluster<T>(&self, request: Request<T>) -> Result<T, ApiError> {
         let mine = self.shared.cluster.borrow();
         let theirs = request.metadata().get(HEADER);

@@ -1,7 +1,7 @@
-//! One HTTP/2 connection to one broker.
+//! One HTTP/2 connection to one broker, closed when its last handle is dropped.
 //!
-//! Made from hyper directly: tonic's channel can't raise the frame size and hides the end of a connection behind
-//! reconnects of its own, and here that end is news. It closes with its last holder.
+//! Uses hyper directly, because tonic's channel cannot raise the frame size and reconnects
+//! silently, hiding disconnects that the broker must see.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,25 +30,25 @@ use super::limits::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
     Prompt,
-    /// Bulk, and calls.
+    /// Entries and unary calls.
     Bulk,
 }
 
-/// How large the packets to a broker are. Where the network takes less than this host's interface says, large ones vanish without a word. So
-/// after a connection on which nothing came through, the next one has the other size.
+/// The packet size used for a broker. If the path MTU is below the interface's, large packets can
+/// vanish silently, so the size alternates after each connection that times out.
 #[derive(Debug, Default)]
 pub(super) struct PacketSize {
     is_small: AtomicBool,
 }
 
 impl PacketSize {
-    /// Returns whether they are small from now on.
+    /// Toggles the size and returns whether packets are now small.
     fn change(&self) -> bool {
         !self.is_small.fetch_xor(true, Ordering::Relaxed)
     }
 }
 
-/// Whether a connection ended because nothing came through.
+/// Whether a connection ended with a timeout.
 fn is_silence(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {
@@ -61,10 +61,10 @@ fn is_silence(error: &hyper::Error) -> bool {
     error.is_timeout()
 }
 
-/// Why a broker could not be talked to.
+/// A failed connection attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
-    /// Nobody listens there: its process is gone.
+    /// The connection was refused, so the peer's process is gone.
     pub(super) refused: bool,
     pub(super) error: ApiError,
 }
@@ -86,7 +86,7 @@ pub(super) struct Connection {
     _driver: Arc<Driver>,
 }
 
-/// Ends the connection when nobody holds it, whatever state its streams are in.
+/// Closes the connection when its last handle is dropped, regardless of the state of its streams.
 struct Driver(AbortHandle);
 
 impl Drop for Driver {
@@ -95,7 +95,7 @@ impl Drop for Driver {
     }
 }
 
-/// The error of a broker that can't be reached.
+/// Builds the error for an unreachable broker.
 pub(super) fn unreachable(address: &str, why: impl std::fmt::Display) -> ApiError {
     ApiError::new(
         Reason::PeerUnreachable,
@@ -105,7 +105,8 @@ pub(super) fn unreachable(address: &str, why: impl std::fmt::Display) -> ApiErro
 }
 
 impl Connection {
-    /// Connects to HOST:PORT. `own` is where this broker listens, if another one is meant.
+    /// Connects to HOST:PORT. `own` is this broker's listener, given when the target must be
+    /// another broker.
     pub(super) async fn open(
         address: &str,
         own: Option<SocketAddr>,
@@ -136,7 +137,7 @@ impl Connection {
             socket.set_nodelay(true).map_err(|error| failed(&error))?;
             if purpose == Use::Bulk {
                 let socket = SockRef::from(&socket);
-                // Where the system does not know it, what comes later waits longer.
+                // Without these options, later messages only wait longer.
                 let _ = socket.set_tcp_notsent_lowat(BULK_UNSENT_BYTES);
                 let _ = socket.set_tcp_user_timeout(Some(BULK_SILENCE_MAX));
             }
@@ -171,7 +172,7 @@ impl Connection {
         let (requests, driver) = tokio::time::timeout(CONNECT_TIMEOUT, connect)
             .await
             .map_err(|_| {
-                // Certificates are large.
+                // The TLS handshake uses large packets, which may have been dropped.
                 if is_there.load(Ordering::Relaxed) {
                     packets.change();
                 }
@@ -184,14 +185,15 @@ impl Connection {
         let (packets, to) = (Arc::clone(packets), address.to_owned());
         let task = tokio::spawn(async move {
             if let Err(error) = driver.await {
-                // A broker that hangs ends its prompt connection first, and the bulk one with it: here only entries did not come through.
+                // A hung broker loses its priority connection first, which closes the bulk one. A
+                // bulk timeout therefore means that only entries were lost.
                 if is_silence(&error) && packets.change() && purpose == Use::Bulk {
                     tracing::warn!(
                         address = to,
                         "sending entries to a broker timed out; reconnecting with smaller packets in case the network drops large ones"
                     );
                 }
-                // Its streams hear of it.
+                // The streams receive the error too.
                 tracing::debug!(%error, "peer connection ended");
             }
         });

@@ -1,5 +1,6 @@
-//! Envelopes to wire messages and back. The way back trusts nothing (INV-11): counts are bounded before anything is
-//! decoded, headers and payloads must pass their checksums, so that what a shard appends is what the leader sent.
+//! Converts between envelopes and wire messages. Decoding trusts nothing (INV-11): counts are
+//! bounded first, and headers and payloads must pass their checksums, so a shard appends exactly
+//! what the leader sent.
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,14 +15,14 @@ use super::limits::{
     BATCH_FRAMES, BATCH_LEADERSHIPS, BATCH_MESSAGES, PEER_CONNECTIONS_MAX, SHARDS_MAX,
 };
 
-// Field numbers of `peer.proto` that the bounds are counted by.
+// Field numbers from `peer.proto`, used to count items against the batch limits.
 const BATCH_MESSAGE: u64 = 1;
 const BATCH_LEADERSHIP: u64 = 2;
 const MESSAGE_APPEND: u64 = 9;
 const APPEND_FRAME: u64 = 4;
 const FRAME_PAYLOAD: u64 = 2;
 
-/// Bytes of a beat among others, see `PeerBatch.beats`, and the kinds that there are.
+/// The size and kinds of packed heartbeats; see `PeerBatch.beats`.
 const BEAT_LEN: usize = 1 + 5 * 8;
 const BEAT: u8 = 0;
 const BEAT_REPLY: u8 = 1;
@@ -36,7 +37,7 @@ pub(super) fn damaged() -> ApiError {
     malformed("a message was damaged in transit")
 }
 
-/// `None` for beats, which go together.
+/// Returns `None` for heartbeats, which are packed together.
 fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
     let body = match envelope.body {
         Body::PreVote(candidacy) => Wire::PreVote(candidacy_to_wire(candidacy)),
@@ -82,14 +83,14 @@ fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
     })
 }
 
-/// Which of a broker's shards said that they are alive.
+/// The set of a broker's shards that sent a heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct ShardBeats {
-    /// How many the broker has.
+    /// The broker's shard count.
     shards: u16,
-    /// A bit for each.
+    /// One bit per shard.
     alive: [u8; SHARDS_MAX as usize / 8],
-    /// The last cycle of the broker's journal that was synced then; 0: it does not say.
+    /// The last group commit synced to the broker's journal. 0 if not reported.
     pub(super) synced_cycle: u64,
 }
 
@@ -102,12 +103,12 @@ impl ShardBeats {
         self.shards.into()
     }
 
-    /// Those that are alive, by number.
+    /// The indexes of the live shards.
     pub(crate) fn alive(&self) -> impl Iterator<Item = usize> {
         (0..self.shards()).filter(|shard| self.alive[shard / 8] & (1 << (shard % 8)) != 0)
     }
 
-    /// One of `shards` is alive.
+    /// Marks `shard`, out of a total of `shards`, as live.
     pub(super) fn set(&mut self, shard: u16, shards: u16) {
         self.shards = shards;
         if let Some(byte) = self.alive.get_mut(usize::from(shard / 8)) {
@@ -115,7 +116,8 @@ impl ShardBeats {
         }
     }
 
-    /// Whether all that are alive there are alive here, or it is another process that speaks there.
+    /// Whether this set supersedes `others`: it contains all their shards, or comes from a process
+    /// with another shard count.
     pub(crate) fn cover(&self, others: &ShardBeats) -> bool {
         let mut bytes = self.alive.iter().zip(others.alive);
         self.shards != others.shards || bytes.all(|(here, there)| there & !here == 0)
@@ -130,7 +132,7 @@ impl ShardBeats {
     }
 
     /// # Errors
-    /// `MALFORMED_MESSAGE`: shards that the sender can't have.
+    /// `MALFORMED_MESSAGE` if the message refers to shards that the sender cannot have.
     fn from_wire(shards: u32, alive: &[u8]) -> Result<ShardBeats, ApiError> {
         let mut beats = ShardBeats::default();
         let shards = u16::try_from(shards).ok().filter(|n| *n <= SHARDS_MAX);
@@ -149,7 +151,7 @@ impl ShardBeats {
     }
 }
 
-/// A batch as it goes out; payloads go by reference, beats and their answers behind all others.
+/// Builds an outgoing batch without copying payloads. Heartbeats and their responses come last.
 pub(super) fn to_wire(
     envelopes: Vec<Envelope>,
     leaderships: Vec<pb::Leadership>,
@@ -196,10 +198,10 @@ fn push_beat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
     }
 }
 
-/// Beats that travelled together.
+/// Decodes packed heartbeats.
 ///
 /// # Errors
-/// `MALFORMED_MESSAGE`: bytes that are no beats, or too many.
+/// `MALFORMED_MESSAGE`: invalid or too many heartbeats.
 fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
     let beats = bytes.chunks_exact(BEAT_LEN);
     if !beats.remainder().is_empty() || beats.len() > BATCH_MESSAGES {
@@ -242,10 +244,10 @@ fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiErro
     Ok(())
 }
 
-/// The envelope that a message holds.
+/// Decodes a message into an envelope.
 ///
 /// # Errors
-/// `MALFORMED_MESSAGE`: no body, nobody as sender or receiver, a frame that is not whole or not next.
+/// `MALFORMED_MESSAGE`: a missing body, sender or receiver, or a corrupt or out-of-order frame.
 pub(super) fn from_wire(message: pb::RaftMessage) -> Result<Envelope, ApiError> {
     if message.from == 0 || message.to == 0 {
         return Err(malformed("a message without a sender or receiver"));
@@ -355,17 +357,17 @@ fn vote_from_wire(reply: &pb::VoteReply) -> VoteReply {
     }
 }
 
-/// What a batch held.
+/// The decoded contents of a batch.
 #[derive(Debug, PartialEq)]
 pub(super) struct Received {
     pub(super) messages: Vec<Envelope>,
     pub(super) leaderships: Vec<pb::Leadership>,
     pub(super) shard_beats: ShardBeats,
-    /// Whom the sender is connected to; empty: it does not say.
+    /// The sender's connected brokers. Empty if not reported.
     pub(super) connected: Vec<i32>,
 }
 
-/// Reads an encoded hello, and compares its checksum if it has one.
+/// Decodes a hello and verifies its checksum, if present.
 ///
 /// # Errors
 /// `MALFORMED_MESSAGE`.
@@ -381,11 +383,11 @@ fn compare(told: Option<u32>, found: u32) -> Result<(), ApiError> {
     }
 }
 
-/// Reads an encoded batch, and compares its checksum if it has one.
+/// Decodes a batch and verifies its checksum, if present.
 ///
 /// # Errors
-/// `MALFORMED_MESSAGE`: bytes that are damaged or no batch, more items than are allowed, or an item that [`from_wire`] refuses.
-/// Nothing of the batch is used then.
+/// `MALFORMED_MESSAGE` if the bytes are corrupt or not a batch, there are too many items, or
+/// [`from_wire`] rejects an item. The whole batch is then discarded.
 pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received, ApiError> {
     compare(checksum, count_and_sum(&bytes)?)?;
     let batch = pb::PeerBatch::decode(bytes).map_err(|error| malformed(error.to_string()))?;
@@ -411,8 +413,8 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
     })
 }
 
-/// Bounds the items of an encoded batch. A decoder makes an item of some hundred bytes out of two: it must not see what
-/// is not counted. Returns the batch's checksum, see `PeerMessage.checksum`.
+/// Bounds the item counts before decoding, because two encoded bytes can expand to hundreds.
+/// Returns the batch's checksum; see `PeerMessage.checksum`.
 fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
     let (mut checksum, mut summed) = (0, 0);
     let mut leave_out = |field, payload: &[u8]| {
@@ -473,7 +475,7 @@ fn each_field(mut bytes: &[u8], visit: &mut Visit<'_>) -> Result<(), ApiError> {
             1 => 8,
             2 => usize::try_from(varint(&mut bytes)?).map_err(|_| cut())?,
             5 => 4,
-            // Groups are not of proto3; we write none.
+            // proto3 has no groups, and brokers never write them.
             _ => return Err(malformed("a field of an unknown wire type")),
         };
         let (field, rest) = bytes.split_at_checked(length).ok_or_else(cut)?;

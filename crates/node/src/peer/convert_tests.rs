@@ -1,4 +1,4 @@
-//! Round trips, and bytes that no broker sends.
+//! Tests encoding round trips and malformed input.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -98,7 +98,7 @@ fn envelope() -> impl Strategy<Value = Envelope> {
     )
 }
 
-/// What the sender writes, as the receiver's type reads it.
+/// Encodes a batch with the sender's type and decodes it with the receiver's.
 fn on_the_wire(batch: pb::PeerBatch) -> Bytes {
     let sent = pb::OutgoingPeerMessage {
         message: Some(pb::outgoing_peer_message::Message::Batch(batch)),
@@ -193,7 +193,7 @@ fn payloads_are_not_copied() {
     assert!(message.contains(&payload));
 }
 
-/// The bytes of a message and their checksum, as a lane sends them.
+/// A message's bytes and checksum, as sent on a stream.
 async fn with_checksum(message: pb::outgoing_peer_message::Message) -> (Bytes, Option<u32>) {
     use pb::peer_message::Message::{Batch, Hello};
     let sent = pb::OutgoingPeerMessage {
@@ -226,7 +226,7 @@ async fn no_wrong_bit_of_a_batch_goes_unnoticed() {
         let batch = to_wire(envelopes, Vec::new(), ShardBeats::default(), vec![1, 2]);
         with_checksum(pb::outgoing_peer_message::Message::Batch(batch))
     };
-    // One that leaves as a piece of its own.
+    // A payload large enough to be sent as a separate chunk.
     let (large, checksum) = sent(vec![vec![1; 9], vec![7; 100_000], vec![2; 9]]).await;
     assert_eq!(read_batch(large, checksum).unwrap().messages.len(), 3);
     let (bytes, checksum) = sent(vec![vec![1; 9], Vec::new(), vec![2; 200]]).await;
@@ -338,7 +338,7 @@ fn forged_messages_are_refused() {
 
 #[test]
 fn counts_are_bounded_before_anything_is_made_of_them() {
-    // Two bytes each: a decoder would make some hundred of them.
+    // Each item takes two bytes but would decode to hundreds.
     refused([0x0a, 0].repeat(1 << 20).into(), "more than 4096 messages");
     refused(
         [0x12, 0].repeat(1 << 20).into(),
@@ -351,7 +351,7 @@ fn counts_are_bounded_before_anything_is_made_of_them() {
         out.extend_from_slice(bytes);
         out
     };
-    // In two messages, and in one whose body comes twice.
+    // Split the frames across two messages, then across a repeated body in one message.
     let append = field(0x4a, &frames);
     refused(
         field(0x0a, &append).repeat(2).into(),

@@ -1,4 +1,4 @@
-//! The handshake: what a sender says of itself, and what is checked before anything else is read from it.
+//! The peer handshake: the sender's identity and the checks made before anything else is read.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, PeerLane};
@@ -7,64 +7,64 @@ use uuid::Uuid;
 use super::convert::malformed;
 use super::limits::{SHARDS_MAX, TEXT_BYTES_MAX};
 
-/// Oldest version of the protocol between brokers that is spoken here: that of the first release.
+/// The oldest supported peer protocol version, that of the first release.
 pub(super) const VERSION_MIN: u32 = 3;
-/// The newest. What a version adds to the streams, and what only it can be trusted with, goes out once all brokers speak it
-/// ([`super::Peers::versions`]); a question that a broker does not know it answers with `NOT_SUPPORTED`, whatever it speaks.
+/// The newest peer protocol version. A version's features are used once all brokers support it
+/// ([`super::Peers::versions`]). In every version, unknown requests get `NOT_SUPPORTED`.
 ///
-/// - 4: a call that is handed on carries its caller; a broker registers each of its starts.
-/// - 5: brokers say where they listen for Kafka's protocol; rounds of classic groups are in the groups' log.
-/// - 6: members of both protocols may be in one consumer group.
-/// - 7: each transaction of a producer may have an epoch of its own.
+/// - 4: forwarded calls carry their caller; brokers register each boot.
+/// - 5: brokers advertise Kafka listeners; classic group generations are stored in the groups log.
+/// - 6: one consumer group may have members of both protocols.
+/// - 7: each transaction of a producer may have its own epoch.
 pub(crate) const VERSION_MAX: u32 = 7;
-/// The first version whose controllers know starts.
+/// The first version whose controllers register boots.
 pub(crate) const KNOWS_BOOTS: u32 = 4;
-/// The first version that knows Kafka's protocol.
+/// The first version that supports the Kafka protocol.
 pub(crate) const KNOWS_KAFKA: u32 = 5;
-/// The first version that knows groups with members of both protocols.
+/// The first version that supports consumer groups with members of both protocols.
 pub(crate) const KNOWS_UPGRADES: u32 = 6;
-/// The first version that knows transactions with epochs of their own, and calls about them from clients.
+/// The first version that supports per-transaction epochs and the related client calls.
 pub(crate) const KNOWS_EPOCHS: u32 = 7;
 
-/// Why a seed refuses those that have founded a moment before it. Worth no warning.
+/// A seed's error for peers that bootstrapped just before it. Not logged as a warning.
 pub(crate) const NO_CLUSTER_YET: &str = "this broker has no cluster yet";
 
-/// Which stream of a sender.
+/// Identifies one of a sender's streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LaneId {
-    /// Everything that must not wait.
+    /// Latency-sensitive messages.
     Prompt,
     /// Entries of one of the sender's shards.
     Bulk(u16),
 }
 
-/// A hello whose form was checked. What it claims is for [`super::PeerHandler::hello`] to judge.
+/// A well-formed hello message. [`super::PeerHandler::hello`] validates its claims.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     /// The sender's cluster.
     pub(crate) cluster_id: String,
     /// The sender.
     pub(crate) broker_id: i32,
-    /// Its data directory.
+    /// The sender's data directory ID.
     pub(crate) directory: Uuid,
-    /// Starts of that directory; one behind what was seen before is a copy or a rollback (INV-6).
+    /// The directory's boot count. A lower value than before indicates a copy or rollback (INV-6).
     pub(crate) boot: u64,
-    /// Tells this start from one of a copy; 0: it does not say.
+    /// Distinguishes this boot from a boot of a copy. 0 if not reported.
     pub(crate) boot_id: u64,
-    /// The last cycle that this start found in the journal; 0: it does not say.
+    /// The last group commit found in the journal at startup. 0 if not reported.
     pub(crate) recovered_cycle: u64,
-    /// It knows that its directory is an older copy.
+    /// Whether the sender knows that its directory is an outdated copy.
     pub(crate) is_older: bool,
-    /// Where it stands.
+    /// The sender's rack.
     pub(crate) rack: String,
-    /// HOST:PORT of its peer listener; empty from older brokers.
+    /// HOST:PORT of the sender's peer listener. Older brokers leave it empty.
     pub(crate) address: String,
     /// What the stream is for.
     pub(crate) lane: LaneId,
 }
 
 impl Hello {
-    /// As it goes out to `receiver`, from a broker that speaks versions up to `newest`.
+    /// Encodes the hello for `receiver`, offering versions up to `newest`.
     pub(super) fn to_wire(&self, receiver: i32, newest: u32) -> pb::PeerHello {
         let (lane, shard) = match self.lane {
             LaneId::Prompt => (PeerLane::Prompt, 0),
@@ -88,7 +88,8 @@ impl Hello {
         }
     }
 
-    /// Reads the first message of a stream to broker `receiver`; also gives the version that both speak.
+    /// Decodes the first message of a stream to broker `receiver`. Also returns the negotiated
+    /// protocol version.
     ///
     /// # Errors
     /// `WRONG_RECEIVER`, `UNSUPPORTED_VERSION`, or `MALFORMED_MESSAGE`.
@@ -151,7 +152,7 @@ impl Hello {
     }
 }
 
-/// The newest version of both ranges.
+/// The newest version that both sides support.
 ///
 /// # Errors
 /// `UNSUPPORTED_VERSION`.

@@ -1,5 +1,5 @@
-//! How far the journals of other brokers have come. A copy of a directory that was made while its broker ran knows the latest start,
-//! so starts do not tell it from the original. Its journal does: it ends before what the broker said was synced.
+//! Tracks the journal positions of peers. A copy taken from a running broker has the latest boot
+//! number, but its journal ends before the position that the broker reported as synced.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::Hello;
 
-/// What one start of a directory said last.
+/// The last position reported by one boot of a directory.
 struct Synced {
     directory: Uuid,
     boot: u64,
@@ -17,12 +17,12 @@ struct Synced {
     cycle: u64,
 }
 
-/// By broker, of those that were let in. In memory only.
+/// The positions of admitted peers. In memory only.
 #[derive(Default)]
 pub(crate) struct Journals(Mutex<BTreeMap<i32, Synced>>);
 
 impl Journals {
-    /// The broker that said `hello` has synced its journal up to `cycle`.
+    /// Records that the sender of `hello` has synced its journal up to the given group commit.
     pub(super) fn note(&self, hello: &Hello, cycle: u64) {
         let synced = Synced {
             directory: hello.directory,
@@ -33,7 +33,8 @@ impl Journals {
         self.0.lock().insert(hello.broker_id, synced);
     }
 
-    /// Whether a start found all that the one before it had synced. Later starts are not judged: one between may have begun a new journal.
+    /// Checks that a boot recovered everything that the previous boot had synced. Later boots are
+    /// not checked, because one in between may have begun a new journal.
     ///
     /// # Errors
     /// `DIRECTORY_IS_OLDER`.

@@ -1,13 +1,14 @@
-//! A lane: what waits for one broker on one stream, from the threads that send to the socket that takes.
+//! A lane: the send queue of one stream to one broker.
 //!
-//! The stream *pulls*: a batch is made when HTTP/2 has room for it, so a slow receiver gets larger batches, and a stalled
-//! one fills nothing but this queue.
+//! The stream *pulls*: a batch is built when HTTP/2 can send it, so a slow receiver gets larger
+//! batches and a stalled one fills only this queue.
 //!
-//! - The *prompt* lane takes what comes. What does not fit is dropped and counted; Raft says it again.
-//! - A *bulk* lane is asked for room before entries are taken from the log, and tells when it has some ([`Room`]). Nothing is dropped.
+//! - The *priority* lane drops and counts messages that do not fit. Raft resends them.
+//! - A *bulk* lane drops nothing. Shards check its capacity before reading entries and are notified
+//!   when space frees up ([`Room`]).
 //!
-//! While the broker is known to be down everything is dropped, so that it is not greeted with messages of an hour ago, and there is
-//! no room for entries.
+//! While the peer is down, all messages are dropped, so that it gets no stale ones later, and there
+//! is no capacity for entries.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -30,7 +31,7 @@ use super::limits::{
 use super::room::Room;
 use super::stats::Counters;
 
-/// Most that a prompt lane holds.
+/// The capacity of a priority lane.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub(super) items: usize,
@@ -46,7 +47,7 @@ impl Bounds {
     };
 }
 
-/// Told when a bulk lane has room again. Called on any thread; must not block.
+/// Called on any thread when a bulk lane has space again. Must not block.
 type HasRoom = Box<dyn Fn() + Send + Sync>;
 
 enum Kind {
@@ -54,7 +55,7 @@ enum Kind {
     Bulk(HasRoom),
 }
 
-/// The queue of one lane to one broker.
+/// The send queue of one stream to one broker.
 pub(super) struct Lane {
     kind: Kind,
     queue: Mutex<Queue>,
@@ -65,22 +66,22 @@ struct Queue {
     envelopes: VecDeque<Envelope>,
     gossip: VecDeque<pb::Leadership>,
     shard_beats: ShardBeats,
-    /// Whom this broker is connected to, until it is told.
+    /// This broker's connections, waiting to be sent.
     connected: Vec<i32>,
     bytes: usize,
-    /// Of a bulk lane.
+    /// The capacity of a bulk lane.
     room: Room,
-    /// The last attempt to connect failed, or entries have no connection.
+    /// Whether the last connection attempt failed, or the bulk connection is down.
     down: bool,
-    /// Something was dropped, and there was no room since.
+    /// Whether a message was dropped and the queue has been full ever since.
     dropping: bool,
-    /// Number of the stream that may take; those before it are over.
+    /// The number of the current stream. Earlier streams have ended.
     stream: u64,
-    /// Of the stream, when it found nothing.
+    /// Wakes the stream that is waiting for data.
     waker: Option<Waker>,
 }
 
-/// What one envelope costs.
+/// The queue capacity that one envelope uses.
 struct Cost {
     bytes: usize,
     frames: usize,
@@ -97,19 +98,19 @@ impl Cost {
         }
     }
 
-    /// Whether a receiver would refuse it whatever it stands beside.
+    /// Whether a receiver would reject the envelope even in a batch of its own.
     fn is_impossible(&self) -> bool {
         self.bytes > ENVELOPE_BYTES_MAX + ENVELOPE_OVERHEAD_BYTES || self.frames > BATCH_FRAMES
     }
 }
 
 impl Lane {
-    /// For what must not wait.
+    /// Creates a lane for latency-sensitive messages.
     pub(super) fn prompt(bounds: Bounds, counters: Arc<Counters>) -> Arc<Lane> {
         Lane::new(Kind::Prompt(bounds), counters)
     }
 
-    /// For entries.
+    /// Creates a bulk queue, which carries log entries.
     pub(super) fn bulk(has_room: HasRoom, counters: Arc<Counters>) -> Arc<Lane> {
         Lane::new(Kind::Bulk(has_room), counters)
     }
@@ -134,7 +135,7 @@ impl Lane {
         })
     }
 
-    /// Bytes of entries that a bulk lane takes now; one message may overrun.
+    /// Bytes of entries that a bulk queue can currently accept. One message may exceed this.
     pub(super) fn room(&self) -> usize {
         let queue = self.queue.lock();
         match queue.down {
@@ -143,7 +144,7 @@ impl Lane {
         }
     }
 
-    /// There are more entries than the lane has room for: it tells when it has some, maybe at once.
+    /// Requests a notification, possibly immediate, when the lane has space.
     pub(super) fn want_room(&self) {
         let mut queue = self.queue.lock();
         let queued = queue.bytes;
@@ -166,12 +167,12 @@ impl Lane {
         }
     }
 
-    /// Bytes that wait.
+    /// Number of queued bytes.
     pub(super) fn queued_bytes(&self) -> usize {
         self.queue.lock().bytes
     }
 
-    /// Queues messages, in order. True: something was dropped, for the first time in this episode. Never blocks.
+    /// Queues messages in order, without blocking. Returns true on the first drop of an episode.
     pub(super) fn offer(&self, messages: Vec<Envelope>) -> bool {
         let mut began = false;
         let mut queue = self.queue.lock();
@@ -187,7 +188,7 @@ impl Lane {
             };
             let impossible = cost.is_impossible();
             if impossible {
-                // It would be refused again and again: whoever made it breaks the bounds on messages.
+                // The message exceeds the limits and would be rejected on every attempt.
                 tracing::error!(
                     group = message.group,
                     bytes = cost.bytes,
@@ -211,7 +212,8 @@ impl Lane {
         began
     }
 
-    /// Queues leaderships. What does not fit is counted only: it is said again on the next connection.
+    /// Queues leadership announcements. Those that do not fit are dropped and only counted, because
+    /// they are resent on the next connection.
     pub(super) fn offer_gossip(&self, leaderships: Vec<pb::Leadership>) {
         let mut queue = self.queue.lock();
         let room = match &self.kind {
@@ -224,7 +226,7 @@ impl Lane {
         wake(queue);
     }
 
-    /// Queues which shards are alive, instead of what was queued of them.
+    /// Queues shard heartbeats, replacing any queued ones.
     pub(super) fn offer_shard_beats(&self, alive: ShardBeats) {
         let mut queue = self.queue.lock();
         if queue.down {
@@ -234,7 +236,7 @@ impl Lane {
         wake(queue);
     }
 
-    /// Queues whom this broker is connected to, instead of what was queued of that.
+    /// Queues this broker's connections, replacing any queued list.
     pub(super) fn offer_connected(&self, brokers: Vec<i32>) {
         let mut queue = self.queue.lock();
         if queue.down {
@@ -244,7 +246,8 @@ impl Lane {
         wake(queue);
     }
 
-    /// The stream of a new connection: the hello at once, batches after `accepted`. It ends the one before it.
+    /// Creates the stream for a new connection and ends the previous stream. Sends the hello
+    /// immediately, and batches once `accepted` fires.
     pub(super) fn stream(
         self: &Arc<Self>,
         hello: pb::PeerHello,
@@ -262,7 +265,7 @@ impl Lane {
         }
     }
 
-    /// Connected: messages are taken. True: some were dropped before.
+    /// Marks the lane as connected. Returns whether messages were dropped before.
     pub(super) fn up(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.down = false;
@@ -273,8 +276,8 @@ impl Lane {
         dropped
     }
 
-    /// Nobody is reached: what waits is dropped, and what comes, until [`Lane::up`]. True: something was dropped, for the first time
-    /// in this episode.
+    /// Drops queued and future messages until [`Lane::up`]. Returns true on the first drop of an
+    /// outage.
     pub(super) fn down(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.down = true;
@@ -327,7 +330,7 @@ impl Lane {
     }
 }
 
-/// Whoever waits for something looks, without the lock.
+/// Releases the lock and wakes the stream.
 fn wake(mut queue: MutexGuard<'_, Queue>) {
     let waker = queue.waker.take();
     drop(queue);
@@ -351,7 +354,7 @@ impl Queue {
             && self.connected.is_empty()
     }
 
-    /// The next batch within the bounds of one, with about so much payload.
+    /// Takes the next batch, with about `bytes` of payload and within the per-batch limits.
     fn take(&mut self, bytes: usize) -> Taken {
         let mut envelopes = Vec::new();
         let mut total = Cost {
@@ -381,12 +384,12 @@ impl Queue {
     }
 }
 
-/// A lane as the body of a request.
+/// Exposes a send queue as a streaming request body.
 pub(super) struct LaneStream {
     lane: Arc<Lane>,
     number: u64,
     hello: Option<pb::PeerHello>,
-    /// Until the receiver has answered: a refuser gets no messages.
+    /// Holds back messages until the receiver accepts the hello.
     accepted: Option<oneshot::Receiver<()>>,
 }
 

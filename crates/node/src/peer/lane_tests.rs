@@ -1,4 +1,4 @@
-//! What a queue takes, drops and gives, without a network.
+//! Tests how a send queue accepts, drops and delivers messages, without a network.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -51,7 +51,7 @@ fn lane(bounds: Bounds) -> (Arc<Lane>, Arc<Counters>) {
     (Lane::prompt(bounds, Arc::clone(&counters)), counters)
 }
 
-/// An accepted stream, its hello taken.
+/// Opens an accepted stream and consumes its hello.
 fn open(lane: &Arc<Lane>) -> LaneStream {
     let (accept, accepted) = oneshot::channel();
     let mut stream = lane.stream(pb::PeerHello::default(), accepted);
@@ -205,7 +205,7 @@ fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
     accept.send(()).unwrap();
     assert!(matches!(poll(&mut old), Poll::Ready(None)));
     assert_eq!(commits(&next_batch(&mut new).unwrap()), [0]);
-    // Refused.
+    // The peer rejects the stream.
     let (accept, accepted) = oneshot::channel();
     let mut refused = lane.stream(pb::PeerHello::default(), accepted);
     assert!(matches!(poll(&mut refused), Poll::Ready(Some(_))));
@@ -213,7 +213,7 @@ fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
     assert!(matches!(poll(&mut refused), Poll::Ready(None)));
 }
 
-/// A bulk lane, and how often it told that it has room.
+/// A bulk lane and its count of free-space notifications.
 fn bulk() -> (Arc<Lane>, Arc<AtomicUsize>) {
     let told = Arc::new(AtomicUsize::new(0));
     let tell = Arc::clone(&told);

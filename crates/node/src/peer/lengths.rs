@@ -1,7 +1,8 @@
-//! Notices a damaged length at the beginning of a message.
+//! Detects a corrupt length prefix.
 //!
-//! A checksum is compared when its message is whole. With a length that is too large it never is, and the stream is silent on a
-//! connection that lives. So the length in gRPC's prefix is compared with that of the message's first field, which is nearly all of it.
+//! A checksum is verified only for a complete message, so an inflated length would stall the stream
+//! on a live connection. The gRPC prefix is therefore compared with the length of the first field,
+//! which is nearly the whole message.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,18 +16,18 @@ use tower_service::Service;
 
 use super::convert::damaged;
 
-/// A flag and a length.
+/// Size of the gRPC message prefix: a flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// The first field's key, and its length at most.
+/// Maximum encoded size of the first field's key and length.
 const KEY_AND_LENGTH_BYTES: usize = 1 + 5;
 const HEAD_BYTES: usize = PREFIX_BYTES + KEY_AND_LENGTH_BYTES;
-/// Of a message beside its first field: the checksum, and room for later versions.
+/// Bytes allowed outside the first field, for the checksum and future fields.
 const BESIDE_BYTES: u64 = 64;
 
-/// Follows the messages of one stream.
+/// Tracks message boundaries in one stream.
 #[derive(Default)]
 struct Lengths {
-    /// The beginning of a message that is not judged yet.
+    /// The first bytes of a message that has not been validated yet.
     head: Vec<u8>,
     /// Bytes until the next message.
     left: usize,
@@ -46,7 +47,7 @@ impl Lengths {
         }
     }
 
-    /// Passes on to the rest of the message, once its head says enough.
+    /// Validates the header once it is complete, then skips the rest of the message.
     fn judge(&mut self) -> Result<(), ApiError> {
         let Some(([_, length @ ..], field)) = self.head.split_first_chunk::<PREFIX_BYTES>() else {
             return Ok(());
@@ -67,7 +68,7 @@ impl Lengths {
     }
 }
 
-/// A request's body that ends with an error at a damaged length.
+/// A request body that fails when a message length is corrupt.
 struct CheckedBody(tonic::body::Body, Lengths);
 
 impl Body for CheckedBody {
@@ -134,7 +135,7 @@ mod tests {
     #[test]
     fn whole_messages_pass_however_they_are_cut() {
         let mut stream = [0, 1, 57, 58, 200, 20_000, 3].map(message).concat();
-        // One without any field.
+        // Add a message with no fields.
         stream.extend([0; PREFIX_BYTES]);
         for cut in [1, 2, 7, 64, 100_000] {
             let mut lengths = Lengths::default();

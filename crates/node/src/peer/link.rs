@@ -1,4 +1,5 @@
-//! The dialing side: a link to each known broker, two lines each, kept up or tried again.
+//! Outgoing connections: one link per known broker, each with two connections that reconnect
+//! automatically.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -22,11 +23,12 @@ use super::limits::{ANSWER_BYTES_MAX, BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, S
 use crate::quiet::Quiet;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
-/// That a broker can't be reached is logged after so long, which a restart does not take, and again at [`TOLD_EVERY`].
+/// An unreachable broker is logged after this delay, which is longer than a restart, and then every
+/// [`TOLD_EVERY`].
 const TOLD_AFTER: Duration = Duration::from_secs(5);
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Everything towards one broker. Dropped, it hangs up.
+/// The connections to one broker. Dropping the link closes them.
 pub(super) struct Link {
     pub(super) address: String,
     pub(super) prompt: Arc<Line>,
@@ -43,7 +45,7 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Starts to dial, on the current runtime.
+    /// Starts connecting, on the current runtime.
     pub(super) fn start(peers: &Peers, broker: i32, address: &str) -> Link {
         let dead = Arc::new(Notify::new());
         let line = |purpose, lanes| {
@@ -86,24 +88,24 @@ impl Link {
         }
     }
 
-    /// The prompt lane.
+    /// The priority lane.
     pub(super) fn prompt_lane(&self) -> &Lane {
-        // A prompt line is made with exactly one lane.
+        // A priority connection has exactly one lane.
         &self.prompt.lanes[0].1
     }
 
-    /// Ends when the prompt connection that there is now does: the broker is gone, or hangs.
+    /// Completes when the current priority connection closes because the peer is dead or hung.
     pub(super) async fn lost(&self) {
         self.prompt.dead.notified().await;
     }
 
-    /// Bytes that wait in all lanes.
+    /// Total bytes in all send queues.
     pub(super) fn queued_bytes(&self) -> usize {
         let lanes = self.prompt.lanes.iter().chain(&self.bulk.lanes);
         lanes.map(|(_, lane)| lane.queued_bytes()).sum()
     }
 
-    /// The bulk lane of a shard.
+    /// A shard's bulk send queue.
     pub(super) fn bulk_lane(&self, shard: u16) -> Option<&Lane> {
         self.bulk
             .lanes
@@ -112,38 +114,38 @@ impl Link {
     }
 }
 
-/// One connection to one broker, with its lanes.
+/// A connection to one broker, with its send queues.
 pub(super) struct Line {
     peers: Peers,
     broker: i32,
     address: String,
     purpose: Use,
     lanes: Vec<(LaneId, Arc<Lane>)>,
-    /// Rung when the prompt line's connection ended: the broker may be gone, and what the bulk line waits for with it.
+    /// Signaled when the priority connection closes, so that the bulk connection closes too.
     dead: Arc<Notify>,
-    /// Rung when there is reason to dial at once.
+    /// Signaled to reconnect immediately.
     pub(super) kick: Notify,
     pub(super) connected: AtomicBool,
-    /// The version that was spoken last; 0 before the first.
+    /// The last negotiated version, or 0.
     pub(super) version: AtomicU32,
-    /// The data directory that the other side ran on then, if it said so.
+    /// The data directory that the peer reported on its latest connection, if any.
     pub(super) directory: Mutex<Option<Uuid>>,
-    /// While connected, for calls.
+    /// The current connection, if any, used for unary calls.
     pub(super) connection: Mutex<Option<Connection>>,
     pub(super) last_error: Mutex<Option<ApiError>>,
-    /// Refusals that were logged.
+    /// Rejections that were already logged.
     refusals: Quiet<Option<Reason>>,
     pub(super) packets: Arc<PacketSize>,
 }
 
-/// What a broker says on a stream that was opened to it.
+/// A peer's responses on an outgoing stream.
 type Answers = Incoming<hyper::body::Incoming, pb::PeerAnswer>;
 
-/// A connection whose lanes were all accepted.
+/// A connection on which the peer accepted all streams.
 struct Established {
     connection: Connection,
     answers: Vec<Answers>,
-    /// Messages were dropped before it stood.
+    /// Messages were dropped before the connection was established.
     dropped: bool,
 }
 
@@ -151,7 +153,7 @@ impl Line {
     async fn run(self: Arc<Self>) {
         self.peers.has_cluster().await;
         let mut backoff = Backoff::default();
-        // Whether the end of the last connection may still turn out to be the end of the process.
+        // Whether the last disconnect may still turn out to be an exit of the peer's process.
         let mut was_up = false;
         let mut tell_at = Instant::now() + TOLD_AFTER;
         loop {
@@ -182,7 +184,7 @@ impl Line {
                 }
             }
             let pause = backoff.next();
-            // A kick does not go below the first pause: nothing may dial in a loop.
+            // Always wait the minimum backoff, to prevent a reconnect loop.
             let least = pause.min(BACKOFF_MIN);
             tokio::time::sleep(least).await;
             tokio::select! {
@@ -205,7 +207,7 @@ impl Line {
         for ((_, lane), (accepted, answer)) in self.lanes.iter().zip(try_join_all(greetings).await?)
         {
             dropped |= lane.up();
-            // Gone only if the stream is, which its answers will tell.
+            // Fails only if the stream has ended, which its responses will show.
             let _ = accepted.send(());
             answers.push(answer);
         }
@@ -216,7 +218,8 @@ impl Line {
         })
     }
 
-    /// Opens the stream of one lane. Its batches wait until the sender that is given back says so.
+    /// Opens the stream for one send queue. Its batches are held until the returned sender is
+    /// signaled.
     async fn greet(
         &self,
         connection: &Connection,
@@ -277,12 +280,14 @@ impl Line {
         if self.purpose == Use::Prompt {
             self.peers.tell(|handler| handler.connected(self.broker));
         } else if established.dropped {
-            // Whoever probed meanwhile, by the prompt line, may believe that entries went.
+            // A leader that probed over the priority connection may assume that its entries were
+            // sent.
             self.peers.tell(|handler| handler.unreachable(self.broker));
         }
     }
 
-    /// Why the connection ended: the first of its streams that did takes the others along.
+    /// Waits for the connection to end and returns the cause. The first stream to end closes the
+    /// others.
     async fn end(&self, established: Established) -> ApiError {
         let ends = established
             .answers
@@ -305,14 +310,14 @@ impl Line {
         why
     }
 
-    /// What was on its way may be lost.
+    /// Handles a closed connection. Messages in flight may be lost.
     fn lost(&self, why: &ApiError) {
         tracing::info!(broker = self.broker, line = ?self.purpose, %why, "a peer's connection ended");
         *self.connection.lock() = None;
         *self.last_error.lock() = Some(why.clone());
         self.connected.store(false, Ordering::SeqCst);
         if self.purpose == Use::Bulk {
-            // Groups send from where their followers are, which they find out first: not what waits here as well.
+            // Leaders probe their followers and resend, so queued entries would be duplicates.
             for (_, lane) in &self.lanes {
                 lane.down();
             }
@@ -338,7 +343,7 @@ impl Line {
         let is_news = refused && failure.error.message != NO_CLUSTER_YET;
         match is_news.then(|| self.refusals.due(reason)).flatten() {
             Some(left_out) => {
-                // Only a broker gives a reason.
+                // Only errors returned by a broker carry a reason.
                 let what = match reason {
                     Some(_) => "refused by a peer",
                     None => "the connection to a peer broke, or no broker responds at its address",
@@ -355,7 +360,7 @@ impl Line {
     }
 }
 
-/// Waits for the end of a stream's answers.
+/// Waits for a response stream to end.
 async fn end_of(mut answers: Answers, address: &str) -> ApiError {
     match answers.message().await {
         Ok(Some(pb::PeerAnswer {
@@ -366,7 +371,7 @@ async fn end_of(mut answers: Answers, address: &str) -> ApiError {
     }
 }
 
-/// Pauses between attempts: none, then doubling, with jitter.
+/// Delay between attempts: zero at first, then exponential with jitter.
 #[derive(Default)]
 struct Backoff {
     pause: Duration,

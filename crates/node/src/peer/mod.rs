@@ -1,22 +1,27 @@
-//! Between brokers: messages of all Raft groups, soft state, and a few calls.
+//! Transport between brokers: Raft messages of all groups, soft state and unary calls.
 //!
 //! ```text
 //!  shard threads ─ send ─► lane queues ─► two connections to each broker ─► server ─► PeerHandler
-//!        ▲                 prompt · bulk of each shard   (link: dial, greet, back off)
+//!        ▲                 priority · bulk per shard   (link: dial, handshake, back off)
 //!        └── has_room ◄────┘
 //! ```
 //!
-//! - `lane`: bounded queues that the streams pull from. `room`: how much of entries waits there. `link`: dials, and knows whether the other is there.
-//! - `hello`, `sessions`, `cluster_id`: who may speak. `server`: listens. `convert`: the wire's form of envelopes. `lengths`: damage that no checksum shows.
-//! - `connection`: one HTTP/2 connection. `turning`: which shards are alive. `limits`: every bound. `stats`: counts.
+//! - `lane`: bounded send queues. `room`: their capacity for entries. `link`: connects and tracks
+//!   liveness.
+//! - `hello`, `sessions`, `cluster_id`: admission. `server`: the listener. `convert`: wire
+//!   encoding. `lengths`: corruption that checksums miss.
+//! - `connection`: one HTTP/2 connection. `liveness`: shard heartbeats. `limits`: all bounds.
+//!   `stats`: counters.
 //!
-//! **Invariants.** Nothing that is prompt waits for entries or a disk: it has a connection of its own. Within a lane and a
-//! connection order is kept; nothing else is promised, and Raft needs no more. A sender never waits: entries stay in the log
-//! until there is room for them, and of what is prompt whatever does not fit is dropped, counted, and told once. A receiver whose
-//! shards have enough to do reads no more from the bulk connection. A message is handed over only when its sender was accepted and the message is whole
-//! (INV-11). Every queue has a bound (INV-12).
+//! **Invariants.** Priority messages have their own connection and never wait for entries or a
+//! disk. Order is preserved only within a lane and connection, which is enough for Raft. A sender
+//! never waits: entries stay in the log until there is space, and priority messages that do not fit
+//! are dropped, counted and reported once. A receiver with busy shards stops reading the bulk
+//! connection. Only intact messages from accepted senders are delivered (INV-11). Every queue is
+//! bounded (INV-12).
 //!
-//! What it is not: it knows no group and no metadata. Who may join, and what a message means, is the [`PeerHandler`]'s.
+//! This module knows no groups or metadata. The [`PeerHandler`] admits peers and interprets
+//! messages.
 
 mod ask;
 mod cluster_id;
@@ -78,41 +83,41 @@ pub(crate) use hello::{
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
 pub(crate) use stats::PeerStats;
 
-/// There is no way.
+/// The capacity when there is no link.
 const NO_ROOM: Room = Room {
     bytes: 0,
     beside: 0,
 };
 
-/// What this broker says of itself to others.
+/// The identity that this broker reports to peers.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerIdentity {
-    /// Its number.
+    /// The broker ID.
     pub(crate) broker_id: i32,
-    /// Where it stands.
+    /// The broker's rack.
     pub(crate) rack: String,
-    /// Its data directory.
+    /// The broker's data directory ID.
     pub(crate) directory: Uuid,
-    /// Starts of that directory.
+    /// The directory's boot count.
     pub(crate) boot: u64,
-    /// Tells this start from one of a copy of the directory.
+    /// Distinguishes this boot from a boot of a copy of the directory.
     pub(crate) boot_id: u64,
-    /// The last cycle that this start found in the journal.
+    /// The last group commit found in the journal at startup.
     pub(crate) recovered_cycle: u64,
-    /// HOST:PORT where others reach it.
+    /// The HOST:PORT advertised to peers.
     pub(crate) address: String,
-    /// Where it listens for them.
+    /// The peer listener's address.
     pub(crate) listener: SocketAddr,
-    /// The newest version of this protocol that it speaks.
+    /// The newest peer protocol version that the broker supports.
     pub(crate) version: u32,
 }
 
 /// Versions of the protocol between brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Versions {
-    /// What all brokers speak that this one has ever reached.
+    /// The highest version supported by all brokers reached so far.
     pub(crate) common: u32,
-    /// What this one speaks.
+    /// The highest version that this broker supports.
     pub(crate) newest: u32,
 }
 
@@ -121,22 +126,22 @@ pub(crate) struct Versions {
 pub(crate) struct PeerInfo {
     /// HOST:PORT of its peer listener.
     pub(crate) address: String,
-    /// Where it stands.
+    /// The broker's rack.
     pub(crate) rack: String,
 }
 
-/// How it stands with one broker.
+/// The state of the connections to one broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerState {
-    /// Prompt messages go through.
+    /// The priority connection is up.
     pub(crate) prompt: bool,
-    /// Entries go through.
+    /// The bulk connection is up.
     pub(crate) bulk: bool,
-    /// Why not, as far as is known.
+    /// The last connection error.
     pub(crate) last_error: Option<ApiError>,
 }
 
-/// A way to pull segments from one broker.
+/// A connection for fetching segments from one broker.
 pub(crate) struct Segments {
     address: String,
     connection: Connection,
@@ -144,10 +149,10 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// One call.
+    /// Sends one snapshot request.
     ///
     /// # Errors
-    /// `PEER_UNREACHABLE`, `TIMEOUT`, or what the other side says.
+    /// `PEER_UNREACHABLE`, `TIMEOUT`, or the error returned by the peer.
     pub(crate) async fn ask(
         &self,
         request: pb::SnapshotRequest,
@@ -160,7 +165,7 @@ impl Segments {
     }
 }
 
-/// All other brokers. A cheap handle.
+/// A cheaply cloneable handle to the connections with all other brokers.
 #[derive(Clone)]
 pub(crate) struct Peers {
     shared: Arc<Shared>,
@@ -168,22 +173,23 @@ pub(crate) struct Peers {
 
 struct Shared {
     identity: PeerIdentity,
-    /// By which others are called; plainly without it.
+    /// TLS for outgoing connections. `None` for plaintext.
     tls: Option<Arc<BrokerTls>>,
     shards: u16,
     turning: TurningShards,
-    /// Empty until the cluster is founded or joined; nobody is dialed before.
+    /// Empty until the cluster is bootstrapped or joined. No link connects before then.
     cluster: watch::Sender<String>,
-    /// Set by `start`, taken by `close`: it usually holds a `Peers` itself.
+    /// Set by `start` and cleared by `close`, because the handler usually holds a `Peers`, forming
+    /// a reference cycle.
     started: RwLock<Option<Started>>,
     links: ArcSwap<BTreeMap<i32, Arc<Link>>>,
-    /// What the links are made for, by one at a time.
+    /// The known brokers. The lock also serializes link changes.
     known: Mutex<BTreeMap<i32, PeerInfo>>,
-    /// Rung when those known are others: who was let in is judged again.
+    /// Signaled when the known brokers change, so that admitted peers are checked again.
     others_known: watch::Sender<()>,
     counters: Arc<Counters>,
     closed: watch::Sender<bool>,
-    /// The directory here is an older copy.
+    /// Whether the local data directory is an outdated copy.
     is_older: AtomicBool,
     journals: journals::Journals,
     sessions: Arc<sessions::Sessions>,
@@ -196,7 +202,8 @@ struct Started {
 }
 
 impl Peers {
-    /// A handle for `shards` sending threads. With `tls` others are called by that. It does nothing before [`Peers::start`].
+    /// Creates a handle for `shards` sending threads. Outgoing connections use `tls` if it is set.
+    /// Inactive until [`Peers::start`].
     pub(crate) fn new(identity: PeerIdentity, shards: u16, tls: Option<Arc<BrokerTls>>) -> Peers {
         let shards = shards.min(SHARDS_MAX);
         Peers {
@@ -219,7 +226,8 @@ impl Peers {
         }
     }
 
-    /// Names who is told, and starts to dial on the current tokio runtime: those known so far, once the cluster has an id.
+    /// Sets the handler and starts connecting on the current tokio runtime, once the cluster ID is
+    /// known.
     pub(crate) fn start(&self, handler: Arc<dyn PeerHandler>) {
         *self.shared.started.write() = Some(Started {
             handler,
@@ -228,10 +236,10 @@ impl Peers {
         self.relink();
     }
 
-    /// Listens to other brokers, after [`Peers::start`]. Ends after [`Peers::close`].
+    /// Accepts peer connections until [`Peers::close`]. Call after [`Peers::start`].
     ///
     /// # Errors
-    /// `INTERNAL` before the start.
+    /// `INTERNAL` if the transport has not been started.
     pub(crate) fn serve(
         &self,
         listener: Listener,
@@ -243,13 +251,13 @@ impl Peers {
         Ok(server::serve(self.clone(), started.handler, listener))
     }
 
-    /// Says which cluster this broker belongs to. Dialing waits for it.
+    /// Sets this broker's cluster ID. Peers are not dialed until it is set.
     pub(crate) fn set_cluster(&self, cluster_id: &str) {
         self.shared.cluster.send_replace(cluster_id.to_owned());
     }
 
-    /// Says who there is. Links of others are cut, and their streams end as soon as [`PeerHandler::hello`] refuses them; an address that
-    /// changed makes a new link; this broker is left out.
+    /// Sets the known brokers, ignoring this one. Links to other brokers close, and their streams
+    /// end once [`PeerHandler::hello`] rejects them. A changed address creates a new link.
     pub(crate) fn set_known(&self, mut known: BTreeMap<i32, PeerInfo>) {
         known.remove(&self.shared.identity.broker_id);
         let before = std::mem::replace(&mut *self.shared.known.lock(), known.clone());
@@ -259,7 +267,7 @@ impl Peers {
         }
     }
 
-    /// Makes the links those of the brokers known.
+    /// Reconciles the links with the set of known brokers.
     fn relink(&self) {
         let shared = &self.shared;
         let cut: Vec<i32> = {
@@ -276,7 +284,7 @@ impl Peers {
             shared.links.store(Arc::new(kept));
             cut
         };
-        // Before a new link can say that it is connected.
+        // Report lost links before a new link can report that it is connected.
         for broker in cut {
             self.tell(|handler| handler.lost(broker, false));
         }
@@ -294,16 +302,18 @@ impl Peers {
         shared.links.store(Arc::new(links));
     }
 
-    /// Sends messages that must not wait, in order. Never blocks. What does not fit is dropped; the first time,
-    /// [`PeerHandler::unreachable`] is called before this returns, on the calling thread. A broker without a link gets nothing, which
-    /// is only counted: there is [`PeerHandler::connected`] when it has one.
+    /// Sends priority messages in order, without blocking. Messages that do not fit in the queue
+    /// are dropped; on the first drop, [`PeerHandler::unreachable`] is called on the calling thread
+    /// before this returns. Messages to a broker without a link are dropped and only counted;
+    /// [`PeerHandler::connected`] is called once the link is up.
     pub(crate) fn send(&self, broker: i32, messages: Vec<Envelope>) {
         let links = self.shared.links.load();
         let lane = links.get(&broker).map(|link| link.prompt_lane());
         self.offer(broker, lane, messages);
     }
 
-    /// Sends entries of one shard's groups, as [`Peers::send`], for which [`Peers::room`] was asked.
+    /// Like [`Peers::send`], but for the entries of one shard's Raft groups. Check [`Peers::room`]
+    /// first.
     pub(crate) fn send_entries(&self, broker: i32, shard: u16, entries: Vec<Envelope>) {
         let links = self.shared.links.load();
         let lane = links.get(&broker).and_then(|link| link.bulk_lane(shard));
@@ -321,7 +331,7 @@ impl Peers {
         }
     }
 
-    /// What the way of a shard's entries to a broker takes now.
+    /// The free capacity for a shard's entries to a broker.
     pub(crate) fn room(&self, broker: i32, shard: u16) -> Room {
         let links = self.shared.links.load();
         let link = links.get(&broker);
@@ -332,8 +342,8 @@ impl Peers {
         })
     }
 
-    /// A shard has more entries for a broker than there is room: it hears of it by [`PeerHandler::has_room`], maybe at once. Without
-    /// a link nobody follows from there.
+    /// Requests a call to [`PeerHandler::has_room`], possibly immediate, when the shard can send
+    /// more. Does nothing without a link.
     pub(crate) fn want_room(&self, broker: i32, shard: u16) {
         let links = self.shared.links.load();
         if let Some(lane) = links.get(&broker).and_then(|link| link.bulk_lane(shard)) {
@@ -341,19 +351,19 @@ impl Peers {
         }
     }
 
-    /// A shard is alive: the others hear of it from [`Peers::keep_beating`].
+    /// Records a shard's heartbeat, which [`Peers::keep_beating`] sends to peers.
     pub(crate) fn shard_beat(&self, shard: u16) {
         self.shared.turning.beat(shard);
     }
 
-    /// Tells all brokers which shards are alive, by the prompt lane, at the interval at which they say so. While a broker is known
-    /// to be down, it is told nothing.
+    /// Periodically sends shard heartbeats on the priority connections, skipping brokers known to
+    /// be down.
     pub(crate) async fn keep_beating(self, interval: Duration, synced_cycle: impl Fn() -> u64) {
         let mut beat = tokio::time::interval(interval);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             beat.tick().await;
-            // Shards have clocks of their own: a beat may come just too late for the last message and early for the next.
+            // Shards have their own timers, so a heartbeat may just miss an interval.
             let mut alive = self.shared.turning.within(interval * 3 / 2);
             alive.synced_cycle = synced_cycle();
             if alive.is_empty() {
@@ -365,8 +375,8 @@ impl Peers {
         }
     }
 
-    /// Tells a broker who leads what, by the prompt lane. Never blocks. What does not fit is dropped and only counted; on
-    /// [`PeerHandler::connected`] everything should be said again.
+    /// Sends leadership updates on the priority connection. Never blocks. Updates that do not fit
+    /// are dropped and counted, so resend everything on [`PeerHandler::connected`].
     pub(crate) fn gossip(&self, broker: i32, leaderships: Vec<pb::Leadership>) {
         match self.shared.links.load().get(&broker) {
             Some(link) => link.prompt_lane().offer_gossip(leaderships),
@@ -374,7 +384,7 @@ impl Peers {
         }
     }
 
-    /// Tells all others whom this broker is connected to. Never blocks.
+    /// Reports this broker's connections to all peers. Never blocks.
     pub(crate) fn tell_connected(&self, brokers: &BTreeSet<i32>) {
         for link in self.shared.links.load().values() {
             let brokers = brokers.iter().copied().collect();
@@ -382,10 +392,10 @@ impl Peers {
         }
     }
 
-    /// Asks the broker at HOST:PORT who it is; it need not be known.
+    /// Requests the identity and status of the broker at HOST:PORT, which need not be a known peer.
     ///
     /// # Errors
-    /// `PEER_UNREACHABLE`, `TIMEOUT`, or what the other side says.
+    /// `PEER_UNREACHABLE`, `TIMEOUT`, or the error returned by the peer.
     pub(crate) async fn status(
         &self,
         address: &str,
@@ -400,10 +410,10 @@ impl Peers {
         .await
     }
 
-    /// As [`Peers::status`], of a broker that is known, over the connection that there is.
+    /// Like [`Peers::status`], but uses the existing connection to a known broker.
     ///
     /// # Errors
-    /// As [`Peers::status`]; `UNKNOWN_BROKER` if there is no link to it.
+    /// Same as [`Peers::status`], or `UNKNOWN_BROKER` if there is no link to the broker.
     pub(crate) async fn status_of(
         &self,
         broker: i32,
@@ -446,10 +456,11 @@ impl Peers {
         .await
     }
 
-    /// Has a known broker make a change of metadata. After `TIMEOUT` or `PEER_UNREACHABLE` the outcome is unknown.
+    /// Forwards a metadata change to a known broker. After `TIMEOUT` or `PEER_UNREACHABLE`, the
+    /// outcome is unknown.
     ///
     /// # Errors
-    /// As [`Peers::status`]; `UNKNOWN_BROKER` if there is no link to it.
+    /// Same as [`Peers::status`], or `UNKNOWN_BROKER` if there is no link to the broker.
     pub(crate) async fn forward(
         &self,
         broker: i32,
@@ -465,7 +476,8 @@ impl Peers {
         .await
     }
 
-    /// A connection of its own to a known broker, for segments: neither messages nor entries wait behind them.
+    /// Opens a dedicated connection to a known broker, so that segment transfers do not delay
+    /// messages or entries.
     ///
     /// # Errors
     /// `UNKNOWN_BROKER`, `PEER_UNREACHABLE`.
@@ -483,7 +495,7 @@ impl Peers {
         })
     }
 
-    /// How it stands with a broker. `None`: not known.
+    /// The connection state, or `None` for an unknown broker.
     pub(crate) fn state(&self, broker: i32) -> Option<PeerState> {
         let links = self.shared.links.load();
         let link = links.get(&broker)?;
@@ -500,13 +512,14 @@ impl Peers {
         self.shared.sessions.has_live_stream()
     }
 
-    /// The data directory that a broker runs on, or ran on when it was connected last. `None`: it did not say.
+    /// The data directory that a broker reported on its latest connection, if any.
     pub(crate) fn directory_of(&self, broker: i32) -> Option<Uuid> {
         let links = self.shared.links.load();
         *links.get(&broker)?.prompt.directory.lock()
     }
 
-    /// The directory here went back to an older copy, and this broker acts like it: others may let it in. Whether that is news.
+    /// Marks this directory as rolled back, so that peers may admit it. Returns whether it was
+    /// unmarked before.
     pub(crate) fn note_older(&self) -> bool {
         !self.shared.is_older.swap(true, Ordering::Relaxed)
     }
@@ -516,12 +529,12 @@ impl Peers {
         self.shared.is_older.load(Ordering::Relaxed)
     }
 
-    /// How far the journals of the others have come.
+    /// The sync progress of the peers' journals.
     pub(crate) fn journals(&self) -> &journals::Journals {
         &self.shared.journals
     }
 
-    /// What is spoken, and what could be.
+    /// The common and newest protocol versions.
     pub(crate) fn versions(&self) -> Versions {
         let newest = self.newest_version();
         let links = self.shared.links.load();
@@ -534,7 +547,7 @@ impl Peers {
         }
     }
 
-    /// What is spoken with a broker, or was last; `None` before the first time.
+    /// The last protocol version negotiated with a broker, if any.
     pub(crate) fn version_of(&self, broker: i32) -> Option<u32> {
         let links = self.shared.links.load();
         let version = links.get(&broker)?.prompt.version.load(Ordering::Relaxed);
@@ -546,14 +559,15 @@ impl Peers {
         self.shared.counters.totals()
     }
 
-    /// Bytes of messages that wait for other brokers.
+    /// Bytes of messages queued for other brokers.
     pub(crate) fn queued_bytes(&self) -> usize {
         let links = self.shared.links.load();
         links.values().map(|link| link.queued_bytes()).sum()
     }
 
-    /// Hangs up, says goodbye to who is connected, and ends the listener. Without it, dialing goes on as long as the runtime. The handler hears nothing more, but for messages
-    /// that are being handed over.
+    /// Closes all connections, notifying peers, and stops the listener. Otherwise reconnecting
+    /// continues as long as the runtime. The handler receives only messages already being
+    /// delivered.
     pub(crate) fn close(&self) {
         self.shared.closed.send_replace(true);
         *self.shared.started.write() = None;
@@ -563,7 +577,7 @@ impl Peers {
     }
 }
 
-// What the parts of this module ask of each other.
+// Helpers for the submodules.
 impl Peers {
     fn broker_id(&self) -> i32 {
         self.shared.identity.broker_id
@@ -589,7 +603,7 @@ impl Peers {
         &self.shared.counters
     }
 
-    /// Calls the handler, if there is one, outside of every lock.
+    /// Calls the handler, if there is one, without holding any lock.
     fn tell(&self, what: impl FnOnce(&dyn PeerHandler)) {
         let handler = self
             .shared
@@ -627,7 +641,7 @@ impl Peers {
         }
     }
 
-    /// A broker was heard of: whoever waits to dial it does so now.
+    /// Skips the reconnect backoff for a broker that has shown signs of life.
     fn nudge(&self, broker: i32) {
         if let Some(link) = self.shared.links.load().get(&broker) {
             link.prompt.kick.notify_waiters();
@@ -637,7 +651,7 @@ impl Peers {
 
     async fn has_cluster(&self) {
         let mut cluster = self.shared.cluster.subscribe();
-        // An error means that all is over; the task that waits is ended then.
+        // An error means that the transport has shut down, which also ends the waiting task.
         let _ = cluster.wait_for(|id| !id.is_empty()).await;
     }
 
@@ -645,7 +659,7 @@ impl Peers {
         self.shared.others_known.subscribe()
     }
 
-    /// Ends when `close` was called. Owns what it needs.
+    /// Completes once `close` has been called. The future borrows nothing.
     fn closed(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut closed = self.shared.closed.subscribe();
         async move {
@@ -654,10 +668,10 @@ impl Peers {
     }
 }
 
-/// The connection that is there, and how another is made.
+/// An existing connection, and the TLS settings for opening a new one.
 type Way = (Option<Connection>, Option<ClientTls>);
 
-/// A call beside the streams, on the connection that is there or one of its own.
+/// Makes a unary call on the existing connection, or on a new one if there is none.
 async fn call<R>(
     address: &str,
     timeout: Duration,
@@ -681,7 +695,7 @@ async fn call<R>(
             Ok(response) => Ok(response.into_inner()),
             Err(status) => {
                 let error = ApiError::from_status(&status);
-                // Without a reason it is not the broker that speaks but what lies between.
+                // An error without a reason comes from the network, not from the broker.
                 Err(match error.code {
                     _ if error.reason.is_some() => error,
                     tonic::Code::Unknown | tonic::Code::Unavailable => {

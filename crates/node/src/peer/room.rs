@@ -1,26 +1,26 @@
-//! How many bytes of entries wait for a connection: as many as it takes in a moment, so that it never runs dry and what comes
-//! later does not wait long behind them.
+//! Sizes a bulk lane's queue to the connection's throughput, so that the connection never idles and
+//! new entries do not wait long.
 
 use std::time::{Duration, Instant};
 
 use super::limits::{ROOM_BYTES_MAX, ROOM_BYTES_MIN, ROOM_TIME};
 
-/// What a connection takes is counted for so long before the room is set…
+/// Throughput is measured for this long before the capacity is adjusted.
 const COUNTED_FOR: Duration = Duration::from_millis(20);
-/// …which is larger sooner when it took so many times the room.
+/// The capacity is adjusted early after this many times its size has been sent.
 const COUNTED_ROOMS: usize = 16;
-/// The room grows by so many times at once.
+/// Maximum growth factor per adjustment.
 const GROWTH: usize = 2;
 
-/// The room of one queue.
+/// The adaptive capacity of one queue.
 #[derive(Debug)]
 pub(super) struct Room {
     bytes: usize,
-    /// Somebody has more than fits, and is to be told when there is room.
+    /// A sender is waiting for space.
     wanted: bool,
-    /// While so much waits that it is the connection that is waited for: since when it was not counted.
+    /// The start of the current measurement, while the connection is the bottleneck.
     since: Option<Instant>,
-    /// What the connection took then, and how long that was.
+    /// The bytes sent and the time taken in the measurement.
     taken: usize,
     busy: Duration,
 }
@@ -36,26 +36,26 @@ impl Room {
         }
     }
 
-    /// Bytes that fit beside those that wait.
+    /// The free capacity in bytes.
     pub(super) fn left(&self, queued: usize) -> usize {
         self.bytes.saturating_sub(queued)
     }
 
-    /// So much waits now that something came.
+    /// Records the queue size after an enqueue.
     pub(super) fn came(&mut self, queued: usize, now: Instant) {
         if queued >= ROOM_BYTES_MIN {
             self.since.get_or_insert(now);
         }
     }
 
-    /// There is more than fits. True: there is room again already; otherwise [`Room::took`] says so.
+    /// Requests space. Returns true if there is some already; otherwise [`Room::took`] reports it.
     pub(super) fn want(&mut self, queued: usize, now: Instant) -> bool {
         self.since.get_or_insert(now);
         self.wanted = queued > self.bytes / 2;
         !self.wanted
     }
 
-    /// The connection took some bytes, and others are left. True: who wants room is to be told.
+    /// Records sent bytes. Returns whether to notify the waiting sender.
     pub(super) fn took(&mut self, bytes: usize, queued: usize, now: Instant) -> bool {
         if let Some(since) = self.since {
             self.taken += bytes;
@@ -64,7 +64,7 @@ impl Room {
         }
         if self.busy >= COUNTED_FOR || self.taken >= COUNTED_ROOMS * self.bytes {
             let rate = self.taken as f64 / self.busy.as_secs_f64().max(1e-9);
-            // What the system holds is taken at once, and says little of the connection.
+            // Kernel buffers fill instantly and overstate the throughput.
             let bytes = ((rate * ROOM_TIME.as_secs_f64()) as usize).min(GROWTH * self.bytes);
             self.bytes = bytes.clamp(ROOM_BYTES_MIN, ROOM_BYTES_MAX);
             (self.taken, self.busy) = (0, Duration::ZERO);
@@ -73,12 +73,12 @@ impl Room {
         self.wanted && is_due && std::mem::take(&mut self.wanted)
     }
 
-    /// There is nobody to take anything: who wants room is told later.
+    /// Records a request for space while disconnected.
     pub(super) fn shut(&mut self) {
         (self.wanted, self.since) = (true, None);
     }
 
-    /// Somebody takes again. True: who wants room is to be told.
+    /// Records a reconnect. Returns whether to notify the waiting sender.
     pub(super) fn open(&mut self) -> bool {
         std::mem::take(&mut self.wanted)
     }
@@ -88,7 +88,8 @@ impl Room {
 mod tests {
     use super::*;
 
-    /// Has a connection take so many bytes a second for a while, always with more waiting. The room by the end.
+    /// Simulates a saturated connection that drains `rate` bytes per second. Returns the final
+    /// window size.
     fn drain(room: &mut Room, now: &mut Instant, rate: usize) -> usize {
         for _ in 0..100 {
             room.want(usize::MAX, *now);
@@ -108,7 +109,7 @@ mod tests {
         assert!(fast.abs_diff(expected) < expected / 10, "{fast}");
         assert_eq!(drain(&mut room, &mut now, 4 << 30), ROOM_BYTES_MAX);
         assert_eq!(drain(&mut room, &mut now, 1 << 20), ROOM_BYTES_MIN);
-        // A connection that has nothing to carry says nothing of what it could.
+        // An idle connection gives no measure of its throughput.
         drain(&mut room, &mut now, 100 << 20);
         for _ in 0..1000 {
             now += Duration::from_secs(1);
@@ -133,7 +134,7 @@ mod tests {
             room.took(ROOM_BYTES_MIN, 0, now);
         }
         assert!(room.left(0) < large / 2);
-        // What is little waits for the next turn, not for the connection.
+        // Small amounts wait for the scheduler, not for the connection.
         let before = room.left(0);
         for _ in 0..100 {
             room.came(100, now);

@@ -1,4 +1,4 @@
-//! The listening side: streams from other brokers, and their calls.
+//! The peer listener, which serves streams and unary calls from other brokers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,10 +30,10 @@ use super::{PeerHandler, PeerInfo, Peers};
 use crate::listen::{Listener, Origin};
 use crate::quiet::Quiet;
 
-/// Answers of one stream: accepted, and why it ends.
+/// A stream has two responses: the acceptance and the reason for closing.
 const ANSWERS: usize = 2;
-/// Between two looks at whether a broker may still speak: it may stay a member of the metadata's group for a moment after it was removed,
-/// and nobody tells when that ends.
+/// Interval for rechecking a peer's admission. A removed broker briefly remains in the metadata
+/// group, and there is no event when that ends.
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
 
 /// Serves until [`Peers::close`].
@@ -56,7 +56,7 @@ pub(super) fn serve(
         .max_concurrent_streams(CONNECTION_STREAMS_MAX)
         .max_frame_size(FRAME_BYTES)
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        // Which connection is for what is not known here, and who dials looks after each.
+        // The listener cannot distinguish the connection types. The dialing side monitors each.
         .http2_keepalive_interval(Some(BULK_KEEPALIVE))
         .http2_keepalive_timeout(Some(BULK_KEEPALIVE_TIMEOUT))
         .add_service(WithCheckedLengths(
@@ -76,18 +76,20 @@ struct Service {
     handler: Arc<dyn PeerHandler>,
     sessions: Arc<Sessions>,
     handshakes: Arc<Semaphore>,
-    /// Refusals that were logged.
+    /// Rejections that were already logged.
     refusals: Arc<Quiet<(Option<IpAddr>, Option<Reason>)>>,
 }
 
 impl Service {
-    /// Reads and judges the first message. Who speaks, in which version, and whether with checksums.
+    /// Reads and validates the hello. Returns it, the negotiated version and whether checksums are
+    /// used.
     async fn handshake(
         &self,
         inbound: &mut Streaming<pb::PeerMessage>,
     ) -> Result<(Hello, u32, bool), ApiError> {
         let first = async {
-            // A first message may be as large as a later one: not too many at a time. Never closed.
+            // Limit concurrent handshakes, because a first message can be as large as any other.
+            // The semaphore is never closed.
             let _permit = self.handshakes.acquire().await;
             inbound.message().await
         };
@@ -142,7 +144,7 @@ impl PeerService for Service {
         tracing::debug!(broker = hello.broker_id, lane = ?hello.lane, boot = hello.boot, "accepted a peer stream");
         let (answers, out) = mpsc::channel(ANSWERS);
         let accepted = Answer::Accepted(self.peers.accepted(version));
-        // There is room: it is the first.
+        // The channel has space for the first response.
         let _ = answers.try_send(Ok(pb::PeerAnswer {
             answer: Some(accepted),
         }));
@@ -153,7 +155,7 @@ impl PeerService for Service {
             };
             self.handler.listens_at(hello.broker_id, info);
         }
-        // It is there: dial it now if that is waited with.
+        // The peer is up, so skip any reconnect backoff.
         self.peers.nudge(hello.broker_id);
         let receiver = Receiver {
             service: self.clone(),
@@ -181,7 +183,7 @@ impl Receiver {
         let from = self.hello.broker_id;
         let closed = self.service.peers.closed();
         tokio::pin!(closed);
-        // A change between the hello and here counts.
+        // Do not miss a change that occurred since the hello was checked.
         let mut others_known = self.service.peers.others_known();
         others_known.mark_changed();
         let mut judged = tokio::time::interval(JUDGE_EVERY);
@@ -194,7 +196,7 @@ impl Receiver {
                 }
             };
             let next = async {
-                // Entries are read only as fast as they are worked off.
+                // Read entries only as fast as they are processed.
                 if self.hello.lane != LaneId::Prompt {
                     self.service.handler.takes_entries().await;
                 }
@@ -204,14 +206,14 @@ impl Receiver {
                 biased;
                 () = &mut closed => break Some(goodbye("the broker is shutting down")),
                 () = self.session.replaced.notified() => break Some(goodbye("the stream was replaced by a newer one")),
-                // One that was removed while it hung learns it from the refusal of its next hello.
+                // A broker removed while hung learns of it when its next hello is rejected.
                 true = is_due => {
                     if let Err(error) = self.service.handler.hello(&self.hello) {
                         tracing::info!(broker = from, %error, "closing a peer stream");
                         break Some(Err(error.to_status()));
                     }
                 }
-                // The sender does not listen any more.
+                // The sender has stopped reading responses.
                 () = self.answers.closed() => break None,
                 message = next => match message {
                     Ok(Some(message)) => {
@@ -230,12 +232,12 @@ impl Receiver {
             }
         };
         if let Some(last) = last {
-            // There is room: it is the second.
+            // The channel has space for the second response.
             let _ = self.answers.try_send(last);
         }
     }
 
-    /// Hands over what a message holds; all of it or nothing.
+    /// Delivers all of a message's contents, or none.
     fn take(&self, message: pb::PeerMessage) -> Result<(), ApiError> {
         self.session.hear();
         let bytes = match message.message {

@@ -1,7 +1,8 @@
-//! Which streams from other brokers are live: one for each sender and lane.
+//! Tracks live streams from other brokers: one per sender and send queue.
 //!
-//! A newer stream ends the one it replaces, which is often one whose connection died unnoticed. A sender of an earlier
-//! boot of the same directory is no restart but a copy: it is refused.
+//! A newer stream ends the one it replaces, whose connection has often died unnoticed. A sender
+//! with an earlier boot of the same directory is running on a copy rather than restarting, and is
+//! rejected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use uuid::Uuid;
 
 use super::hello::{Hello, LaneId};
 
-/// A broker that was heard so recently runs. Those that share partitions say something several times a second.
+/// A broker that sent a message this recently is running. Brokers that share partitions send
+/// several per second.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
-/// The streams of a broker that says nothing for so long may have died unnoticed: their connections end only after a minute.
+/// Streams idle for this long may be dead, although their connections time out only after a minute.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// All live streams. Bounded by the brokers that the handler lets in, times lanes.
+/// All live streams. Bounded by the number of accepted brokers times the streams per broker.
 #[derive(Default)]
 pub(super) struct Sessions {
     brokers: Mutex<BTreeMap<i32, Incarnation>>,
@@ -53,32 +55,33 @@ impl Incarnation {
     }
 }
 
-/// A live stream, until it is dropped.
+/// A guard that keeps a stream registered as live until dropped.
 pub(super) struct Session {
     sessions: Arc<Sessions>,
     broker_id: i32,
     lane: LaneId,
-    /// Rung when another took its place.
+    /// Signaled when a newer stream replaces this one.
     pub(super) replaced: Arc<Notify>,
     heard: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Session {
-    /// Something came.
+    /// Records a received message.
     pub(super) fn hear(&self) {
         *self.heard.lock() = Some(Instant::now());
     }
 }
 
 impl Sessions {
-    /// Whether a broker has a stream that has not fallen silent. One that is still starting has said nothing yet.
+    /// Whether any broker has a stream that has not gone silent. A broker that is still starting
+    /// has not sent anything yet.
     pub(super) fn has_live_stream(&self) -> bool {
         let brokers = self.brokers.lock();
         let mut heard = brokers.values().map(|one| *one.heard.lock());
         heard.any(|heard| heard.is_none_or(|heard| heard.elapsed() < SILENT_AFTER))
     }
 
-    /// Whether another broker speaks here, from this one's data directory or a copy of it.
+    /// Whether another process is connected with the requester's data directory or a copy of it.
     pub(super) fn hear_another(&self, asker: &pb::PeerIdentity) -> bool {
         let brokers = self.brokers.lock();
         brokers.get(&asker.broker_id).is_some_and(|one| {
@@ -89,10 +92,10 @@ impl Sessions {
         })
     }
 
-    /// Enters a stream whose hello was accepted.
+    /// Registers a stream whose hello was accepted.
     ///
     /// # Errors
-    /// `DUPLICATE_BROKER` for an earlier boot of a directory that is connected.
+    /// `DUPLICATE_BROKER` if a later boot of the same directory is connected.
     pub(super) fn begin(self: &Arc<Self>, hello: &Hello) -> Result<Session, ApiError> {
         let mut brokers = self.brokers.lock();
         let incarnation = brokers

@@ -1,25 +1,25 @@
-//! What the transport counts.
+//! Counters of the peer transport.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Totals since the start, over all brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerStats {
-    /// Messages that went into a stream.
+    /// Messages written to a stream.
     pub(crate) messages_sent: u64,
-    /// Batches they went in.
+    /// Batches written to a stream.
     pub(crate) batches_sent: u64,
-    /// Messages that did not fit, or had nowhere to go.
+    /// Messages dropped because the queue was full or there was no connection.
     pub(crate) messages_dropped: u64,
-    /// Their size.
+    /// Total size of the dropped messages.
     pub(crate) bytes_dropped: u64,
-    /// Leaderships that did not fit, or had nowhere to go.
+    /// Leadership announcements dropped because the queue was full or there was no connection.
     pub(crate) leaderships_dropped: u64,
-    /// Messages that came.
+    /// Messages received.
     pub(crate) messages_received: u64,
     /// Streams ended because of a malformed message.
     pub(crate) malformed: u64,
-    /// Connections made, prompt and bulk.
+    /// Connections made, priority and bulk.
     pub(crate) connections: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Brokers in one process over loopback, each with a runtime of its own, so that one can be killed.
+//! Tests in-process brokers over loopback. Each has its own runtime so that it can be killed
+//! separately.
 
 mod hostile;
 mod support;
@@ -37,7 +38,7 @@ fn each_lane_keeps_its_order() {
 #[test]
 fn a_large_frame_passes_whole() {
     let (a, b) = pair();
-    // Larger than the queue, and than what may be under way.
+    // The message exceeds both the queue and the flow-control window.
     let sent = append(10, 1, ROOM_BYTES_MAX + STREAM_WINDOW_BYTES as usize);
     a.peers.send_entries(2, 0, vec![sent.clone()]);
     let received = b.seen.wait("the append", |events| {
@@ -76,7 +77,7 @@ fn a_dead_broker_is_told_and_found_again_when_it_is_back() {
         });
         assert_eq!(seen, [11], "what was dropped must not come");
     }
-    // The other way the dead one dials by itself.
+    // The restarted broker opens the reverse connection itself.
     b.wait_connected(1);
 }
 
@@ -96,7 +97,7 @@ fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
     b.seen.stall(true);
     a.seen.forget();
     let payload = 1 << 20;
-    // More than room, windows and sockets hold.
+    // More than the send queue, flow-control windows and socket buffers can hold.
     let most = 20 * (ROOM_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
     let mut sent = 0;
     loop {
@@ -111,7 +112,7 @@ fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
             break;
         }
     }
-    // No entries get through; prompt messages pass all the same, and who has little may go with them.
+    // Bulk entries are blocked, but priority messages and small entries still pass.
     assert_eq!(a.peers.room(2, 0).beside, BESIDE_BYTES);
     for number in 1..=100 {
         a.peers.send(2, vec![beat(number)]);
@@ -144,7 +145,7 @@ fn entries_are_read_only_as_fast_as_they_are_worked_off() {
     b.seen.wait("a prompt message", |events| {
         (commits(events, 1) == [1]).then_some(())
     });
-    // What was waited for before is still taken.
+    // A read that was already pending still completes.
     assert!(commits(&b.seen.events(), 10).len() <= 1);
     b.seen.hold(false);
     b.seen.wait("all entries", |events| {
@@ -190,7 +191,7 @@ fn nobody_is_dialed_before_there_is_a_cluster() {
     let b = Node::start(2);
     let mut a = Node::prepare(1);
     a.know(&[(2, &b.address)]);
-    // It answers without one, and before it is known.
+    // A broker responds to status requests even without a cluster and before it is known.
     let status = a.block_on(a.peers.status(&b.address, pb::StatusRequest::default()));
     assert_eq!(status.unwrap().founded, CLUSTER);
     assert_eq!(a.peers.stats().connections, 0);
@@ -204,7 +205,7 @@ fn links_follow_what_is_known() {
     let c = Node::start(3);
     let mut other = Node::start(2);
     other.know(&[]);
-    // Broker 2 has moved, 3 is new, and this one is not dialed.
+    // Broker 2 has moved, broker 3 is new, and broker 1 does not dial itself.
     a.seen.forget();
     a.know(&[
         (1, &a.address.clone()),
@@ -296,7 +297,7 @@ fn a_handle_that_is_not_started_drops_and_counts() {
     assert_eq!(peers.stats().messages_dropped, 1);
 }
 
-/// A broker of the first release stands in as one that speaks no newer version than it did.
+/// A first-release broker is simulated by capping the protocol version.
 #[test]
 fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
     let mut a = Node::start(1);
@@ -319,7 +320,7 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
         let came = |group| !commits(events, group).is_empty();
         (came(1) && came(10)).then_some(())
     });
-    // It is away for its upgrade: what it spoke last still counts.
+    // While the broker is down for its upgrade, its last protocol version still applies.
     b.kill();
     a.wait_down(2);
     assert_eq!(a.peers.versions(), versions(oldest, newest));

@@ -1,14 +1,15 @@
-//! The shards of this broker that turn: each notes when it does, and the others hear of all of them in one message.
+//! Collects the heartbeats of local shards, so that peers receive them in one message.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::convert::ShardBeats;
 
-/// When each shard beat last. A shard is woken by its clock only, and nobody by the shard.
+/// The time of each shard's last heartbeat. Recording one wakes no other thread.
 pub(super) struct TurningShards {
     since: Instant,
-    /// Milliseconds after `since`, from 1; 0: never.
+    /// The time of each shard's last heartbeat, in milliseconds after `since`, starting at 1. Zero
+    /// means never.
     beat_at: Box<[AtomicU64]>,
 }
 
@@ -26,7 +27,7 @@ impl TurningShards {
         }
     }
 
-    /// Those that beat within that time.
+    /// The shards with a heartbeat within `time`.
     pub(super) fn within(&self, time: Duration) -> ShardBeats {
         let oldest = self.now_ms().saturating_sub(time.as_millis() as u64).max(1);
         let mut beats = ShardBeats::default();

@@ -1,7 +1,7 @@
-//! The one place where a caller's rights are asked.
+//! All authorization checks.
 //!
-//! **Invariant.** What a caller may not see is refused as if it were not there: by a name alike whether it is there or not, by an id as one
-//! that is unknown.
+//! **Invariant.** Errors do not reveal resources that the caller may not see. Access by name is
+//! denied whether or not the resource exists; access by ID reports an unknown ID.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,28 +21,29 @@ use crate::access::Entry;
 use crate::config::Maybe;
 use crate::partition::TopicHandle;
 
-/// What a caller wants to do something to.
+/// The target of an operation.
 #[derive(Clone, Copy, Debug)]
 pub enum Resource<'a> {
-    /// Whatever everybody may ask who has logged in. The answer tells what the caller may see.
+    /// Open to every authenticated caller. The response is filtered by the caller's permissions.
     Visible,
-    /// All of it.
+    /// The cluster.
     Cluster,
     /// A topic, by its name.
     Topic(&'a str),
-    /// A topic, as a call names it.
+    /// A topic, by name or ID.
     Named(Option<&'a TopicRef>),
     /// A consumer group.
     Group(&'a str),
-    /// A transactional id.
+    /// A transactional ID.
     TransactionalId(&'a str),
 }
 
 impl Session {
-    /// Whether the caller may do this.
+    /// Checks that the caller may perform `operation` on `resource`.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`; `UNKNOWN_TOPIC` for the id of a topic that the caller may not see.
+    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`; `UNKNOWN_TOPIC` for the ID of a topic that the
+    /// caller may not see.
     pub fn allow(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ApiError> {
         let control = &self.core().access;
         if control.is_off() || self.caller.is_broker {
@@ -60,7 +61,7 @@ impl Session {
             Ok(user) => user,
             Err(why) if control.is_enforced() => return Err(self.refuse_login(&why)),
             Err(_) => {
-                // The broker that it came to has written it down.
+                // A forwarded call was audited by the broker that received it.
                 if !self.is_of_peer() {
                     control.note_stranger(self.caller.source());
                 }
@@ -77,7 +78,7 @@ impl Session {
             Resource::Named(reference) => match reference.and_then(|one| one.r#ref.as_ref()) {
                 Some(topic_ref::Ref::Name(name)) => (AclResource::Topic, name.as_str()),
                 Some(topic_ref::Ref::Id(id)) => {
-                    // What is not there, or is no id, is refused by who looks for it.
+                    // The later lookup rejects an unknown or malformed ID.
                     let Ok(topic) = self.core().directory.by_id_bytes(id) else {
                         return Ok(());
                     };
@@ -87,7 +88,7 @@ impl Session {
                 None => return Ok(()),
             },
         };
-        // What the canary of a broker writes to.
+        // Brokers may always access the canary topic.
         if kind == AclResource::Topic && name == CANARY && self.caller.is_server() {
             return Ok(());
         }
@@ -110,12 +111,12 @@ impl Session {
         }
     }
 
-    /// Whether the caller is told of a topic. Nothing is written down of it.
+    /// Whether the caller may describe a topic. Not audited.
     pub fn sees(&self, topic: &str) -> bool {
         self.may(Operation::Describe, Resource::Topic(topic))
     }
 
-    /// Whether the caller is told of a group.
+    /// Whether the caller may describe a group.
     pub(super) fn sees_group(&self, group: &str) -> bool {
         self.may(Operation::Describe, Resource::Group(group))
     }
@@ -125,7 +126,7 @@ impl Session {
         self.may(Operation::DescribeConfigs, Resource::Topic(topic))
     }
 
-    /// Whether the caller may do this. Nothing is written down of it.
+    /// Whether the caller has a permission. Not audited.
     pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         match resource {
             Resource::Visible => true,
@@ -197,7 +198,8 @@ impl Session {
         !core.access.is_off() && !is_open
     }
 
-    /// Whether `/metrics` names groups to the caller. Where nobody is refused yet, it is written down who would not be told them.
+    /// Whether `/metrics` shows group names to the caller. Without enforcement, audits callers that
+    /// would be denied.
     pub fn is_told_groups(&self) -> bool {
         if !self.hides_groups() {
             return true;
@@ -208,10 +210,10 @@ impl Session {
         self.is_metrics_user() || self.may(Operation::Describe, Resource::Cluster)
     }
 
-    /// Whether a member of a group may have what it wants: all that it names, and all that its pattern may ever find.
+    /// Authorizes a subscription: every listed topic, and every topic that its pattern could match.
     ///
     /// # Errors
-    /// As [`Session::allow`].
+    /// See [`Session::allow`].
     pub fn allow_subscription(&self, wanted: &v1::Subscription) -> Result<(), ApiError> {
         for topic in &wanted.topics {
             self.allow(Operation::Read, Resource::Topic(topic))?;
@@ -223,7 +225,7 @@ impl Session {
         let Some(user) = self.caller.user() else {
             return Ok(());
         };
-        // It is refused for its length in a moment.
+        // An overlong pattern is rejected later.
         if pattern.len() > PATTERN_LEN_MAX {
             return Ok(());
         }
@@ -259,10 +261,10 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the caller may write anything at all: then it gets a producer's id.
+    /// Authorizes allocating a producer ID, which write permission on any topic allows.
     ///
     /// # Errors
-    /// As [`Session::allow`].
+    /// See [`Session::allow`].
     pub(super) fn allow_producer(&self) -> Result<(), ApiError> {
         let control = &self.core().access;
         if let Some(user) = self.caller.user().filter(|_| !control.is_off()) {
@@ -282,10 +284,10 @@ impl Session {
         self.allow(Operation::IdempotentWrite, Resource::Cluster)
     }
 
-    /// The topic that a caller names, if it may do this to it.
+    /// Resolves a topic and authorizes the operation on it.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`, and those of [`Session::allow`].
+    /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`, or any error from [`Session::allow`].
     pub(super) fn topic(
         &self,
         operation: Operation,
@@ -297,10 +299,10 @@ impl Session {
         Ok(topic)
     }
 
-    /// As [`Session::topic`], by the 16 bytes of an id.
+    /// Like [`Session::topic`], but takes a 16-byte topic ID.
     ///
     /// # Errors
-    /// As [`Session::topic`].
+    /// See [`Session::topic`].
     pub(super) fn topic_by_id(
         &self,
         operation: Operation,
@@ -320,7 +322,7 @@ impl Session {
 }
 
 impl Session {
-    /// What a call would change, for the audit trail; `None`: nothing, or there is no trail.
+    /// Describes a change for the audit trail; `None` if the call needs no audit entry.
     pub(super) fn change_of<C: Call>(&self, request: &C) -> Option<String> {
         let (operation, resource) = request.needs();
         let changes = matches!(
@@ -343,7 +345,7 @@ impl Session {
         Some(format!("{} {what}", C::NAME).trim_end().to_owned())
     }
 
-    /// Writes down who changed what, and what came of it.
+    /// Audits a change and its outcome.
     pub(super) fn note_change(&self, what: String, failed: Option<&ApiError>) {
         let user = self.caller.user();
         let user = user.as_ref().map_or("", |user| &*user.name);
@@ -356,7 +358,7 @@ impl Session {
     }
 }
 
-/// What names begin with that a pattern finds, one for each of its alternatives: patterns are held against whole names.
+/// The literal prefix of each of a pattern's alternatives. Patterns match whole names.
 fn literal_prefixes(pattern: &str) -> Vec<String> {
     let pattern = pattern.strip_prefix('^').unwrap_or(pattern);
     let pattern = pattern.strip_suffix('$').unwrap_or(pattern);
@@ -369,13 +371,13 @@ fn literal_prefixes(pattern: &str) -> Vec<String> {
     }
     match pattern.contains('|') {
         false => vec![literal_prefix(pattern)],
-        // In classes, and behind flags and escapes, signs mean something else.
+        // Character classes, flags and escapes can change the meaning of `|` and parentheses.
         true if pattern.contains(['[', '?', '\\']) => vec![String::new()],
         true => alternatives(pattern),
     }
 }
 
-/// Of a pattern in which parentheses and bars are nothing but that.
+/// Splits a pattern at its top-level `|`. Parentheses and bars must all be operators.
 fn alternatives(pattern: &str) -> Vec<String> {
     let mut depth = 0;
     let parts = pattern.split(|sign| {
@@ -389,7 +391,7 @@ fn alternatives(pattern: &str) -> Vec<String> {
     }
 }
 
-/// As [`literal_prefixes`], of a pattern that is no choice between others.
+/// Like [`literal_prefixes`], for a pattern without top-level alternatives.
 fn literal_prefix(pattern: &str) -> String {
     let mut begins = String::new();
     let mut rest = pattern;
@@ -403,7 +405,7 @@ fn literal_prefix(pattern: &str) -> String {
                 _ => return begins,
             },
         };
-        // It may be there any number of times, or not at all.
+        // A quantifier may make this character optional.
         if after.starts_with(['*', '?', '{']) {
             return begins;
         }
@@ -412,7 +414,8 @@ fn literal_prefix(pattern: &str) -> String {
     }
 }
 
-/// Internal topics are written by the broker alone; the canary's by its client, which comes in like any other.
+/// Only the broker writes internal topics, except the canary's, which is written through the client
+/// API.
 fn check_internal(operation: Operation, topic: &TopicHandle) -> Result<(), ApiError> {
     let changes = match operation {
         Operation::Write => topic.name != CANARY,

@@ -1,4 +1,4 @@
-//! Who calls, and from where.
+//! A caller's identity and origin.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -11,37 +11,37 @@ use crate::access::{Lasts, Source, User};
 use crate::addresses::as_reached;
 use crate::listen::Origin;
 
-/// See the module.
+/// The identity and origin of a request.
 #[derive(Debug)]
 pub struct Caller {
-    /// Where it calls from, as it is shown.
+    /// The remote address, for display.
     pub(super) address: String,
     host: String,
-    /// The key of the listener that it came to; empty: none.
+    /// The listener's configuration key, or empty if there is none.
     listener: &'static str,
-    /// What it calls itself, once it has said that.
+    /// The client name, once known.
     pub(super) name: OnceLock<String>,
-    /// By which address of this host it came.
+    /// The local address that the caller connected to.
     reached: Option<IpAddr>,
-    /// By which way it came in.
+    /// The kind of caller.
     pub(super) via: Via,
-    /// What the connection's handshake has shown: a certificate says who calls, too.
+    /// The TLS handshake's result, including any client certificate identity.
     shown: Shown,
     of_certificate: OnceLock<Arc<User>>,
-    /// Who logs in again, does so as the same user.
+    /// The authenticated user. Reauthentication cannot change the name.
     pub(super) login: ArcSwapOption<User>,
-    /// A broker asks for itself, and may do everything.
+    /// Whether a broker is acting on its own behalf, with all permissions.
     pub(super) is_broker: bool,
 }
 
-/// The ways in.
+/// The kind of caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
-    /// A client, whose calls are counted as such.
+    /// A client. Its calls count in the request metrics.
     Client,
-    /// The console of this broker: it shows what is known, and waits for nothing to be confirmed.
+    /// This broker's console, which uses local metadata without confirming it.
     Console,
-    /// Another broker, which hands its client's call on: it is answered here or refused.
+    /// Another broker forwarding a client's call, which must not be forwarded again.
     Peer,
 }
 
@@ -74,12 +74,12 @@ impl Caller {
         Caller::new(origin, Via::Client)
     }
 
-    /// Whoever looks at this broker's console.
+    /// A console user.
     pub fn console(origin: Option<&Origin>) -> Caller {
         Caller::new(origin, Via::Console)
     }
 
-    /// This broker, for what its console samples.
+    /// This broker itself, for console sampling.
     pub fn broker() -> Caller {
         Caller {
             is_broker: true,
@@ -87,7 +87,7 @@ impl Caller {
         }
     }
 
-    /// The client of another broker, as that one names it.
+    /// The caller of a forwarded request.
     pub(crate) fn of_peer(told: Option<pb::Caller>) -> Caller {
         let told = told.unwrap_or_default();
         let caller = Caller {
@@ -105,7 +105,7 @@ impl Caller {
         caller
     }
 
-    /// For a call that is handed on.
+    /// The identity to send with a forwarded call.
     pub(super) fn told(&self) -> pb::Caller {
         pb::Caller {
             principal: self
@@ -116,7 +116,7 @@ impl Caller {
         }
     }
 
-    /// Who it is: as whom it logged in, or else whom its certificate is for.
+    /// The authenticated user, or else the user from the client certificate.
     pub(super) fn user(&self) -> Option<Arc<User>> {
         if let Some(user) = self.login.load_full() {
             return Some(user);
@@ -131,7 +131,7 @@ impl Caller {
         Some(Arc::clone(user))
     }
 
-    /// Whether its certificate is one of a broker.
+    /// Whether the caller presented a broker's certificate.
     pub(super) fn is_server(&self) -> bool {
         self.shown.is_server()
     }
@@ -145,7 +145,7 @@ impl Caller {
         as_reached(told, self.reached)
     }
 
-    /// Where it calls from, for the audit trail.
+    /// The caller's origin, for the audit trail.
     pub(super) fn source(&self) -> Source<'_> {
         Source {
             host: &self.host,
@@ -155,13 +155,13 @@ impl Caller {
         }
     }
 
-    /// IP address that it calls from, as rules write it.
+    /// The caller's IP address in the form used by ACLs.
     pub(super) fn host(&self) -> &str {
         &self.host
     }
 }
 
-/// An IPv4 address is one by whichever socket it came.
+/// Extracts the IP address, converting IPv4-mapped IPv6 addresses to IPv4.
 fn host_of(address: &str) -> String {
     let address: Result<SocketAddr, _> = address.parse();
     address.map_or_else(

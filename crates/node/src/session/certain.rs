@@ -1,8 +1,9 @@
-//! What may be denied: that a topic, a partition or a group is not there is said only by who can know.
+//! Confirms that metadata is current before reporting that a topic, partition or group does not
+//! exist.
 //!
-//! A broker that was away, or is a moment behind, has old metadata. What it finds there it answers at once; before it denies
-//! something, or tells a list, it has its metadata confirmed ([`Core::confirm`]). While that can't be had it answers `NO_LEADER`, and
-//! clients ask on.
+//! A restarted or lagging broker has stale metadata. Successful lookups return immediately.
+//! Negative results and listings first wait for [`Core::confirm`]. If confirmation fails, the
+//! broker returns `NO_LEADER` and clients retry.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,17 +15,17 @@ use timberline_proto::v1::{ListOffsetsItem, TopicRef, list_offsets_item::At};
 use super::{Operation, Session};
 use crate::core::Core;
 
-/// How long a call waits for confirmed metadata; a client waits longer.
+/// Confirmation timeout for calls. Shorter than client timeouts.
 const CALL_WAIT: Duration = Duration::from_secs(5);
-/// How long a stream waits, on which others may follow.
+/// Confirmation timeout for streams, where waiting blocks later requests.
 const STREAM_WAIT: Duration = Duration::from_secs(1);
-/// How long a call waits that tells what is known in any case, and who is missing.
+/// Confirmation timeout for calls that can fall back to local metadata.
 const OVERVIEW_WAIT: Duration = Duration::from_millis(500);
 
-/// Ends when the metadata here are confirmed, or can't be: then it says what to answer.
+/// Resolves when the local state is confirmed, or to the error to return if it cannot be.
 pub type Doubt = Pin<Box<dyn Future<Output = Result<(), ApiError>> + Send>>;
 
-/// Whether the error rests on what the metadata don't have, or may have otherwise.
+/// Whether stale metadata could have caused the error.
 pub(super) fn denies(error: &ApiError) -> bool {
     matches!(
         error.reason,
@@ -42,8 +43,8 @@ pub(super) fn denies(error: &ApiError) -> bool {
 }
 
 impl Session {
-    /// `Some` for a refusal that may be wrong, because the metadata here may be old: whoever got it asks again once they are
-    /// confirmed, and takes the next answer as final.
+    /// Returns a confirmation if stale metadata could have caused the error. The caller awaits it,
+    /// retries once and treats that result as final.
     pub fn doubt(&self, refusal: &ApiError) -> Option<Doubt> {
         denies(refusal).then(|| {
             let core = Arc::clone(self.core());
@@ -52,20 +53,23 @@ impl Session {
         })
     }
 
-    /// Whether this broker learns of changes of the metadata: it does not while its disk hangs, or after that has failed.
+    /// Whether this broker is applying metadata changes. It is not if its disk has stalled or
+    /// failed.
     pub fn follows_metadata(&self) -> bool {
         self.core().check_follows().is_ok()
     }
 
-    /// Whether this broker has known no controller for longer than elections take: it may be the one that is cut off.
+    /// Whether this broker has had no controller for longer than an election takes, and so may be
+    /// isolated.
     pub fn lacks_controller(&self) -> bool {
         self.core().lonely().is_some()
     }
 
-    /// Waits for confirmed metadata, before a list is told. Only clients wait: the console shows what is known.
+    /// Waits for confirmed metadata before a listing. Only clients wait; the console uses local
+    /// state.
     ///
     /// # Errors
-    /// `NO_LEADER`: this broker can't know now.
+    /// `NO_LEADER` if the metadata cannot be confirmed.
     pub(super) async fn certain(&self) -> Result<(), ApiError> {
         match self.is_of_client() {
             true => self.core().certain().await,
@@ -73,8 +77,9 @@ impl Session {
         }
     }
 
-    /// Makes sure of the ends of partitions that these items ask for and that are led here: a leader may have been replaced without
-    /// having heard of it. Those that nobody confirms step down or are confirmed soon. Which items have such an end, by their places.
+    /// Confirms leadership of the local partitions whose end offsets these items need, since a
+    /// leader may have been replaced unknowingly. Returns true for each unconfirmed item. Its
+    /// leader will soon step down or be confirmed.
     pub(super) async fn unsure_ends(&self, items: &[ListOffsetsItem]) -> Vec<bool> {
         let led = items.iter().enumerate().filter_map(|(at, item)| {
             if matches!(item.at, Some(At::Earliest(_)) | None) {
@@ -101,7 +106,7 @@ impl Core {
     /// Waits for confirmed metadata.
     ///
     /// # Errors
-    /// `NO_LEADER`: this broker can't know now.
+    /// `NO_LEADER` if the metadata cannot be confirmed.
     pub(super) async fn certain(&self) -> Result<(), ApiError> {
         self.confirm_for_call(CALL_WAIT).await
     }
@@ -111,7 +116,8 @@ impl Core {
         self.confirm(patience).await.map(drop)
     }
 
-    /// A broker whose disk hangs or has failed learns of no change: its callers are better off at another one, if it has a cluster.
+    /// Fails if a stalled or failed disk keeps this broker from applying metadata, so that callers
+    /// try another broker. Never fails on a standalone broker.
     ///
     /// # Errors
     /// `NO_LEADER`, with the cause.
@@ -127,12 +133,14 @@ impl Core {
         Err(ApiError::new(Reason::NoLeader, why).with_retry_after(OVERVIEW_WAIT))
     }
 
-    /// Tries to have confirmed metadata for an overview, which is of most use while something is wrong.
+    /// Briefly tries to confirm the metadata. Ignores failure, because overviews are most useful
+    /// during outages.
     pub(super) async fn nearly_certain(&self) {
         let _ = self.confirm_for_call(OVERVIEW_WAIT).await;
     }
 
-    /// Whether the topic, and this partition of it, are known here: otherwise [`Core::certain`] comes before an answer.
+    /// Whether the topic and partition are in the local metadata. If not, call [`Core::certain`]
+    /// before responding.
     pub(super) fn knows(&self, topic: Option<&TopicRef>, partition: Option<i32>) -> bool {
         let found = self.directory.resolve(topic);
         let found = found.and_then(|topic| match partition {

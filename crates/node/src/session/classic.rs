@@ -1,5 +1,4 @@
-//! Members of groups that share partitions out among themselves: each question goes to the group's coordinator, and may be answered much
-//! later.
+//! Sends classic group protocol requests to the coordinator, which may respond much later.
 
 use std::sync::Arc;
 
@@ -12,11 +11,12 @@ use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
 
 impl Session {
-    /// Asks the group's coordinator, if that is here.
+    /// Sends a request to the group's coordinator, which must be local.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR` with where to go, `NO_COORDINATOR`; `MEMBER_FENCED`, `INSTANCE_FENCED`, `ILLEGAL_GENERATION`,
-    /// `REBALANCE_IN_PROGRESS`, `INCONSISTENT_ASSIGNOR`, `GROUP_FULL`, `INVALID_ARGUMENT`.
+    /// `NOT_COORDINATOR` with the coordinator's address, `NO_COORDINATOR`, `MEMBER_FENCED`,
+    /// `INSTANCE_FENCED`, `ILLEGAL_GENERATION`, `REBALANCE_IN_PROGRESS`, `INCONSISTENT_ASSIGNOR`,
+    /// `GROUP_FULL`, `INVALID_ARGUMENT`.
     pub async fn ask_group(&self, group: &str, question: Question) -> Result<Reply, ApiError> {
         check_group_id(group).map_err(|why| convert::error(&why))?;
         self.allow(Operation::Read, Resource::Group(group))?;

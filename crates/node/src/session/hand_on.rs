@@ -1,9 +1,11 @@
-//! Calls that another broker has to answer: it is handed its client's call, as it came, and who calls.
+//! Forwards a call, with its caller's identity, to the broker that must serve it.
 //!
-//! - Changes of the metadata are made where they are led.
-//! - What only a coordinator knows is asked there.
-//! - Unary calls about records are made at the partition's leader. They are for scripts and by hand, and those follow no hint; a
-//!   stream that reaches the wrong broker is refused and told where to go. A call goes on once: who does not lead any more says so.
+//! - Metadata changes go to the controller.
+//! - Group and transaction calls go to the coordinator.
+//! - Unary record calls go to the partition's leader, because scripts do not follow redirects.
+//!   Streams are redirected instead.
+//!
+//! A call is forwarded only once. A receiver that no longer leads returns an error.
 
 use std::time::Duration;
 
@@ -16,26 +18,26 @@ use tonic::Code;
 
 use super::{Call, Session};
 
-/// How long a leader may take for a call that is handed on, beside what the call itself waits for.
+/// Timeout for a call forwarded to a leader, in addition to the call's own wait.
 pub(super) const LEADER_WAIT: Duration = Duration::from_secs(20);
 /// How long a call waits for a controller; a client waits longer.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(5);
-/// Between two looks for it; a change of what is known brings the next one sooner.
+/// Interval between attempts to reach the controller. A cluster change triggers one sooner.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long a call waits for a coordinator; a client waits longer.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
-/// Between two looks for that one.
+/// Interval between attempts to reach the coordinator.
 const COORDINATOR_EVERY: Duration = Duration::from_millis(20);
-/// How long the coordinator may take for a call that was handed on.
+/// Timeout for a call forwarded to a coordinator.
 const COORDINATOR_ANSWERS_WITHIN: Duration = Duration::from_secs(15);
 
-/// What some calls are called between brokers beside their names: released brokers know them so.
+/// Inter-broker aliases of call names, required by released brokers.
 const ALIASES: [(&str, &str); 2] = [
     ("internal.Console.Events", "ListEvents"),
     ("internal.Console.Produce", "ProduceOnce"),
 ];
 
-/// The name of a call that another broker hands on.
+/// Resolves a forwarded call's alias.
 pub(super) fn name_of(told: &str) -> &str {
     let known = ALIASES.iter().find(|(alias, _)| *alias == told);
     known.map_or(told, |(_, name)| name)
@@ -45,27 +47,27 @@ pub(super) fn decode<M: Message + Default>(payload: Bytes) -> Result<M, ApiError
     M::decode(payload).map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))
 }
 
-/// The broker that leads instead, as a refusal names it.
+/// The leader named in a `NOT_LEADER` error.
 pub(super) fn leader_in(error: &ApiError) -> Option<i32> {
     let named = error.metadata.get("leader_id");
     let named = named.filter(|_| error.reason == Some(Reason::NotLeader));
     named?.parse().ok()
 }
 
-/// The broker that coordinates instead, as a refusal names it.
+/// The coordinator named in a `NOT_COORDINATOR` error.
 fn coordinator_in(error: &ApiError) -> Option<i32> {
     let named = error.metadata.get("coordinator_id");
     let named = named.filter(|_| error.reason == Some(Reason::NotCoordinator));
     named?.parse().ok()
 }
 
-/// Until when a call that begins now looks for its coordinator.
+/// The deadline for finding a coordinator, starting now.
 pub(super) fn coordinator_deadline() -> Instant {
     Instant::now() + COORDINATOR_WAIT
 }
 
 impl Session {
-    /// A call, as another broker gets it.
+    /// Wraps a call for forwarding.
     pub(super) fn handed_on<C: Call>(&self, request: &C) -> pb::ForwardRequest {
         pb::ForwardRequest {
             method: C::NAME.to_owned(),
@@ -74,11 +76,11 @@ impl Session {
         }
     }
 
-    /// Hands a call on to the leader that a refusal names.
+    /// Forwards a call to the leader named in a `NOT_LEADER` error.
     ///
     /// # Errors
-    /// Those of the call; the refusal when it is too large to be handed on, or that broker is not known. After `PEER_UNREACHABLE` and
-    /// `TIMEOUT` the outcome is unknown.
+    /// Any error from the call, or the original error if the call is too large to forward or the
+    /// leader is unknown. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome is unknown.
     pub(super) async fn ask_leader<C: Call>(
         &self,
         (leader, refusal): (i32, &ApiError),
@@ -97,10 +99,10 @@ impl Session {
         )
     }
 
-    /// Has another broker answer what each answers for itself.
+    /// Forwards a broker-specific call to that broker.
     ///
     /// # Errors
-    /// Those of the call and of the transport.
+    /// Any error from the call or the transport.
     pub(super) async fn ask_broker<C: Call>(
         &self,
         broker: i32,
@@ -117,10 +119,12 @@ impl Session {
         decode(peers.ask_within(broker, question, timeout).await?)
     }
 
-    /// Hands a call on, and waits until its effect shows here too. While nobody leads the metadata it waits a little.
+    /// Forwards a call to the controller and waits until its effect is visible locally. Retries
+    /// briefly if there is no controller.
     ///
     /// # Errors
-    /// Those of the call; `NO_LEADER`. After `PEER_UNREACHABLE` and `TIMEOUT` the outcome is unknown.
+    /// `NO_LEADER` or any error from the call. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome
+    /// is unknown.
     pub(super) async fn ask_controller<C: Call>(&self, request: &C) -> Result<C::Answer, ApiError> {
         let core = self.core();
         let deadline = Instant::now() + CONTROLLER_WAIT;
@@ -130,7 +134,7 @@ impl Session {
                 Ok(payload) => return decode(payload),
                 Err(error) => error,
             };
-            // Only these say for certain that nothing was done.
+            // Only these errors guarantee that the call had no effect.
             let again = matches!(error.reason, Some(Reason::NotLeader | Reason::NoLeader));
             if !again || core.metadata.is_controller() {
                 return Err(error);
@@ -142,10 +146,11 @@ impl Session {
         }
     }
 
-    /// Makes a call at its coordinator. `here` makes it on this broker, and refuses it with `NOT_COORDINATOR` where that is another one.
+    /// Runs a call at its coordinator. `here` runs it locally, or fails with `NOT_COORDINATOR`.
     ///
     /// # Errors
-    /// Those of the call; `NO_COORDINATOR` when there is none for long. After `PEER_UNREACHABLE` and `TIMEOUT` the outcome is unknown.
+    /// Any error from the call, or `NO_COORDINATOR` after the deadline. After `PEER_UNREACHABLE` or
+    /// `TIMEOUT`, the outcome is unknown.
     pub(super) async fn at_coordinator<C: Call>(
         &self,
         request: &C,
@@ -160,7 +165,8 @@ impl Session {
         }
     }
 
-    /// What comes of an answer that was made here: the other broker's, if that coordinates. `None`: it is to be made again.
+    /// Returns the local result, or forwards the call if that result is a redirect. `None` means
+    /// retry.
     pub(super) async fn or_coordinator<C: Call>(
         &self,
         request: &C,
@@ -172,7 +178,7 @@ impl Session {
             answer = self.ask_coordinator(broker, request).await;
         }
         let reason = answer.as_ref().err().and_then(|error| error.reason);
-        // Only these say for certain that nothing was done.
+        // Only these errors guarantee that the call had no effect.
         let again = matches!(reason, Some(Reason::NotCoordinator | Reason::NoCoordinator));
         if !again || self.is_of_peer() || Instant::now() >= deadline {
             return Some(answer);
@@ -181,7 +187,7 @@ impl Session {
         None
     }
 
-    /// Has another broker answer for what it coordinates.
+    /// Forwards a call to a coordinator's broker.
     pub(super) async fn ask_coordinator<C: Call>(
         &self,
         broker: i32,

@@ -1,4 +1,4 @@
-//! What the two sides of a stream say of themselves first.
+//! The handshake that opens a stream.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::Hello;
@@ -10,7 +10,7 @@ use crate::core::Core;
 const PROTOCOL_VERSION: i32 = 1;
 
 impl Core {
-    /// What this broker says of itself.
+    /// This broker's hello message.
     pub(super) fn hello(&self) -> Hello {
         Hello {
             software: concat!("timberline/", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -21,10 +21,10 @@ impl Core {
 }
 
 impl Session {
-    /// Answers a client's hello.
+    /// Responds to a client's hello.
     ///
     /// # Errors
-    /// `UNSUPPORTED_VERSION` below the first version.
+    /// `UNSUPPORTED_VERSION` if the protocol version is less than 1.
     pub fn greet(&self, hello: &Hello) -> Result<Hello, ApiError> {
         if hello.protocol_version < 1 {
             return Err(ApiError::new(

@@ -1,4 +1,4 @@
-//! How a caller shows who it is: by a certificate, by a password, or by proving that it knows one.
+//! Authenticates callers by certificate, password, SCRAM or token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use super::{Session, blocking};
 use crate::access::{Entry, LOGIN, Lasts, User, unauthenticated};
 use crate::clock;
 
-/// What a wrong password costs who sent it.
+/// Delay after a failed authentication, to slow down guessing.
 const REFUSAL_DELAY: Duration = Duration::from_millis(300);
 
-/// A proof that was asked for.
+/// A SCRAM exchange awaiting the client's proof.
 pub struct Asked {
     user: String,
     challenge: Challenge,
 }
 
 impl Asked {
-    /// What the client is sent.
+    /// The challenge to send to the client.
     pub fn message(&self) -> &str {
         self.challenge.message()
     }
@@ -46,25 +46,25 @@ fn credential_of(kept: &ScramCredential) -> Option<Credential> {
 }
 
 impl Session {
-    /// Whether the caller has to log in before it asks anything.
+    /// Whether the caller must authenticate before making requests.
     pub fn must_log_in(&self) -> bool {
         self.core().access.is_enforced() && self.caller.user().is_none()
     }
 
-    /// Whether the caller is nobody any more: its user was deleted, or its token's time is over.
+    /// Whether the caller's user was deleted or its token has expired.
     pub fn login_is_over(&self) -> bool {
         let core = self.core();
         let user = self.caller.user().filter(|_| core.access.is_enforced());
         user.is_some_and(|user| user.is_over(&core.metadata.rights()).is_some())
     }
 
-    /// Writes down that somebody asks without a login, where one is needed.
+    /// Audits a request that lacks the required authentication.
     pub fn note_no_login(&self) {
         let why = "the client sends requests without a login; clients need a user and a password";
         self.note_login("", "refused", why);
     }
 
-    /// Refuses who has not said who it is, or said it in a way that is none, and writes that down.
+    /// Rejects and audits missing or malformed credentials.
     pub fn refuse_login(&self, why: &str) -> ApiError {
         self.refuse_at_once("", why, self.core().access.is_enforced())
     }
@@ -76,17 +76,18 @@ impl Session {
         kept.filter_map(credential_of).collect()
     }
 
-    /// Logs the caller in with a password. `must`: without it nothing more is answered.
+    /// Authenticates with a password. The flag states whether a failure rejects the caller or is
+    /// only audited.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, after a while.
+    /// `UNAUTHENTICATED`, after a delay.
     pub async fn log_in(&self, user: &str, password: &str, must: bool) -> Result<(), ApiError> {
         if !self.caller.is_encrypted() {
             let why = "passwords are accepted over TLS only";
             return Err(self.refuse_at_once(user, why, must));
         }
         let proven = &self.core().access.proven;
-        // The newest: Kafka's tools change the password of one mechanism only.
+        // Use the newest credential: Kafka's tools change the password for one mechanism only.
         let kept = self.credentials(user).into_iter().next_back();
         let knows = kept
             .as_ref()
@@ -108,7 +109,7 @@ impl Session {
         self.known_as(user, Lasts::Listed)
     }
 
-    /// Begins to log the caller in by a proof, with its first message.
+    /// Starts SCRAM authentication with the client's first message.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`.
@@ -130,10 +131,10 @@ impl Session {
         })
     }
 
-    /// Takes the proof, and gives that of the broker.
+    /// Verifies the client's proof and returns the server's signature.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, after a while.
+    /// `UNAUTHENTICATED`, after a delay.
     pub async fn take_proof(&self, asked: Asked, proof: &[u8]) -> Result<String, ApiError> {
         match asked.challenge.finish(proof) {
             Ok(own) => {
@@ -144,10 +145,10 @@ impl Session {
         }
     }
 
-    /// Logs the caller in with a token that somebody else has signed. Says for how many milliseconds.
+    /// Authenticates with a signed token. Returns its remaining lifetime in milliseconds.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, after a while.
+    /// `UNAUTHENTICATED`, after a delay.
     pub async fn log_in_by_token(&self, token: &str, must: bool) -> Result<i64, ApiError> {
         let Some(tokens) = &self.core().access.tokens else {
             return Err(self.refuse_at_once("", "token authentication is not configured", must));
@@ -157,7 +158,7 @@ impl Session {
         }
         match tokens.check(token) {
             Ok(bearer) => {
-                // What clocks may differ by, as in the check before.
+                // Allow the same clock skew as the token check.
                 let until_ms = (bearer.until_s + LEEWAY_S).saturating_mul(1000);
                 self.known_as(&bearer.user, Lasts::Until(until_ms))?;
                 Ok((bearer.until_s.saturating_mul(1000) - clock::now_ms()).max(1))
@@ -167,7 +168,7 @@ impl Session {
     }
 
     /// # Errors
-    /// `UNAUTHENTICATED` when the connection belongs to somebody else.
+    /// `UNAUTHENTICATED` if the connection is authenticated as another user.
     fn known_as(&self, name: &str, lasts: Lasts) -> Result<(), ApiError> {
         let user = User {
             name: Arc::from(name),
@@ -184,7 +185,7 @@ impl Session {
         Ok(())
     }
 
-    /// Writes down who has come, once for each connection.
+    /// Audits a successful login once per connection.
     pub fn note_caller(&self) {
         let audit = &self.core().access.audit;
         let Some(user) = self.caller.user().filter(|_| audit.is_on()) else {

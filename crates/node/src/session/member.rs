@@ -1,7 +1,7 @@
-//! A member of a consumer group: what it says goes to the group's coordinator, and what that says comes back.
+//! Relays messages between a consumer group member and its coordinator.
 //!
-//! No task and no buffer for each: there may be ten thousand. Whoever does not ask for what comes next is not heard either, and its
-//! session runs out.
+//! Members have no task or buffer of their own, because there may be ten thousand. If a member
+//! stops reading, its heartbeats are not processed and its session expires.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use super::{Operation, Resource, Session};
 use crate::coordinators::{Ask, Handle, Reply, Told, link};
 use crate::machines::fresh_id;
 
-/// A member that the coordinator knows. However it ends, the member has the rest of its session to come back.
+/// A connected group member. After a disconnect, it can return until its session expires.
 pub struct Member {
     session: Session,
     group: Arc<str>,
@@ -32,18 +32,18 @@ impl Drop for Member {
     }
 }
 
-/// What a member is told.
+/// An event to send to a member.
 pub enum Said {
-    /// More may follow.
+    /// A response that does not end the stream.
     Next(join_response::Kind),
-    /// Nothing comes after it.
+    /// The final message.
     Last(join_response::Kind),
-    /// The membership is over; there is nothing to say.
+    /// The membership ends without a message.
     End,
 }
 
 impl Said {
-    /// An error ends a membership; that a coordinator moves is no failure of the member.
+    /// The final event for an error. A coordinator move becomes a go-away message, not a failure.
     pub fn failure(error: &ApiError) -> Said {
         Said::Last(match error.reason {
             Some(Reason::NoCoordinator) => go_away("the group's coordinator is moving"),
@@ -51,7 +51,7 @@ impl Said {
         })
     }
 
-    /// The broker stops: the member is to join again, at the next coordinator.
+    /// Tells the member to rejoin at the next coordinator, because this broker is stopping.
     pub fn draining() -> Said {
         Said::Last(go_away("this broker is shutting down"))
     }
@@ -63,18 +63,20 @@ fn go_away(reason: &str) -> join_response::Kind {
 }
 
 impl Session {
-    /// Begins a membership at the group's coordinator, if that is here.
+    /// Joins a group, whose coordinator must be local.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR` with where to go, `NO_COORDINATOR`, `INVALID_ARGUMENT`, `INVALID_PATTERN`.
+    /// `NOT_COORDINATOR` with the coordinator's address, `NO_COORDINATOR`, `INVALID_ARGUMENT`,
+    /// `INVALID_PATTERN`.
     pub async fn join(&self, hello: JoinHello) -> Result<Member, ApiError> {
         self.join_as(hello, false).await
     }
 
-    /// As [`Session::join`], of a member whose assignor is a wish: the one counts that most members have.
+    /// Like [`Session::join`], but the assignor is a preference: the group uses the most popular
+    /// one.
     ///
     /// # Errors
-    /// As [`Session::join`].
+    /// See [`Session::join`].
     pub async fn join_and_vote(&self, hello: JoinHello) -> Result<Member, ApiError> {
         self.join_as(hello, true).await
     }
@@ -98,11 +100,11 @@ impl Session {
         self.join_by(group, handle, input).await
     }
 
-    /// Goes on with a membership that another coordinator of the group knew. The member says at most what it still holds; `None`: all that it was
-    /// told by the assignment of this epoch. Without an epoch it only comes to leave.
+    /// Resumes a membership after a coordinator change. If `owned` is `None`, the member owns the
+    /// whole assignment of `epoch`. A member without an epoch resumes only to leave.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR` with where to go, `NO_COORDINATOR`, `INVALID_ARGUMENT`.
+    /// `NOT_COORDINATOR` with the coordinator's address, `NO_COORDINATOR`, `INVALID_ARGUMENT`.
     pub async fn resume(
         &self,
         (group, member): (&str, &str),
@@ -125,7 +127,7 @@ impl Session {
         self.join_by(group, handle, input).await
     }
 
-    /// The group's coordinator, if it is here.
+    /// The group's coordinator, if it runs on this broker.
     async fn coordinator(&self, group: &Arc<str>) -> Result<Handle, ApiError> {
         self.node.coordinators.find(group).await?.here()
     }
@@ -150,10 +152,10 @@ impl Session {
         })
     }
 
-    /// Makes sure that topics which are named and not known here are not there, before the coordinator says so.
+    /// Confirms the metadata if a subscribed topic is unknown, before the coordinator rejects it.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`: it can't be known now.
+    /// `NO_COORDINATOR` if the metadata cannot be confirmed.
     async fn look_for(&self, subscription: &Subscription) -> Result<(), ApiError> {
         let core = self.core();
         let known = |name: &Arc<str>| core.directory.by_name(name).is_some();
@@ -166,10 +168,10 @@ impl Session {
 }
 
 impl Member {
-    /// What the coordinator says next.
+    /// The coordinator's next event.
     pub async fn next(&mut self) -> Said {
         let Some(message) = self.told.next().await else {
-            // It stepped down, or this member did not listen for too long.
+            // The coordinator stepped down, or this member's queue overflowed.
             return Said::Last(go_away("the group's coordinator is moving"));
         };
         let last = matches!(message, Message::End(_));
@@ -180,12 +182,12 @@ impl Member {
         }
     }
 
-    /// Takes what the member says.
+    /// Sends the member's request to the coordinator.
     ///
     /// # Errors
-    /// Why it is no member any more; [`Said::failure`] tells it.
+    /// The reason the membership ended. Report it with [`Said::failure`].
     pub async fn hear(&self, kind: Option<join_request::Kind>) -> Result<(), ApiError> {
-        // It may have been taken away.
+        // The permission may have been revoked.
         self.session
             .allow(Operation::Read, Resource::Group(&self.group))?;
         if let Some(join_request::Kind::Subscription(wanted)) = &kind {

@@ -1,20 +1,23 @@
-//! The one way into a broker, whatever protocol a caller speaks.
+//! The single entry point to a broker for all protocols.
 //!
 //! ```text
-//!  grpc ──┐                 ┌─ call      any question with one answer: `calls` has them all in one table
-//! kafka ──┤                 ├─ produce   a batch for a partition that is led here; its answer comes later
-//!  http ──┼─► Session ──────┼─ read      a place in a partition, from which to read on
-//!  peer ──┘   allow, count  ├─ join      a member of a consumer group
-//!                           ├─ watch     the metadata, again whenever they change
-//!                           └─ overview  the cluster as this broker sees it, for the console
+//!  grpc ──┐                 ┌─ call      a unary request, from the table in `calls`
+//! kafka ──┤                 ├─ produce   appends a batch; acknowledged asynchronously
+//!  http ──┼─► Session ──────┼─ read      opens a reader at an offset
+//!  peer ──┘   allow, count  ├─ join      joins a consumer group
+//!                           ├─ watch     streams metadata changes
+//!                           └─ overview  this broker's view of the cluster, for the console
 //! ```
 //!
-//! - `caller`: who calls. `transactions`: what is written together or not at all. `login`: how it shows that. `access`: who may do what, asked here and nowhere else. `certain`: what may be denied. `hand_on`: calls that another broker has
-//!   to answer. `places`: where things are, from memory. `calls`: the calls themselves.
+//! - `caller`: identity. `login`: authentication. `access`: all authorization.
+//! - `confirm`: confirms metadata before reporting that something does not exist.
+//! - `forward`: calls served by another broker. `lookup`: in-memory lookups.
+//! - `transactions`: transactional writes. `calls`: the unary calls.
 //!
-//! **Invariants.** Nobody gets past [`Session::allow`]: a front has no other way to a log, a group or the metadata. What a [`Node`] tells of its
-//! own broker (metrics, replicas, configuration) the HTTP front sends itself, after asking the session. A call that one broker hands to
-//! another carries its caller, and is handed on once.
+//! **Invariants.** Protocol handlers reach logs, groups and metadata only through
+//! [`Session::allow`]. The HTTP listener serves a [`Node`]'s metrics, replicas and configuration
+//! directly, after the session authorizes it. A forwarded call carries its caller's identity and is
+//! forwarded only once.
 
 mod access;
 mod caller;
@@ -61,32 +64,33 @@ pub use timberline_state::access::Flow;
 pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};
 pub use watch::Watch;
 
-/// Who has not logged in, as limits name it: so does Kafka.
+/// The quota name of unauthenticated users, as in Kafka.
 const ANONYMOUS: &str = "ANONYMOUS";
 
-/// A question with one answer. Its messages are those of the API for clients; other protocols translate into them.
+/// A unary request. Uses the gRPC message types, into which other protocols translate.
 pub trait Call: Message + Default + Clone + 'static {
-    /// What it is answered with.
+    /// The response type.
     type Answer: Message + Default;
-    /// In metrics, and between brokers.
+    /// The call's name in metrics and in forwarded requests.
     const NAME: &'static str;
-    /// It is answered where the metadata are led.
+    /// Whether the controller must serve the call.
     const IS_LED: bool;
 
-    /// What its caller must be allowed. What it says of single topics is asked when it comes to them.
+    /// The required permission. Per-topic permissions are checked as each topic is processed.
     fn needs(&self) -> (Operation, Resource<'_>);
 
-    /// Answers it here.
+    /// Executes the call on this broker.
     fn answer(
         self,
         session: &Session,
     ) -> impl Future<Output = Result<Self::Answer, ApiError>> + Send;
 
-    /// As [`Session::call`]. Boxed where the call is known: the crates that make calls need not compile how each is answered.
+    /// Implements [`Session::call`]. Boxed in this crate, so that calling crates need not compile
+    /// every handler.
     fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<Self::Answer, ApiError>>;
 }
 
-/// What one caller may do with this broker.
+/// One caller's access to this broker.
 #[derive(Clone)]
 pub struct Session {
     node: Arc<Node>,
@@ -94,7 +98,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// For what this caller wants of the broker.
+    /// Creates a session for a caller.
     pub fn new(node: &Arc<Node>, caller: Caller) -> Session {
         Session {
             node: Arc::clone(node),
@@ -114,23 +118,23 @@ impl Session {
         self.caller.via == Via::Peer
     }
 
-    /// What the caller calls itself, for logs and the audit trail. Only what it says first counts.
+    /// Sets the client name for logs and the audit trail. Only the first call has an effect.
     pub fn name_caller(&self, name: &str) {
         let name = || connected::shown(name);
         self.caller.name.get_or_init(name);
     }
 
-    /// Counts a connection of Kafka's protocol for those who ask who is there, until the guard is dropped.
+    /// Lists a Kafka connection among the connected clients until the guard is dropped.
     pub fn count_client(&self, client: ConnectedClient) -> CountedConnection {
         self.core().connected.count(client)
     }
 
-    /// Whether a client that calls itself so is connected by Kafka's protocol.
+    /// Whether a Kafka client with this client ID is connected.
     pub fn has_client(&self, client_id: &str) -> bool {
         self.core().connected.has(client_id)
     }
 
-    /// Counts what the caller takes against its limit. How long it has to wait before more of the same.
+    /// Charges usage to the caller's quota and returns the throttle time.
     pub fn pace(&self, flow: Flow, client_id: &str, amount: usize) -> Duration {
         let core = self.core();
         let rights = core.metadata.rights();
@@ -153,7 +157,7 @@ impl Session {
         quota.map_or(usize::MAX, |(_, rate)| rate.max(1) as usize)
     }
 
-    /// Waits until the caller owes nothing for what it took before. A call that is given up costs it nothing.
+    /// Waits until the caller is within its quota. Cancelling the wait consumes no quota.
     pub async fn settle(&self, flow: Flow, client_id: &str) {
         while !self.is_of_peer() {
             let owed = self.pace(flow, client_id, 0);
@@ -164,10 +168,10 @@ impl Session {
         }
     }
 
-    /// Counts a call or a stream that begins, until the guard is dropped: a broker that stops waits for them.
+    /// Marks a call or stream as active until the guard is dropped. Shutdown waits for it.
     ///
     /// # Errors
-    /// `DRAINING` when none may begin any more.
+    /// `DRAINING` if the broker is shutting down.
     pub fn begin(&self) -> Result<Active, ApiError> {
         let lifecycle = &self.core().lifecycle;
         if lifecycle.phase() >= Phase::Draining {
@@ -176,10 +180,10 @@ impl Session {
         Ok(lifecycle.active())
     }
 
-    /// Any question with one answer, wherever it must be answered.
+    /// Executes a unary request, forwarding it if necessary.
     ///
     /// # Errors
-    /// Those of the call, and of the way to who answers it.
+    /// Any error from the call or from forwarding it.
     pub fn call<C: Call>(&self, request: C) -> BoxFuture<'_, Result<C::Answer, ApiError>> {
         request.call_boxed(self)
     }
@@ -221,7 +225,8 @@ impl Session {
         let _active = self.begin()?;
         let (operation, resource) = request.needs();
         self.allow(operation, resource)?;
-        // What another broker hands on has nowhere else to go, and a controller can commit without its own disk.
+        // Skip this check for forwarded calls: they cannot go elsewhere, and a controller can
+        // commit without its own disk.
         if C::IS_LED && !self.is_of_peer() {
             let follows = self.core().check_follows();
             follows.map_err(|error| self.core().poisoned_first(error))?;
@@ -230,7 +235,7 @@ impl Session {
             return self.ask_controller(&request).await;
         }
         match request.clone().answer(self).await {
-            // Final only on metadata that are confirmed. Nothing was done.
+            // The error is final only on confirmed metadata. The call had no effect, so retry it.
             Err(error) if certain::denies(&error) => match self.core().certain().await {
                 Ok(()) => request.answer(self).await,
                 Err(unsure) => Err(unsure),
@@ -239,27 +244,27 @@ impl Session {
         }
     }
 
-    /// Ends when the broker begins to stop: streams say goodbye then.
+    /// Resolves when the broker starts shutting down and streams should close.
     pub fn draining(&self) -> impl Future<Output = ()> + Send + 'static {
         self.core().lifecycle.reached(Phase::Draining)
     }
 
-    /// A produce stream was not read for so long, because it has as much unacknowledged as it may.
+    /// Records how long a produce stream was paused by backpressure.
     pub fn count_held(&self, span: Duration) {
         self.core().metrics.throttled_produce(span);
     }
 
-    /// A batch of a stream was refused before it came to a partition.
+    /// Counts a batch rejected before it reached a partition.
     pub fn count_refusal(&self, error: &ApiError) {
         self.core().metrics.committed(error.code, Duration::ZERO);
     }
 
-    /// What this broker was told.
+    /// The broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
         &self.core().config
     }
 
-    /// Bytes of a stream's messages.
+    /// Counts request and response bytes.
     pub fn count_bytes(&self, request: usize, response: usize) {
         let metrics = &self.core().metrics;
         metrics.request_bytes.inc_by(request as u64);
@@ -267,7 +272,7 @@ impl Session {
     }
 }
 
-/// Runs work that blocks off the network's threads.
+/// Runs blocking work outside the network threads.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {

@@ -1,4 +1,4 @@
-//! The cluster as this broker sees it now, and calls to any broker: all that the console shows and does.
+//! The console's interface: this broker's view of the cluster, and calls to any broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::{Call, Operation, Resource, Session};
 use crate::config::BrokerConfig;
 use crate::positions::{self, Position, Question};
 
-/// What a caller may look at that may see the whole cluster.
+/// The cluster view of a caller with permission to describe the cluster.
 #[derive(Clone)]
 pub struct Overview(Session);
 
@@ -29,33 +29,33 @@ impl Session {
 }
 
 impl Overview {
-    /// This broker.
+    /// This broker's ID.
     pub fn me(&self) -> i32 {
         self.0.core().cluster.me()
     }
 
-    /// What this broker was told.
+    /// This broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
         &self.0.core().config
     }
 
-    /// The cluster's id.
+    /// The cluster ID.
     pub fn id(&self) -> &str {
         &self.0.core().cluster_id
     }
 
-    /// HOST:PORT of this broker for clients, and for people.
+    /// This broker's gRPC and HTTP addresses, as HOST:PORT.
     pub fn addresses(&self) -> (&str, &str) {
         let core = self.0.core();
         (&core.grpc_address, &core.http_address)
     }
 
-    /// The metadata. Hold it shortly.
+    /// The metadata table. Hold the lock only briefly.
     pub fn table(&self) -> RwLockReadGuard<'_, Table> {
         self.0.core().metadata.table()
     }
 
-    /// The brokers as the metadata has them.
+    /// The registered brokers.
     pub fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
         self.0.core().cluster.brokers()
     }
@@ -65,7 +65,7 @@ impl Overview {
         self.0.core().cluster.live_brokers()
     }
 
-    /// Who leads, and who is in sync.
+    /// Partition leaders and in-sync replicas.
     pub fn leadership(&self) -> &dyn Leadership {
         &*self.0.core().cluster
     }
@@ -81,17 +81,17 @@ impl Overview {
         Ok(broker)
     }
 
-    /// A way to wait for changes of leaders and brokers.
+    /// Subscribes to leader and broker changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.core().cluster.changes()
     }
 
-    /// A way to wait for what this broker sees happen.
+    /// Notifies of new events on this broker.
     pub fn events(&self) -> watch::Receiver<u64> {
         self.0.core().cluster.events().newest()
     }
 
-    /// Where partitions begin and end, as their leaders say.
+    /// Fetches partitions' start and end offsets from their leaders.
     pub async fn positions(&self, questions: &[Question]) -> Vec<Result<Position, ApiError>> {
         positions::ask(self.0.core(), questions).await
     }
@@ -104,10 +104,10 @@ impl Overview {
         self.0.call(request).await
     }
 
-    /// Has one broker answer a question that each answers for itself.
+    /// Runs a broker-specific call on the given broker.
     ///
     /// # Errors
-    /// Those of the call; `UNKNOWN_BROKER`, `PEER_UNREACHABLE`, `TIMEOUT`.
+    /// `UNKNOWN_BROKER`, `PEER_UNREACHABLE`, `TIMEOUT`, or any error from the call.
     pub async fn call_at<C: Call>(
         &self,
         broker: i32,

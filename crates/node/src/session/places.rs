@@ -1,4 +1,4 @@
-//! Where things are: what is told to everybody who may connect, and costs no call.
+//! Local lookups of brokers, topics and leader epochs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use super::{Operation, Resource, Session, blocking};
 use crate::refusals;
 
 impl Session {
-    /// The metadata as this broker has them, which nobody has confirmed: for clients that take what there is while the cluster has no majority.
+    /// The local, unconfirmed metadata, for clients that accept it while the cluster has no
+    /// majority.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`; more than is told at a time.
+    /// `UNAUTHENTICATED`, or an error if the response would be too large.
     pub fn metadata_here(
         &self,
         asked: &GetMetadataRequest,
@@ -26,42 +27,43 @@ impl Session {
         metadata(self, &asked.topics, asked.no_topics)
     }
 
-    /// The brokers as the metadata has them.
+    /// The registered brokers.
     pub fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
         self.core().cluster.brokers()
     }
 
-    /// Whether a broker lives.
+    /// Whether a broker is live.
     pub fn lives(&self, broker: i32) -> bool {
         self.core().cluster.lives(broker)
     }
 
-    /// This broker, and where it listens for Kafka's protocol: it knows that before the metadata do.
+    /// This broker's ID and Kafka addresses, which may be newer than those in the metadata.
     pub fn here(&self) -> (i32, &KafkaAddresses) {
         (self.core().cluster.me(), &self.core().kafka_addresses)
     }
 
-    /// An address of this broker, as the caller reaches it: one that names no host has that by which the caller came.
+    /// Resolves one of this broker's addresses for the caller. An unspecified host becomes the
+    /// address that the caller connected to.
     pub fn as_reached(&self, address: &str) -> String {
         self.caller.reaches(address)
     }
 
-    /// Rung whenever a leader or a broker comes or goes.
+    /// Notifies of leader and broker changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.core().cluster.changes()
     }
 
-    /// The id of the topic that has this name.
+    /// Looks up a topic's ID by name.
     pub fn topic_id(&self, name: &str) -> Option<Uuid> {
         Some(self.core().directory.by_name(name)?.id)
     }
 
-    /// The name of the topic with this id.
+    /// Looks up a topic's name by ID.
     pub fn topic_name(&self, id: Uuid) -> Option<String> {
         Some(self.core().directory.by_id(id)?.name.clone())
     }
 
-    /// The epoch in which a partition is led here, if it is.
+    /// The partition's leader epoch, if this broker leads it.
     pub fn leader_epoch(&self, topic: &str, partition: i32) -> Option<i32> {
         let partition = self
             .core()
@@ -81,7 +83,7 @@ impl Session {
         })
     }
 
-    /// Another broker in this rack with a replica that is in sync, for a reader that asked the leader.
+    /// The preferred read replica: another broker in the consumer's rack with an in-sync replica.
     pub fn nearer(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();
         let is_there = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
@@ -102,20 +104,21 @@ impl Session {
     }
 }
 
-/// Where the records of a leader's epoch end.
+/// The end of a leader epoch in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochEnd {
-    /// That epoch, or the one before it that has records.
+    /// The requested epoch, or the latest earlier one that has records.
     pub epoch: i32,
-    /// Behind its last record.
+    /// The offset after the epoch's last record.
     pub offset: i64,
 }
 
 impl Session {
-    /// Where the records of an epoch end, or those of the latest before it. `None`: nobody knows any more, or it is still to come.
+    /// The end offset of an epoch, or of the latest earlier one. `None` if it is no longer known or
+    /// is in the future.
     ///
     /// # Errors
-    /// As [`Session::read`].
+    /// See [`Session::read`].
     pub async fn end_of_epoch(
         &self,
         topic: &str,
@@ -137,7 +140,7 @@ impl Session {
         if epoch > partition.leader_epoch() {
             return Ok(None);
         }
-        // A leader that has committed nothing yet may not know how far its predecessors came.
+        // A leader that has not committed in its term may not know where earlier epochs end.
         if !partition.lead().settled {
             return Err(refusals::end_unknown());
         }

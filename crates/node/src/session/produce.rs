@@ -1,4 +1,4 @@
-//! Batches for partitions that are led here: found, allowed, checked, counted against the bounds, and handed to their shard.
+//! Authorizes and validates batches, applies the in-flight limits, and submits them to their shard.
 
 use std::sync::Arc;
 
@@ -17,29 +17,32 @@ use crate::refusals;
 use crate::shard::Work;
 use crate::trace::Arrived;
 
-/// Where a batch's answer goes, once a majority has it or nobody will.
+/// The destination of a batch's result, once it is committed or has failed.
 #[derive(Debug)]
 pub enum AnswerTo<'a> {
-    /// To what collects a stream's answers, with this number.
+    /// A stream's acknowledgement sink, with the correlation ID.
     Stream(&'a Arc<AckSink>, u64),
-    /// To a call that waits for this one.
+    /// A call waiting for this batch.
     Call(oneshot::Sender<Outcome>),
 }
 
-/// How a producer sends, which decides what it is told of a batch that does not follow the last one written.
+/// How a producer sends batches, which determines how sequence gaps are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sending {
-    /// It sends what was refused again before anything else: it is told what is missing, and what nobody remembers.
+    /// The producer resends rejected batches before any others. Sequence gaps and unknown producers
+    /// are reported as errors.
     InTurn,
-    /// It has several batches under way and waits for none of them, as Kafka's clients do. What it sent behind a refused batch is
-    /// refused likewise, and it goes on where the partition has forgotten it, or the topic is a new one.
+    /// The producer pipelines batches, as Kafka clients do. Batches after a rejected one are
+    /// rejected too. The producer may continue if its state has expired or the topic is new.
     Ahead,
-    /// As [`Sending::Ahead`], in the transaction with this number: [`Session::transaction_of`] tells it.
+    /// Like [`Sending::Ahead`], in the transaction whose number [`Session::transaction_of`]
+    /// returned.
     InTransaction(i32),
     /// As [`Sending::InTransaction`], in version 1 of Kafka's transaction protocol, where sequences
     /// continue from one transaction to the next.
     InTransactionV1(i32),
-    /// It copies another log: a batch is written only at the offset that it names, and offsets may be without a record.
+    /// The producer copies another log. Each batch is written at its own base offset and may
+    /// contain offset gaps.
     AtItsOffset,
 }
 
@@ -53,11 +56,12 @@ impl Sending {
 }
 
 impl Session {
-    /// Takes a client's batch in. An `Ok` says that the answer comes to `answer`.
+    /// Submits a client's batch. On `Ok`, the result is delivered later to the given destination.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; `RECORD_TOO_LARGE`, `CORRUPT_BATCH`,
-    /// `INVALID_ARGUMENT` and `NOT_SUPPORTED` for what clients may not send. See [`Session::doubt`].
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; for an
+    /// invalid batch, `RECORD_TOO_LARGE`, `CORRUPT_BATCH`, `INVALID_ARGUMENT` or `NOT_SUPPORTED`.
+    /// See [`Session::doubt`].
     pub fn produce(
         &self,
         topic_id: &[u8],
@@ -70,7 +74,7 @@ impl Session {
         let arrived = core.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
         let partition = match (core.led(&topic, partition), topic.hosted_here(partition)) {
-            // The shard knows first who leads, and remembers what it refused.
+            // Let the shard decide: it learns of leadership first, and remembers rejected batches.
             (Err(why), Some(hosted))
                 if sending != Sending::InTurn && why.reason == Some(Reason::NoLeader) =>
             {
@@ -84,7 +88,7 @@ impl Session {
 }
 
 impl Core {
-    /// Hands a batch that was checked to its shard.
+    /// Submits a validated batch to its shard.
     ///
     /// # Errors
     /// `OVERLOADED`.
@@ -168,14 +172,15 @@ impl Core {
         };
         let found = inspect(&batch, &self.batch_limits(config))
             .map_err(|error| refusals::from_record(&error))?;
-        // A copy has what its source has.
+        // A copy keeps its source's records, even those without a key.
         if found.null_keys > 0 && !is_copy && self.compaction_policy(config).is_some() {
             return Err(refusals::without_key());
         }
         if found.max_timestamp == header.max_timestamp {
             return Ok(batch);
         }
-        // As Kafka does: the index by time must not depend on a producer's arithmetic.
+        // Correct the maximum timestamp, as Kafka does: the time index must not trust the
+        // producer's value.
         let corrected = batch.with_max_timestamp(found.max_timestamp);
         batch
             .with_header(corrected)
@@ -183,7 +188,7 @@ impl Core {
     }
 }
 
-/// `RECORD_TOO_LARGE` with both figures.
+/// `RECORD_TOO_LARGE` with the size and the limit.
 pub(super) fn too_large(bytes: usize, limit: usize) -> ApiError {
     ApiError::new(
         Reason::RecordTooLarge,

@@ -1,4 +1,4 @@
-//! Transactions, as a client's protocol wants them.
+//! Transaction operations for the protocol handlers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,58 +20,60 @@ use uuid::Uuid;
 use super::{Operation, Resource, Session};
 use crate::partition::TopicHandle;
 
-/// A producer id with its epoch.
+/// A producer ID and epoch.
 pub type ProducerIdentity = Identity;
 
-/// How a client tells its transactions apart.
+/// The transaction protocol's use of producer epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Epochs {
-    /// One for all of them: it adds partitions to each before it writes there.
+    /// One epoch for all transactions. The client adds each partition before writing to it.
     OfProducers,
-    /// Another one for each: what it writes adds the partition.
+    /// A new epoch for each transaction. Writing adds the partition implicitly.
     OfTransactions,
 }
 
 /// How a client ends a transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct TransactionEnd {
-    /// A commit; otherwise an abort.
+    /// True to commit, false to abort.
     pub commits: bool,
-    /// The producer goes on under a newer epoch.
+    /// Whether to bump the producer epoch.
     pub raises_epoch: bool,
-    /// The answer comes when what was committed can be read, or a second later, if a partition has no leader. Otherwise it comes when a
-    /// majority has the decision.
+    /// Whether to respond only once the committed records are readable, waiting at most a second
+    /// for leaderless partitions. Otherwise responds once the decision is committed.
     pub waits_for_markers: bool,
 }
 
-/// How long a batch of a transaction waits for its coordinator, and the pause between two tries.
+/// Timeout and retry interval for a transactional batch's coordinator request.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(1);
 const RETRY_COORDINATOR: Duration = Duration::from_millis(20);
 
 impl Session {
-    /// Whether there may be transactions. Then all brokers know of them.
+    /// Whether the feature level enables transactions, which implies that all brokers support them.
     pub fn has_transactions(&self) -> bool {
         self.core().metadata.table().feature_level() >= TRANSACTIONS_LEVEL
     }
 
-    /// Whether all brokers know [`Epochs::OfTransactions`].
+    /// Whether all brokers support [`Epochs::OfTransactions`].
     pub fn knows_epochs_of_transactions(&self) -> bool {
         self.core().cluster.knows_epochs()
     }
 
-    /// The broker that coordinates a transactional id.
+    /// The broker that coordinates a transactional ID.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`, `UNSUPPORTED_VERSION` while a broker is of an older version, `PERMISSION_DENIED`.
+    /// `NO_COORDINATOR`, `PERMISSION_DENIED`; `UNSUPPORTED_VERSION` while a broker runs an older
+    /// version.
     pub async fn transaction_coordinator(&self, id: &str) -> Result<i32, ApiError> {
         self.allow(Operation::Describe, Resource::TransactionalId(id))?;
         self.node.transactions.coordinator(id).await
     }
 
-    /// Makes the caller the producer of a transactional id. What another one left open is aborted.
+    /// Makes the caller the producer of a transactional ID, aborting any open transaction.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR`, `PRODUCER_FENCED`, `CONCURRENT_TRANSACTIONS`, `INVALID_ARGUMENT` for a time-out that is too long.
+    /// `NOT_COORDINATOR`, `PRODUCER_FENCED`, `CONCURRENT_TRANSACTIONS`, or `INVALID_ARGUMENT` for
+    /// an excessive timeout.
     pub async fn begin_producer(
         &self,
         id: &str,
@@ -103,11 +105,11 @@ impl Session {
         }
     }
 
-    /// Partitions that the producer is about to write to in its transaction.
+    /// Adds partitions to the producer's transaction.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `PERMISSION_DENIED` for one of them, in its place. All others as
-    /// [`Session::begin_producer`], `INVALID_TRANSACTION_STATE`.
+    /// Per partition: `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `PERMISSION_DENIED`. For the whole
+    /// call: `INVALID_TRANSACTION_STATE`, or see [`Session::begin_producer`].
     pub async fn add_to_transaction(
         &self,
         id: &str,
@@ -144,10 +146,10 @@ impl Session {
         Ok(vec![Ok(()); partitions.len()])
     }
 
-    /// The group's offsets are about to be committed in the producer's transaction.
+    /// Adds a group's offsets to the producer's transaction.
     ///
     /// # Errors
-    /// As [`Session::add_to_transaction`].
+    /// See [`Session::add_to_transaction`].
     pub async fn add_group_to_transaction(
         &self,
         id: &str,
@@ -166,10 +168,10 @@ impl Session {
         self.node.transactions.ask(id, input).await.map(drop)
     }
 
-    /// Commits offsets that count when the producer's transaction is committed.
+    /// Commits offsets that take effect when the producer's transaction commits.
     ///
     /// # Errors
-    /// As [`Session::transaction_of`], and those of a commit.
+    /// The errors of [`Session::transaction_of`] and of an offset commit.
     pub async fn commit_in_transaction(
         &self,
         id: &str,
@@ -193,7 +195,7 @@ impl Session {
         self.call(request).await
     }
 
-    /// Partitions of which the group has offsets in transactions that are open.
+    /// Partitions for which the group has offsets in open transactions.
     ///
     /// # Errors
     /// `NO_COORDINATOR`, `PERMISSION_DENIED`.
@@ -238,10 +240,10 @@ impl Session {
         }
     }
 
-    /// Ends the producer's transaction. A decision that was answered stands.
+    /// Commits or aborts the producer's transaction. An acknowledged decision is final.
     ///
     /// # Errors
-    /// As [`Session::begin_producer`], `INVALID_TRANSACTION_STATE`.
+    /// `INVALID_TRANSACTION_STATE`, or see [`Session::begin_producer`].
     pub async fn end_transaction(
         &self,
         id: &str,
@@ -260,10 +262,10 @@ impl Session {
         self.ask_for_producer(id, input).await
     }
 
-    /// Aborts what the producer of a transactional id has left open.
+    /// Aborts the open transaction of a transactional ID.
     ///
     /// # Errors
-    /// As [`Session::begin_producer`], `INVALID_TRANSACTION_STATE` without anything open.
+    /// `INVALID_TRANSACTION_STATE` if none is open, or see [`Session::begin_producer`].
     pub(super) async fn abort_transaction(&self, id: &str) -> Result<(), ApiError> {
         let input = |call| Input::Abort {
             call,
@@ -272,10 +274,11 @@ impl Session {
         self.node.transactions.ask_about(id, input).await.map(drop)
     }
 
-    /// Producers that a partition knows, as of its replica here.
+    /// The producers known to the local replica of a partition.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `PERMISSION_DENIED`; `NOT_LEADER` without a replica here.
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `PERMISSION_DENIED`, or `NOT_LEADER` without a local
+    /// replica.
     pub fn producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerView>, ApiError> {
         let topic = self.topic_named(Operation::Read, topic)?;
         let hosted = match topic.hosted_here(partition) {
@@ -290,10 +293,13 @@ impl Session {
         self.topic(operation, Some(&TopicRef { r#ref: name }))
     }
 
-    /// Aborts the transaction that a producer has open in a partition which is led here: in all its partitions, if a coordinator knows of it.
+    /// Aborts a producer's open transaction in a partition that this broker leads. If a coordinator
+    /// tracks the transaction, it is aborted in all its partitions.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `PERMISSION_DENIED`; `INVALID_TRANSACTION_STATE` when it has none open. Those of [`Session::begin_producer`].
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `PERMISSION_DENIED`;
+    /// `INVALID_TRANSACTION_STATE` if the producer has no open transaction; the errors of
+    /// [`Session::begin_producer`].
     pub async fn abort_in(
         &self,
         topic: &str,
@@ -321,7 +327,7 @@ impl Session {
         }
     }
 
-    /// Transactional ids that this broker coordinates, as far as the caller may see them.
+    /// Lists the transactional IDs that this broker coordinates and the caller may see.
     ///
     /// # Errors
     /// `NO_COORDINATOR`, `OVERLOADED`.
@@ -332,10 +338,10 @@ impl Session {
         Ok(all)
     }
 
-    /// One of them.
+    /// Describes a transactional ID.
     ///
     /// # Errors
-    /// `UNKNOWN_TRANSACTIONAL_ID`; as [`Session::begin_producer`].
+    /// `UNKNOWN_TRANSACTIONAL_ID`, or see [`Session::begin_producer`].
     pub async fn transaction(&self, id: &str) -> Result<View, ApiError> {
         self.allow(Operation::Describe, Resource::TransactionalId(id))?;
         let input = |call| Input::Describe {
@@ -350,7 +356,8 @@ impl Session {
         found.ok_or_else(|| ApiError::new(Reason::UnknownTransactionalId, why))
     }
 
-    /// What a transaction has written to, by topic. Topics that are gone, or that the caller may not see, are left out.
+    /// A transaction's partitions by topic, omitting deleted topics and those the caller may not
+    /// see.
     pub fn topics_of(&self, transaction: &View) -> BTreeMap<String, Vec<i32>> {
         let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for part in &transaction.parts {
@@ -369,11 +376,12 @@ impl Session {
         topics
     }
 
-    /// The number of the transaction that a batch belongs to, for [`super::Sending::InTransaction`]: the coordinator is asked once for each
-    /// partition of a transaction.
+    /// Returns a batch's transaction number, for [`super::Sending::InTransaction`]. The coordinator
+    /// is queried once for each partition of a transaction.
     ///
     /// # Errors
-    /// `NOT_IN_TRANSACTION` for a partition that was not added, `PRODUCER_FENCED`, `NO_COORDINATOR`.
+    /// `NOT_IN_TRANSACTION` for a partition that was not added, `PRODUCER_FENCED`,
+    /// `NO_COORDINATOR`.
     pub async fn transaction_of(
         &self,
         id: &str,
@@ -393,10 +401,11 @@ impl Session {
         self.register(id, producer, &[part], epochs).await
     }
 
-    /// As [`Session::transaction_of`], with one question for all these partitions. They are refused together.
+    /// Like [`Session::transaction_of`], with one request for all partitions, which succeed or fail
+    /// together.
     ///
     /// # Errors
-    /// As [`Session::transaction_of`].
+    /// See [`Session::transaction_of`].
     pub async fn transaction_in(
         &self,
         id: &str,
@@ -410,7 +419,7 @@ impl Session {
         self.register(id, producer, &parts, epochs).await
     }
 
-    /// As [`Session::transaction_of`], as far as no coordinator has to be asked.
+    /// Like [`Session::transaction_of`], but returns `None` if the coordinator must be queried.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`.
@@ -424,11 +433,11 @@ impl Session {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let hosted = self.core().cluster.hosted(topic, partition);
         let Some(hosted) = hosted.filter(|hosted| hosted.lead().here) else {
-            // Whoever leads asks.
+            // Only the partition's leader queries the coordinator.
             return Ok(Some(0));
         };
         let known = hosted.log.transaction_of(batch.producer_id);
-        // No new one begins with this.
+        // This number can continue an open transaction but cannot start one.
         let is_open = known.open_epoch == Some(batch.producer_epoch);
         Ok(is_open.then_some(known.ended))
     }

@@ -1,4 +1,4 @@
-//! The metadata, told again whenever they change.
+//! Streams metadata whenever it changes.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use super::calls::describe::{self, check_count};
 use super::{Operation, Resource, Session};
 use crate::lifecycle::{Active, Phase};
 
-/// Shortest time between two answers: changes in between are told together.
+/// Minimum interval between responses, which coalesces changes.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A caller that watches.
+/// A metadata subscription.
 pub struct Watch {
     session: Session,
     request: WatchMetadataRequest,
     revisions: watch::Receiver<u64>,
-    /// Who leads and who lives is not in the metadata log, and moves without a revision.
+    /// Leadership and liveness changes, which are not in the metadata log and have no revision.
     changes: watch::Receiver<u64>,
     told: Option<GetMetadataResponse>,
     _active: Active,
 }
 
 impl Session {
-    /// Begins to watch. The first answer comes at once.
+    /// Starts a watch. The first response is immediate.
     ///
     /// # Errors
     /// `DRAINING`, `INVALID_ARGUMENT`.
@@ -47,10 +47,10 @@ impl Session {
 }
 
 impl Watch {
-    /// The next answer that differs from the one before; `None` when the broker stops.
+    /// The next changed metadata; `None` when the broker stops.
     ///
     /// # Errors
-    /// The topics have grown beyond what is told at a time, or nobody knows them now: nothing comes after it.
+    /// The response is too large, or the metadata cannot be confirmed. An error ends the watch.
     pub async fn next(&mut self) -> Option<Result<WatchMetadataResponse, ApiError>> {
         let core = self.session.core();
         loop {

@@ -1,6 +1,7 @@
-//! A shard's inbox: bounded, filled from any thread, emptied in bursts by one.
+//! A shard's bounded inbox, filled by any thread and drained in bursts.
 //!
-//! Work is taken in the order in which it came, but [large writes](super::large) are passed by what does not have to follow them.
+//! Work is processed in arrival order, except that independent work overtakes [large
+//! writes](super::large).
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -15,21 +16,23 @@ use super::large::LargeWrites;
 use crate::peer::ShardBeats;
 use crate::refusals;
 
-/// Items that may wait. Their bytes are bounded by `partition::Budget`; this bounds what tiny ones add up to.
+/// Maximum number of queued items. `partition::Budget` limits their bytes; this limits the overhead
+/// of many tiny items.
 const INBOX_ITEMS_MAX: usize = 262_144;
-/// Bytes of other brokers' entries that wait before no more are read, see [`Inbox::takes_entries`].
+/// The broker stops reading entries from peers once this many bytes are queued; see
+/// [`Inbox::takes_entries`].
 const PEER_BYTES_ENOUGH: usize = 16 << 20;
-/// Bytes of other brokers' entries that may wait: of each stream one more message may come. What is beyond is dropped; their leaders
-/// send it again.
+/// Hard limit on queued entry bytes from peers, allowing for one more message per stream after
+/// reading stops. Excess entries are dropped, and their leaders resend them.
 const PEER_BYTES_MAX: usize = 64 << 20;
-/// Other brokers' beats that may wait, some 100 MiB. What is beyond is dropped, and sent again in 100 ms.
+/// Maximum queued peer heartbeats, about 100 MiB. Further ones are dropped and resent after 100 ms.
 const BEATS_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Inbox {
     state: Mutex<Queue>,
     filled: Condvar,
-    /// Rung when entries were worked off.
+    /// Signaled when peer entries have been processed.
     emptied: Notify,
 }
 
@@ -37,11 +40,11 @@ pub(super) struct Inbox {
 struct Queue {
     burst: Burst,
     large: LargeWrites,
-    /// The last burst had a portion of them.
+    /// The last burst included a portion of the large writes.
     had_portion: bool,
     /// Payload of other brokers' messages, in `burst` and `large`.
     peer_bytes: usize,
-    /// Payload of other brokers' messages that the shard took last, and may still be at.
+    /// Payload bytes of the peer messages that the shard last dequeued and may still be processing.
     taken_bytes: usize,
     sleeping: bool,
     stopped: bool,
@@ -58,7 +61,7 @@ impl Queue {
         }
     }
 
-    /// Adds so many bytes of large writes to the next burst.
+    /// Moves about `bytes` of large writes into the next burst.
     fn release_large(&mut self, bytes: usize) {
         for write in self.large.take(bytes) {
             let began = self.burst.began.get_or_insert(write.came);
@@ -67,7 +70,8 @@ impl Queue {
         }
     }
 
-    /// Portions and bursts without one take turns, so that what has waited for one portion does not wait for the next.
+    /// Alternates bursts with and without large writes, so that other work waits for at most one
+    /// portion.
     fn release_portion(&mut self) {
         let is_due = self.burst.is_empty() || !self.had_portion;
         self.had_portion = is_due && !self.large.is_empty();
@@ -82,32 +86,34 @@ impl Queue {
     }
 }
 
-/// Work that was not taken, and why.
+/// Rejected work and the reason for its rejection.
 pub(super) struct Undone {
     pub(super) work: Work,
     pub(super) error: ApiError,
 }
 
-/// What came since the shard looked last; of large writes a portion, or all that other work in it must follow.
+/// The work since the last burst, with a portion of the large writes, or all of them if other work
+/// must follow them.
 #[derive(Default)]
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,
-    /// Other brokers' beats in it.
+    /// The number of peer heartbeats in the burst.
     pub(super) beats: usize,
-    /// The highest durable index of each replica: as many as there are replicas, however slow the shard.
+    /// The highest durable index of each replica. Bounded by the number of replicas, even if the
+    /// shard is slow.
     pub(super) durable: HashMap<ReplicaId, u64>,
-    /// Shards of other brokers that were heard, and when. Nobody is woken for them.
+    /// Shard heartbeats from peers, with arrival times. They do not wake the shard.
     pub(super) alive: BTreeMap<i32, Vec<(ShardBeats, Instant)>>,
-    /// There is room on the way to a broker, for which there was more than fitted.
+    /// A previously full bulk lane has space again.
     pub(super) has_room: bool,
     pub(super) poisoned: Option<String>,
     pub(super) stop: bool,
-    /// When the first of it came; `None` while nothing has.
+    /// When the first item arrived. `None` if the burst is empty.
     pub(super) began: Option<Instant>,
 }
 
 impl Burst {
-    /// Payload of other brokers' messages in it.
+    /// Payload bytes of the peer messages in this burst.
     fn peer_bytes(&self) -> usize {
         let bytes = |work: &Work| match work {
             Work::Messages { bytes, .. } => *bytes,
@@ -126,7 +132,8 @@ impl Burst {
 }
 
 impl Inbox {
-    /// Gives the work back if the inbox is full or stopped. Only clients' work counts against the bound.
+    /// Queues work, or returns it if the inbox is full or stopped. Only client work counts against
+    /// the limit.
     pub(super) fn push(&self, work: Work) -> Result<(), Box<Undone>> {
         let mut state = self.state.lock();
         if state.stopped {
@@ -182,7 +189,8 @@ impl Inbox {
     pub(super) fn note_alive(&self, from: i32, beats: &ShardBeats) {
         let mut state = self.state.lock();
         let heard = state.burst.alive.entry(from).or_default();
-        // Each that stays has a shard that was not heard later: there are no more than shards.
+        // Each remaining entry has the latest heartbeat of some shard, so the shard count bounds
+        // the list.
         heard.retain(|(earlier, _)| !beats.cover(earlier));
         heard.push((*beats, Instant::now()));
     }
@@ -193,7 +201,8 @@ impl Inbox {
         self.wake(state);
     }
 
-    /// Waits until few entries of other brokers are left: what is not read holds its sender back.
+    /// Waits until the backlog of peer entries is small. This applies backpressure to their
+    /// senders.
     pub(super) async fn takes_entries(&self) {
         loop {
             let emptied = self.emptied.notified();
@@ -212,7 +221,7 @@ impl Inbox {
         self.wake(state);
     }
 
-    /// Takes `last`, and nothing after it.
+    /// Queues `last` and rejects all later work.
     pub(super) fn close(&self, last: Work) {
         let mut state = self.state.lock();
         if !state.stopped {
@@ -230,7 +239,7 @@ impl Inbox {
         self.wake(state);
     }
 
-    /// Bytes of other brokers' entries that wait, or that the shard is at.
+    /// Bytes of entries from peers that are queued or being processed.
     pub(super) fn peer_bytes(&self) -> usize {
         let state = self.state.lock();
         state.peer_bytes + state.taken_bytes
@@ -247,7 +256,8 @@ impl Inbox {
         }
     }
 
-    /// Waits for something, or until `deadline`, and exchanges it for `empty`, whose buffers are used again.
+    /// Waits for work or until `deadline`, then swaps the pending burst with `empty` to reuse its
+    /// buffers.
     pub(super) fn take(&self, empty: &mut Burst, deadline: Instant) {
         debug_assert!(empty.is_empty());
         let mut state = self.state.lock();

@@ -1,4 +1,4 @@
-//! In which order an inbox gives its work.
+//! Tests the order in which an inbox delivers work.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::shard::large::{LARGE_BYTES, PORTION_BYTES};
 
-/// What a test puts in. Each is known by its number, which stands where that of a broker, node or producer does.
+/// A test work item, identified by a number stored in its broker, node or producer ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Item {
     Write {
@@ -94,7 +94,7 @@ impl Filled {
         self.items.push(item);
     }
 
-    /// The numbers of the next burst.
+    /// The item numbers in the next burst.
     fn take(&self) -> Vec<usize> {
         let mut burst = Burst::default();
         self.inbox.take(&mut burst, Instant::now());
@@ -137,7 +137,7 @@ fn small_writes_beats_and_answers_wait_for_one_portion_at_most() {
     filled.push(Item::ForOne { replica: 2 });
     filled.push(Item::EndTransaction { replicas: [2, 3] });
     assert_eq!(filled.take(), [5, 6, 7, 8, 9]);
-    // Nor do they keep large ones waiting.
+    // Small writes do not starve large ones either.
     filled.push(write(2, 100));
     assert_eq!(filled.take(), [10, 1]);
     assert_eq!(filled.take(), [2]);
@@ -184,7 +184,7 @@ fn large_writes_count_against_the_bound() {
     assert!(filled.inbox.push(more()).is_ok());
 }
 
-/// `None`: the shard takes a burst.
+/// Generates test steps. `None` means that the shard takes a burst.
 fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
     let bytes = prop::sample::select(vec![
         0,

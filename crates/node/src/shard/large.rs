@@ -1,7 +1,9 @@
-//! Large writes wait in a queue of their own and are taken in portions, so that small partitions and answers pass them.
+//! Queues large writes separately and releases them in portions, so that small writes and responses
+//! overtake them.
 //!
-//! **Invariant.** Work for one replica keeps its order, except for messages without entries. Between replicas there is none to keep: they may
-//! as well be on different shards. Not here: bounds, and when a portion is due (`inbox`).
+//! **Invariant.** Work for one replica stays in order, except for messages without entries.
+//! Different replicas have no order, as they could be on different shards. Limits and scheduling
+//! are in `inbox`.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -14,20 +16,20 @@ use tokio::sync::oneshot;
 use super::Work;
 use crate::partition::Outcome;
 
-/// A write is large from this size on.
+/// Writes of at least this size count as large.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
-/// Large writes of one burst, unless more has passed them; the last one may overrun.
+/// Bytes of large writes per burst, unless more has overtaken them. The last write may exceed this.
 pub(super) const PORTION_BYTES: usize = 256 << 10;
-/// Any work takes about as long as writing so many bytes.
+/// The approximate fixed cost of a work item, expressed in bytes written.
 const ITEM_BYTES: usize = 4 << 10;
 
-/// Large writes, and what came behind them for the same replicas, in order.
+/// Large writes and later work for the same replicas, in order.
 #[derive(Default)]
 pub(super) struct LargeWrites {
     queue: VecDeque<QueuedWrite>,
-    /// How many of them each replica has.
+    /// Number of queued items per replica.
     counts: HashMap<ReplicaId, usize>,
-    /// What has passed them since the last portion.
+    /// Bytes that have overtaken the queue since the last portion.
     passed_bytes: usize,
 }
 
@@ -38,10 +40,10 @@ pub(super) struct QueuedWrite {
     bytes: usize,
 }
 
-/// Which earlier work some work must follow.
+/// The earlier work that a work item must be ordered after.
 enum Follows<'a> {
     Nothing,
-    /// That for one replica. With the bytes that it writes.
+    /// Earlier work for one replica. Also holds the bytes to write.
     Replica(ReplicaId, usize),
     Replicas(&'a [(ReplicaId, oneshot::Sender<Outcome>)]),
     Everything,
@@ -61,7 +63,8 @@ impl Follows<'_> {
                 bytes,
                 ..
             } if envelopes.iter().any(brings_entries) => Follows::Replica(*replica, *bytes),
-            // Beats, votes and answers also pass entries on their way here, and elections and handovers have little time.
+            // Heartbeats, votes and responses overtake entries on the network too, and elections
+            // and transfers are urgent.
             Work::Messages { .. } | Work::Beats { .. } | Work::Ask(_) => Follows::Nothing,
             Work::Adopt { partition, .. } => Follows::Replica(partition.replica, 0),
             Work::Compact { replica, .. }
@@ -89,7 +92,8 @@ impl Follows<'_> {
 }
 
 impl LargeWrites {
-    /// Whether all must be taken before this work is offered: it is for several replicas, and follows some of them.
+    /// Whether the queue must be drained before `work` is offered, because `work` spans several
+    /// replicas and must follow some queued items.
     pub(super) fn must_end_before(&self, work: &Work) -> bool {
         match Follows::of(work) {
             Follows::Nothing | Follows::Replica(..) => false,
@@ -98,7 +102,7 @@ impl LargeWrites {
         }
     }
 
-    /// Gives back what passes.
+    /// Queues the work, or returns it if it may overtake the queue.
     pub(super) fn offer(&mut self, work: Work) -> Option<Work> {
         let bytes = match Follows::of(&work) {
             Follows::Replica(replica, bytes)
@@ -117,7 +121,8 @@ impl LargeWrites {
         Some(work)
     }
 
-    /// Bytes to take next: no less than has passed, so that large writes get half of a shard that is busy with small ones.
+    /// Bytes to dequeue next. At least as many as have bypassed the queue, so that large writes get
+    /// half of a shard that is busy with small ones.
     pub(super) fn next_portion(&mut self) -> usize {
         std::mem::take(&mut self.passed_bytes).max(PORTION_BYTES)
     }
@@ -132,7 +137,7 @@ impl LargeWrites {
         });
     }
 
-    /// The oldest, until they have so many bytes.
+    /// Takes the oldest writes until they total `bytes`.
     pub(super) fn take(&mut self, mut bytes: usize) -> impl Iterator<Item = QueuedWrite> {
         std::iter::from_fn(move || {
             if bytes == 0 {

@@ -1,8 +1,10 @@
-//! Shards: the threads that own the partitions' write side. One partition, one shard, no lock.
+//! Shards: the threads that own the write side of partitions. Each partition belongs to one shard,
+//! so it needs no lock.
 //!
-//! Front → inbox → check the producer's sequence → propose → (the store and the peers sync) → commit → answer. A shard
-//! never waits for a disk or a peer, only for its inbox and, while it has groups of several replicas, for the next tick.
-//! Wakes are for bursts: all that the inbox gives at once is done before a clock ticks, a message leaves or anybody is woken.
+//! Listener → inbox → sequence check → propose → local and remote syncs → commit → respond. A shard
+//! never waits for a disk or a peer, only for its inbox and, if it has replicated groups, the next
+//! tick. It processes a whole burst from the inbox before it ticks, sends messages or wakes other
+//! tasks.
 
 mod inbox;
 mod large;
@@ -32,13 +34,13 @@ use crate::peer::ShardBeats;
 use inbox::Inbox;
 use outside::Surroundings;
 
-/// Told of a state log's commit index. Called on the shard; must not block.
+/// Receives a state log's commit index. Called on the shard; must not block.
 pub(crate) type OnCommit = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// What is asked of a leader, answered at once.
+/// The channel for a leader's immediate response.
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, ApiError>>;
 
-/// What a shard is asked to do.
+/// A work item for a shard.
 pub(crate) enum Work {
     /// Write a client's batch; the ticket holds the partition.
     Batch {
@@ -46,20 +48,22 @@ pub(crate) enum Work {
         rules: WriteRules,
         ticket: Ticket,
     },
-    /// Propose a compaction, while this replica leads in the term that it was planned in.
+    /// Propose a compaction, provided that the replica still leads in the term in which it was
+    /// planned.
     Compact {
         replica: ReplicaId,
         term: u64,
         decision: timberline_storage::Decision,
     },
-    /// Append to a state log, while this replica leads in the term that it was planned in.
+    /// Append a command to a state log, provided that the replica still leads in the term in which
+    /// it was planned.
     Command {
         replica: ReplicaId,
         term: u64,
         payload: bytes::Bytes,
         reply: oneshot::Sender<Outcome>,
     },
-    /// Move the log start up; `None`: to the high watermark.
+    /// Advance the log start offset. `None` advances it to the high watermark.
     Trim {
         replica: ReplicaId,
         before: Option<i64>,
@@ -70,50 +74,50 @@ pub(crate) enum Work {
         marker: Marker,
         partitions: Vec<(ReplicaId, oneshot::Sender<Outcome>)>,
     },
-    /// Take a group over.
+    /// Take ownership of a Raft group.
     Adopt {
         group: Box<LogGroup>,
         partition: Arc<Partition>,
-        /// Told of the commit index, for state logs.
+        /// Receives the commit index of a state log.
         on_commit: Option<OnCommit>,
     },
-    /// Let a group go, which has no place here any more; then do what must wait for the last append.
+    /// Release a group, then run the callback after its last append.
     Release {
         replica: ReplicaId,
         then: Box<dyn FnOnce() + Send>,
     },
-    /// Messages of another broker's replica of this group.
+    /// Raft messages from the group's replica on another broker.
     Messages {
         replica: ReplicaId,
         from: i32,
         envelopes: Vec<Envelope>,
         bytes: usize,
     },
-    /// Beats of another broker's replicas, and its answers to beats, of many groups.
+    /// A peer's heartbeats and heartbeat responses for many groups.
     Beats {
         from: i32,
         beats: Vec<(ReplicaId, Envelope)>,
     },
-    /// A read that a follower's entries wait for is done.
+    /// A disk read of entries for a follower has completed.
     ColdDone { replica: ReplicaId, node: NodeId },
-    /// A snapshot was pulled, or was not.
+    /// A snapshot pull succeeded or failed.
     Staged {
         replica: ReplicaId,
         from: NodeId,
         term: u64,
         staged: Option<Box<Install>>,
     },
-    /// A follower pulls a snapshot, and has not given up.
+    /// A follower is still pulling a snapshot.
     SendGoesOn { replica: ReplicaId, node: NodeId },
-    /// A follower gave up pulling a snapshot.
+    /// A follower abandoned a snapshot transfer.
     SendEnded { replica: ReplicaId, node: NodeId },
-    /// Hand over to the replica on `to`, or to whichever is best.
+    /// Transfer leadership to broker `to`, or else to the best candidate.
     Transfer {
         replica: ReplicaId,
         to: Option<i32>,
         reply: Option<Reply<()>>,
     },
-    /// Hand over everything that is led here.
+    /// Transfer leadership of all partitions.
     Resign,
     /// Change the membership.
     ChangeMembers {
@@ -122,26 +126,27 @@ pub(crate) enum Work {
         changes: Vec<Change>,
         reply: Reply<u64>,
     },
-    /// Show the group.
+    /// Return a view of the Raft group's state.
     View {
         replica: ReplicaId,
         reply: oneshot::Sender<View>,
     },
-    /// Connections to a broker were reset, and nobody listens there.
+    /// Connections to a broker were reset, and nothing is listening at its address.
     PeerLost(i32),
     /// A broker can be reached again.
     PeerReturned(i32),
     /// Messages to a broker were dropped.
     PeerUnreachable(i32),
-    /// Look at the age of all logs, and at retention if the metadata are confirmed.
+    /// Check segment ages, and apply retention if the metadata is confirmed.
     Housekeep(Option<Confirmed>),
-    /// The data directory is an older copy of itself, and that is why; so is the metadata's replica, or not.
+    /// The data directory was rolled back. Holds the reason and whether the metadata replica is
+    /// affected.
     LoseEnds(Arc<str>, bool),
-    /// This start was compared with those that the metadata know: replicas may vote from now on.
+    /// The boot was checked against the metadata, so replicas may vote.
     MayVote,
-    /// Say that the loop turns.
+    /// Respond to a liveness ping.
     Ask(oneshot::Sender<()>),
-    /// Say when everything before this is done.
+    /// Signal when all earlier work is done.
     Barrier(std::sync::mpsc::Sender<()>),
 }
 
@@ -153,10 +158,10 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    /// Starts `count` threads. What has to block is done on `runtime`.
+    /// Starts `count` threads. Blocking work runs on `runtime`.
     ///
     /// # Errors
-    /// That of the system, if a thread can't be made.
+    /// The OS error if a thread cannot be spawned.
     pub(crate) fn start(
         count: usize,
         timing: Timing,
@@ -204,15 +209,15 @@ impl Shards {
         place(replica.0, self.inboxes.len())
     }
 
-    /// Hands work for a replica to its shard. Work that does not fit is answered with `OVERLOADED`, after the stop with
-    /// `DRAINING`.
+    /// Submits work to a replica's shard. The work is rejected with `OVERLOADED` if the inbox is
+    /// full, or `DRAINING` after shutdown.
     pub(crate) fn submit(&self, replica: ReplicaId, work: Work) {
         if let Err(undone) = self.inbox(replica).push(work) {
             undone.work.refuse(undone.error);
         }
     }
 
-    /// Hands each shard the beats of its groups.
+    /// Routes heartbeats to their groups' shards.
     pub(crate) fn submit_beats(&self, from: i32, beats: Vec<(ReplicaId, Envelope)>) {
         let mut by_shard: Vec<Vec<_>> = self.inboxes.iter().map(|_| Vec::new()).collect();
         for (replica, beat) in beats {
@@ -220,13 +225,14 @@ impl Shards {
         }
         for (inbox, beats) in self.inboxes.iter().zip(by_shard) {
             if !beats.is_empty() {
-                // Those that come too late or too many are sent again.
+                // Dropped heartbeats are sent again.
                 let _ = inbox.push(Work::Beats { from, beats });
             }
         }
     }
 
-    /// Ends a transaction in partitions, which each answer for themselves. Those of one shard are written, and synced, together.
+    /// Ends a transaction in the given partitions, each of which responds separately. Markers on
+    /// the same shard are written and synced together.
     pub(crate) fn end_transaction(
         &self,
         marker: Marker,
@@ -246,74 +252,76 @@ impl Shards {
         }
     }
 
-    /// Tells every shard which of another broker's shards are alive. None is woken for it.
+    /// Notifies every shard of which of a peer's shards are live, without waking it.
     pub(crate) fn note_alive(&self, from: i32, beats: &ShardBeats) {
         for inbox in &self.inboxes {
             inbox.note_alive(from, beats);
         }
     }
 
-    /// There is room for entries of a shard on their way to some broker.
+    /// Notifies a shard that send capacity to some broker is available.
     pub(crate) fn note_room(&self, shard: u16) {
         if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
             inbox.note_room();
         }
     }
 
-    /// Waits until no shard has much left of other brokers' entries.
+    /// Waits until every shard's backlog of peer entries is small.
     pub(crate) async fn take_entries(&self) {
         for inbox in &self.inboxes {
             inbox.takes_entries().await;
         }
     }
 
-    /// Hands work to every shard.
+    /// Submits work to every shard.
     pub(crate) fn submit_all(&self, work: impl Fn() -> Work) {
         for inbox in &self.inboxes {
             let _ = inbox.push(work());
         }
     }
 
-    /// Asks every shard to look at age, and at retention if the metadata are confirmed.
+    /// Makes every shard check segment age, and also retention if the metadata is confirmed to be
+    /// current.
     pub(crate) fn housekeep(&self, confirmed: Option<Confirmed>) {
         self.submit_all(|| Work::Housekeep(confirmed));
     }
 
-    /// One for each shard, which answers when it comes to it and lets it go when it is to end.
+    /// Pings a shard. A stopping shard drops the sender.
     pub(crate) fn ask(&self, shard: usize, turned: oneshot::Sender<()>) {
         if let Some(inbox) = self.inboxes.get(shard) {
             let _ = inbox.push(Work::Ask(turned));
         }
     }
 
-    /// How many there are.
+    /// The number of shards.
     pub(crate) fn count(&self) -> usize {
         self.inboxes.len()
     }
 
-    /// Work that waits, in items.
+    /// Number of queued work items.
     pub(crate) fn queued(&self) -> usize {
         self.inboxes.iter().map(|inbox| inbox.len()).sum()
     }
 
-    /// Bytes of other brokers' entries that wait.
+    /// Bytes of queued entries from other brokers.
     pub(crate) fn queued_peer_bytes(&self) -> usize {
         self.inboxes.iter().map(|inbox| inbox.peer_bytes()).sum()
     }
 
-    /// Takes no more work, and returns when nothing will be appended any more. Answers still go out as entries become
-    /// durable, until [`Shards::stop`]. Blocking.
+    /// Stops accepting work and blocks until all appends are done. Responses are still sent as
+    /// entries become durable, until [`Shards::stop`].
     pub(crate) fn close(&self) {
         let (done, all_done) = std::sync::mpsc::channel();
         for inbox in &self.inboxes {
             inbox.close(Work::Barrier(done.clone()));
         }
         drop(done);
-        // Each shard drops its sender when it gets there.
+        // Each shard drops its sender when it reaches the barrier.
         while all_done.recv().is_ok() {}
     }
 
-    /// Ends the threads after what is in the inboxes; what is not committed by then is answered with `DRAINING`.
+    /// Stops the threads once their inboxes are drained. Work still uncommitted then fails with
+    /// `DRAINING`.
     pub(crate) fn stop(&self) {
         for inbox in &self.inboxes {
             inbox.stop();
@@ -324,7 +332,7 @@ impl Shards {
     }
 }
 
-/// Threads for the shards: as configured, or one for each core.
+/// The number of shard threads: as configured, or one per core.
 pub(crate) fn shard_count(configured: usize) -> usize {
     match configured {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
@@ -333,7 +341,8 @@ pub(crate) fn shard_count(configured: usize) -> usize {
 }
 
 impl Work {
-    /// Whether it is the broker's own: it is never refused for want of room, and bounded by what it is about.
+    /// Whether the work is internal. Such work is inherently bounded and never rejected by a full
+    /// inbox.
     fn is_internal(&self) -> bool {
         !matches!(
             self,
@@ -346,7 +355,7 @@ impl Work {
         )
     }
 
-    /// Answers work that was not taken.
+    /// Responds to work that was not accepted.
     fn refuse(self, error: ApiError) {
         let error = Box::new(error);
         match self {
@@ -363,7 +372,7 @@ impl Work {
                 reply.map(|reply| reply.send(Err(*error)));
             }
             Work::ChangeMembers { reply, .. } => drop(reply.send(Err(*error))),
-            // Entries of others are sent again; the rest is of no use to a shard that stops.
+            // Peers resend their entries, and a stopping shard does not need the other work.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! What the replicas of a shard tell the rest of the broker.
+//! The callbacks from a shard's replicas to the rest of the broker.
 
 use std::sync::Arc;
 
@@ -26,38 +26,38 @@ use crate::partition::{Outcome, Partition};
 /// A partition that a shard writes.
 pub(super) struct Hosted {
     pub(super) partition: Arc<Partition>,
-    /// Told of the commit index, for state logs.
+    /// Receives the commit index of a state log.
     pub(super) on_commit: Option<OnCommit>,
 }
 
-/// Who waits for an answer.
+/// The recipient of a response.
 pub(super) enum Waiter {
     Ticket(Ticket),
     Call(oneshot::Sender<Outcome>),
 }
 
-/// What a shard reaches beside its inbox, and what is done at the end of a burst.
+/// A shard's handles to the broker, and the actions deferred to the end of a burst.
 pub(super) struct Surroundings {
     pub(super) number: u16,
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) clock: Arc<Clock>,
     pub(super) inbox: Arc<Inbox>,
-    /// For what has to wait or to block.
+    /// The runtime for asynchronous and blocking work.
     pub(super) runtime: Handle,
-    /// This start was compared with those that the metadata know.
+    /// Whether this boot has been checked against the boots recorded in the metadata.
     pub(super) may_vote: bool,
-    /// The metadata as they were confirmed for this round of housekeeping.
+    /// The metadata confirmation for the current housekeeping pass.
     pub(super) confirmed: Option<Confirmed>,
-    /// Streams with new answers.
+    /// Streams with new responses.
     pub(super) wakes: Wakes,
-    /// What other brokers are to hear of leaders here.
+    /// Leadership updates to send to peers.
     pub(super) leaderships: Vec<pb::Leadership>,
 }
 
 impl Surroundings {
-    /// Judges a sequence only when a majority confirms that the partition is led here: a broker that hung does not know what was
-    /// written since. What waits holds its share of the bounds.
+    /// Returns a sequence error only after a majority confirms leadership, because a broker that
+    /// hung may have missed writes. The batch keeps its in-flight permit meanwhile.
     fn answer_if_led(&self, hosted: &Hosted, waiter: Waiter, why: Refusal) {
         let partition = Arc::clone(&hosted.partition);
         let (cluster, metrics) = (Arc::clone(&self.cluster), Arc::clone(&self.metrics));
@@ -151,7 +151,7 @@ impl Outside for Surroundings {
     }
 
     fn tell_lead(&mut self, hosted: &Hosted, lead: Lead) {
-        // Of a deleted topic nothing is known any more, and nothing is to be.
+        // Do not record leadership for a deleted topic.
         if hosted.partition.check_open().is_ok() {
             let told = self.cluster.note_lead(&hosted.partition, lead);
             self.leaderships.extend(told);

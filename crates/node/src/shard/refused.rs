@@ -1,4 +1,4 @@
-//! A replica's refusals, as clients are told them.
+//! Maps a replica's rejections to client errors.
 
 use timberline_consensus::Refused;
 use timberline_proto::error::{ApiError, Reason};
@@ -20,8 +20,8 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
         Refusal::Record(error) => refusals::from_record(&error),
         Refusal::Group(Refused::NotLeader { .. }) => not_leader(Some(partition.lead())),
         Refusal::Group(Refused::HandingOver) => refusals::handing_over(),
-        // The disk's fault, not the batch's: the next leader takes it. A producer that is told to give up sends what is behind it under a
-        // new epoch, and so twice.
+        // The disk is at fault, and the next leader will accept the batch. After a fatal error the
+        // producer would resend later batches under a new epoch, duplicating them.
         Refusal::Group(Refused::Storage(error @ StorageError::Io { .. }))
             if !error.is_shortage() =>
         {

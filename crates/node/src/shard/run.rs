@@ -1,4 +1,4 @@
-//! The loop of one shard.
+//! A shard's event loop.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,7 +12,7 @@ use super::outside::{Hosted, Surroundings, Waiter};
 use super::refused::refused;
 use super::{Reply, Work};
 
-/// Buffers for a burst larger than this are not kept for the next.
+/// Burst buffers larger than this are not reused.
 const BURST_KEPT: usize = 4096;
 
 pub(super) struct Shard {
@@ -64,7 +64,7 @@ impl Shard {
             }
             burst.beats = 0;
             burst.has_room = false;
-            // Only now: what waited in the inbox may be a beat.
+            // Tick only now, because the inbox may have held a heartbeat.
             self.replicas.tick(Instant::now(), &mut self.outside);
             while let Some(replica) = self.replicas.next_turn() {
                 self.replicas.turn(replica, &mut self.outside);
@@ -103,7 +103,7 @@ impl Shard {
         cluster.announce(std::mem::take(&mut self.outside.leaderships));
     }
 
-    /// Nobody answers for a replica that is not here.
+    /// Sends the response, unless the replica is not on this shard.
     fn reply<T>(
         &self,
         replica: ReplicaId,
@@ -221,7 +221,7 @@ impl Shard {
                 replicas.housekeep(&outside.clock.ages(), outside);
             }
             Work::Ask(turned) => {
-                // Who asked may not wait any longer.
+                // The caller may have stopped waiting.
                 let _ = turned.send(());
             }
             Work::Barrier(done) => drop(done),

@@ -1,27 +1,28 @@
-//! How the file descriptors that the process may have are shared out.
+//! Divides the process's file descriptor limit.
 //!
-//! Clients' connections end first, then those of probes and scrapes, then segments are closed for others. The last ones are for other
-//! brokers, and for files that are open for a moment.
+//! As descriptors run out, new client connections are held back first, then probes and scrapes, and
+//! then segments are closed. The last descriptors are reserved for peers and briefly opened files.
 
 use timberline_storage::StoreOptions;
 
 use crate::config::BrokerConfig;
 use crate::peer::PEER_CONNECTIONS_MAX;
 
-/// The process's own: listeners, the journal and its tables, connections to other brokers, files that are open for a moment.
+/// File descriptors reserved for listeners, the journal and checkpoint tables, peer connections and
+/// briefly opened files.
 const OTHERS: usize = 128;
-/// Descriptors that clients leave, of as many as most hosts allow; fewer where there are fewer.
+/// Bounds on the number of descriptors that clients may not use.
 const LEFT_MAX: usize = 1024;
 const LEFT_MIN: usize = 32;
-/// A process that may open so many files never runs out of them.
+/// A file descriptor limit high enough never to be reached.
 const PLENTY: usize = 1 << 17;
 
-/// The limit of this process.
+/// The process's file descriptor limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Descriptors(usize);
 
 impl Descriptors {
-    /// Raises it to what the host allows.
+    /// Raises the limit to the maximum that the host allows.
     pub fn of_process() -> Descriptors {
         Descriptors(timberline_storage::raise_limit())
     }
@@ -30,23 +31,25 @@ impl Descriptors {
         (self.0 / 8).clamp(LEFT_MIN, LEFT_MAX)
     }
 
-    /// Clients' connections take those below this number.
+    /// Client connections may use descriptors below this number.
     pub fn for_clients(self) -> usize {
         self.0.saturating_sub(self.left())
     }
 
-    /// Connections for probes and metrics do, and segments.
+    /// Probes, scrapes and segments may use descriptors below this number.
     pub fn for_probes(self) -> usize {
         self.0.saturating_sub(self.left() / 2)
     }
 
-    /// Bounds the open segment files by what connections leave, or by half of all where that would be less.
+    /// Limits open segment files to the descriptors not needed for connections, but allows at least
+    /// half of all descriptors.
     pub(super) fn share(self, config: &BrokerConfig, options: StoreOptions) -> StoreOptions {
         let limit = self.0;
         let connections = config.listen.connections_max + config.listen.http_connections_max;
         let taken = connections + PEER_CONNECTIONS_MAX + OTHERS;
         let descriptors_max = limit.saturating_sub(taken).max(limit / 2);
-        // Some are closed before any has to be synced for it.
+        // Leave headroom, so that files are closed before one has to be synced just to free its
+        // descriptor.
         let open_files_max = options.open_files_max.min(descriptors_max / 4 * 3);
         if open_files_max < options.open_files_max {
             tracing::warn!(

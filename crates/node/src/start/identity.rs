@@ -1,4 +1,4 @@
-//! Whose a data directory is, as its metadata log tells it.
+//! Determines a data directory's cluster and broker from its metadata log.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::metadata::committed::Committed;
 use crate::metadata::images;
 use crate::partition::{METADATA_REPLICA, cluster_id, is_node_of};
 
-/// The cluster that a metadata log is of, if it is of one, and the generation in which the directory's replica got its id. Who founded
-/// it is told as long as the log has its first entry.
+/// The log's cluster, if any, and the generation in which the replica got its ID. Includes the
+/// bootstrap entry unless it has been trimmed.
 pub(super) fn known_cluster(
     log: &Arc<Log>,
     directory: Uuid,
@@ -25,7 +25,7 @@ pub(super) fn known_cluster(
     }
     let mut cluster_id_found = None;
     let mut generation = 0;
-    // An image tells both.
+    // A snapshot contains both.
     let from = images::begin(log)?.max(log.first_stored_index());
     let replayed = log.replay_readable(from, |entry| {
         if entry.kind == EntryKind::Command {
@@ -39,7 +39,7 @@ pub(super) fn known_cluster(
     let is_whole = replayed.map_err(|error| Error::Metadata(error.to_string()))?;
     let founding = images::founding(log)?;
     if cluster_id_found.is_none() && founding.is_none() && !is_whole {
-        // The seeds know, and whoever founded finds the same entry again.
+        // The seeds know the cluster, and initial brokers derive the same entry again.
         tracing::warn!("the metadata log is damaged, and its cluster ID cannot be read");
     }
     let computed = founding
@@ -53,8 +53,8 @@ pub(super) fn known_cluster(
     Ok(found.map(|found| (found, generation)))
 }
 
-/// How a broker that is alone finds the id of its directory again: it has registered with it. In a cluster the last registration
-/// on disk may be that of a directory of before, under which this one must not vote.
+/// Lets a standalone broker recover its directory ID from its registration. Unsafe in a cluster,
+/// where the last registration on disk may belong to an earlier directory.
 pub(super) fn directory_of(me: i32) -> Identify {
     let look = move |kind, payload: &[u8]| {
         let command = match kind {
@@ -75,7 +75,8 @@ pub(super) fn directory_of(me: i32) -> Identify {
     }
 }
 
-/// The generation in which the directory's replica of the metadata got another id, if the command tells it.
+/// The generation in which the directory's metadata replica was assigned a new ID, if the command
+/// records it.
 fn renamed_in(payload: &[u8], directory: Uuid) -> Option<u32> {
     let command = pb::MetadataCommand::decode(payload).ok()?.command?;
     let is_it = |id: &[u8]| id == directory.as_bytes();
@@ -90,7 +91,7 @@ fn renamed_in(payload: &[u8], directory: Uuid) -> Option<u32> {
     }
 }
 
-/// The cluster's id, if the command tells it.
+/// The cluster ID, if the command contains it.
 fn founded_in(payload: &[u8]) -> Option<String> {
     let command = pb::MetadataCommand::decode(payload).ok()?.command?;
     match command {
@@ -100,7 +101,7 @@ fn founded_in(payload: &[u8]) -> Option<String> {
     }
 }
 
-/// A data directory keeps the id of its broker for life, and does not come back after it was removed.
+/// Checks that the data directory keeps its original broker ID and does not rejoin after removal.
 pub(super) fn check_identity(
     me: i32,
     directory: Uuid,
@@ -109,7 +110,7 @@ pub(super) fn check_identity(
 ) -> Result<(), Error> {
     let table = committed.table.read();
     let brokers = table.brokers();
-    // First: of two brokers that were started on each other's directories both are known.
+    // Check this first: if two brokers swapped directories, both IDs are registered.
     let mut others = brokers.iter().filter(|(id, _)| **id != me);
     if let Some((&found, _)) = others.find(|(_, broker)| broker.directory == directory) {
         return Err(Error::WrongBroker {
@@ -117,7 +118,7 @@ pub(super) fn check_identity(
             configured: me,
         });
     }
-    // What is committed may not be known yet; who its members are, the log tells in any case.
+    // The commit index may be unknown yet, but the log always has its membership.
     let (_, members) = log.last_membership();
     let members = ConfigEntry::decode(&members).map(|entry| entry.result.members());
     let mut members = members.unwrap_or_default().into_iter();
@@ -131,14 +132,15 @@ pub(super) fn check_identity(
     if brokers.contains_key(&me) {
         return Ok(());
     }
-    // One that ended before it was registered is registered now.
+    // A broker that stopped before registering registers now.
     match was_removed(log, directory)? {
         true => Err(Error::Removed { broker: me }),
         false => Ok(()),
     }
 }
 
-/// Whether the metadata log tells that the broker of a directory was removed: the last that a removed one hears.
+/// Whether the log records the removal of this directory's broker, which is the last change that a
+/// removed broker receives.
 fn was_removed(log: &Arc<Log>, directory: Uuid) -> Result<bool, Error> {
     let is_it = |broker: &pb::RegisterBroker| broker.directory_id == directory.as_bytes()[..];
     let mut had = None;

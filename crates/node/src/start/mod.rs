@@ -1,7 +1,8 @@
-//! From a configuration to a broker that could serve, and back.
+//! Starts and stops a broker.
 //!
-//! - here: what runs, and what looks after it. `recovery`: the store, the cluster, the metadata, the replicas. `identity`: whose the
-//!   data directory is. `descriptors`: how many files may be open. `stop`: the way down. `warn`: what it can't do meanwhile.
+//! This module runs the maintenance tasks. `recovery`: opens the store, cluster, metadata and
+//! replicas. `identity`: the data directory's owner. `descriptors`: open file limits. `stop`:
+//! shutdown. `warn`: runtime warnings.
 
 mod descriptors;
 mod identity;
@@ -35,36 +36,36 @@ use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
 use crate::peer::PEER_CONNECTIONS_MAX;
 
-/// How long retention waits for confirmed metadata, each time.
+/// How long each retention pass waits for the metadata to be confirmed.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
-/// Between two looks whether the data directory is still there.
+/// Interval between checks that the data directory still exists.
 const DIRECTORY_EVERY: Duration = Duration::from_secs(1);
 
-/// What a broker starts with.
+/// The inputs for starting a broker.
 pub struct Start {
-    /// What it was told.
+    /// The configuration.
     pub config: BrokerConfig,
-    /// Where its data directory is.
+    /// The disk that holds the data directory.
     pub disk: Arc<dyn Disk>,
-    /// By which address others reach this host.
+    /// This host's advertised address.
     pub own_host: OwnHost,
-    /// HOST:PORT that clients are told.
+    /// HOST:PORT advertised to gRPC clients.
     pub grpc_address: String,
-    /// HOST:PORT that people, probes and scrapes are told.
+    /// HOST:PORT advertised for the console, probes and scrapes.
     pub http_address: String,
-    /// HOST:PORT that Kafka's clients are told, by listener.
+    /// HOST:PORT advertised to Kafka clients, by listener.
     pub kafka_addresses: KafkaAddresses,
     /// The broker's certificate, if it has one.
     pub tls: Option<Arc<BrokerTls>>,
-    /// Where it stands, for all that begins or ends with it.
+    /// The shared lifecycle state.
     pub lifecycle: Arc<Lifecycle>,
-    /// Where it counts.
+    /// The metrics registry.
     pub metrics: Arc<Metrics>,
-    /// When the start began.
+    /// When startup began.
     pub began: Instant,
 }
 
-/// What others are told to connect to.
+/// The advertised addresses.
 #[derive(Clone)]
 struct Addresses {
     grpc: String,
@@ -73,22 +74,23 @@ struct Addresses {
     kafka: KafkaAddresses,
 }
 
-/// A node with what has to be taken down, in the order it goes.
+/// A node and its threads and tasks, in shutdown order.
 pub struct RunningNode {
     node: Arc<Node>,
     committed: Arc<Committed>,
     backend: Thread<()>,
     storage: Running,
-    /// The peer listener, and what looks after the cluster.
+    /// The peer listener and cluster maintenance tasks.
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl RunningNode {
-    /// Returns when the broker could serve. Nothing is left running after an error.
+    /// Starts the broker and returns once it can serve requests. Nothing is left running after an
+    /// error.
     ///
     /// # Errors
-    /// [`Error`]: an address in use, a data directory in use by another process or damaged, a metadata log that can't be understood, a
-    /// cluster that does not let this broker in.
+    /// [`Error`] if an address is in use, the data directory is damaged or in use by another
+    /// process, the metadata log cannot be decoded, or the cluster rejects this broker.
     pub fn start(start: Start) -> BoxFuture<'static, Result<RunningNode, Error>> {
         Box::pin(RunningNode::open(start))
     }
@@ -135,13 +137,13 @@ impl RunningNode {
         Ok(running)
     }
 
-    /// What runs.
+    /// The running node.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
 }
 
-/// How a listener takes connections.
+/// A listener's TLS settings. `None` for plaintext only.
 pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Option<Takes> {
     let tls = tls.as_ref().filter(|_| how != TlsUse::Off)?;
     Some(Takes {
@@ -151,7 +153,7 @@ pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Opt
     })
 }
 
-/// Somebody may delete the data directory under the broker, and nothing else would tell. Warnings are updated as often.
+/// Periodically checks that the data directory has not been deleted, and updates the warnings.
 async fn look_for_directory(core: Arc<Core>) {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
@@ -166,8 +168,9 @@ async fn look_for_directory(core: Arc<Core>) {
     }
 }
 
-/// One timer for all partitions, and for the disk that they share. Retention and compaction rest on topics' configurations: without confirmed ones
-/// nothing is deleted.
+/// Runs housekeeping for all partitions and their shared disk on one timer. Retention and
+/// compaction depend on topic configurations, so nothing is deleted unless those are confirmed to
+/// be current.
 async fn housekeep(core: Arc<Core>) {
     let interval = core.config.log.housekeeping_interval.duration();
     let mut is_full = false;
@@ -192,7 +195,7 @@ async fn housekeep(core: Arc<Core>) {
     }
 }
 
-/// Whether the disk is full; says so when that has changed.
+/// Returns whether the disk is full and logs any change.
 async fn look_at_disk(core: &Core, was_full: bool) -> bool {
     let store = core.store.clone();
     let look = move || {

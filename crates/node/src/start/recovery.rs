@@ -1,4 +1,5 @@
-//! From a data directory to a broker that could serve: the store, the cluster, the metadata, the replicas.
+//! The startup sequence: opens the store, finds the cluster, replays the metadata and opens the
+//! replicas.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -47,19 +48,20 @@ use crate::transactions;
 use timberline_state::metadata::plan::Bounds;
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
 
-/// Kept back on the disk, so that topics can be deleted when it is full.
+/// Disk space reserved so that topics can be deleted when the disk is full.
 const SPARE_BYTES: u64 = 4 << 20;
-/// Between two tries to be registered.
+/// Retry interval for registration.
 const REGISTER_EVERY: Duration = Duration::from_millis(20);
-/// How long a broker that is alone waits at its start for its partitions to have their leader.
+/// How long a standalone broker waits at startup for its partitions to elect leaders.
 const ALONE_WAIT: Duration = Duration::from_secs(2);
-/// How long a start waits for the metadata to be confirmed. Without a majority the broker serves what it knows for certain.
+/// How long startup waits for the metadata to be confirmed. Without a majority, the broker serves
+/// only what it knows to be correct.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
-/// Why replicas that are not there may have been.
+/// The reason why missing replicas may have existed.
 const LOGS_LOST: &str = "the list of logs was lost to damage, and this log may have been lost too";
 
-/// What is made before the metadata are read.
+/// The components created before the metadata is read.
 struct Basis {
     tls: Option<Arc<BrokerTls>>,
     config: BrokerConfig,
@@ -75,7 +77,7 @@ struct Basis {
     lifecycle: Arc<Lifecycle>,
 }
 
-/// From a data directory to a broker that could serve.
+/// Recovers the data directory and returns a broker that can serve requests.
 pub(super) async fn run(
     start: Start,
     addresses: Addresses,
@@ -168,7 +170,7 @@ pub(super) async fn run(
 }
 
 impl RunningNode {
-    /// Takes down what was started.
+    /// Shuts down the components started so far.
     fn give_up(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
         let core = &self.node.core;
@@ -259,8 +261,8 @@ impl Basis {
         self.shards.stop();
     }
 
-    /// Finds the cluster, replays the metadata log, matches local logs to it, and starts what follows it. `ends_lost`: damage may have
-    /// taken logs from the directory, or their ends.
+    /// Discovers the cluster, replays the metadata log, reconciles local logs with it, and starts
+    /// the metadata backend. `ends_lost` means that damage may have removed or truncated logs.
     async fn replay(
         &self,
         logs: Vec<Arc<Log>>,
@@ -284,7 +286,7 @@ impl Basis {
                 log
             }
         };
-        // One found on disk comes without settings.
+        // A log found on disk has no settings.
         log.set_config(metadata_log_config());
         self.identity.set_metadata(&log);
         tokio::try_join!(self.find_cluster(&log), self.compare_clocks())?;
@@ -343,7 +345,7 @@ impl Basis {
         Ok((committed, log, backend, storage))
     }
 
-    /// Asks those who are there what time it is, before anything is led here.
+    /// Polls the seeds' clocks before this broker leads any partition.
     async fn compare_clocks(&self) -> Result<(), Error> {
         if let Some(peers) = self.cluster.peers() {
             let seeds = &self.config.cluster.seeds.0;
@@ -352,7 +354,7 @@ impl Basis {
         Ok(())
     }
 
-    /// A directory that belongs to a cluster stays in it; another one founds or joins.
+    /// Keeps the directory's existing cluster, or else bootstraps or joins one.
     async fn find_cluster(&self, log: &Arc<Log>) -> Result<(), Error> {
         let directory = self.store.directory_id();
         let me = Member {
@@ -385,9 +387,9 @@ impl Basis {
         });
         let tell = |waits_for| self.lifecycle.wait_for(waits_for);
         match found::find(&self.identity, peers, seeds, directory, tell).await? {
-            // It gets the entry with those that it has lost.
+            // The repair will fetch this entry with the other lost entries.
             Begin::Found(_) if log.broken().is_some() => Ok(()),
-            // The time is not known alike everywhere, and the entry must be.
+            // Use time 0, because the entry must be identical on all brokers.
             Begin::Found(entry) => found_group(log, entry.result.voters, 0),
             Begin::Joined => Ok(()),
         }
@@ -468,7 +470,8 @@ fn timing(config: &BrokerConfig) -> Timing {
     )
 }
 
-/// Waits until the metadata know this broker as it is and are current, and, where it is alone, until it leads what it has.
+/// Waits until the broker is registered and its metadata is current. A standalone broker also waits
+/// until it leads its partitions.
 async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
     if core.store.poisoned().is_some() {
         return Ok(());
@@ -496,7 +499,7 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
                 let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
                 core.metadata.is_controller() && hosted.all(|partition| partition.lead().settled)
             };
-            // That a leader has settled is no change that others are told of.
+            // Poll, because a leader's first commit triggers no notification.
             while !leads() {
                 tokio::time::sleep(REGISTER_EVERY).await;
             }
@@ -506,7 +509,7 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
     Ok(())
 }
 
-/// Waits until the metadata here have this broker with its data directory.
+/// Waits until the local metadata lists this broker and its data directory.
 async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
     let me = core.config.broker.id;
     let directory = core.store.directory_id();
@@ -517,10 +520,10 @@ async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), E
             if known.is_none() && identity.was_registered() {
                 return Err(Error::Removed { broker: me });
             }
-            // What a broker says of itself beyond that may follow later.
+            // The rest of the registration can be updated later.
             known.is_some_and(|broker| broker.directory == directory) && table.cluster().is_some()
         };
-        // One that is known and tells of its start is compared with what is known first.
+        // A registered broker must check its boot before it registers again.
         if known && identity.tells_boot() {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Stopping: cleanly, with everything handed over, or as by a crash.
+//! Graceful shutdown with leadership transfer, and simulated crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use crate::lifecycle::Phase;
 use crate::partition::METADATA;
 use crate::shard::Work;
 
-/// How long a broker that stops waits for others to take over what it leads.
+/// How long a stopping broker waits for its leadership transfers to complete.
 const RESIGN_WAIT: Duration = Duration::from_secs(3);
-/// How long it goes on telling clients who leads instead. One that finds its connection closed can't know what was written.
+/// How long the broker keeps redirecting clients. A client whose connection just closes cannot know
+/// what was written.
 const TELL_WAIT: Duration = Duration::from_secs(2);
 
 impl RunningNode {
-    /// Hands everything that is led here to others, as far as they can take it, and tells clients. What nobody else is in sync with
-    /// is not waited for.
+    /// Transfers all leadership and redirects clients. Does not wait for partitions without another
+    /// in-sync replica.
     pub async fn resign(&self) {
         let core = &self.node.core;
         let broker = core.cluster.me();
@@ -59,10 +60,11 @@ impl RunningNode {
         }
     }
 
-    /// Ends it cleanly, once nobody calls any more: what is appended is synced and answered, and a last checkpoint is made.
+    /// Stops the broker cleanly once requests have ceased: syncs and acknowledges appended entries,
+    /// then writes a final checkpoint.
     ///
     /// # Errors
-    /// [`Error::Storage`] when the last checkpoint fails; nothing acknowledged is lost then either.
+    /// [`Error::Storage`] if the final checkpoint fails. Even then, no acknowledged data is lost.
     pub fn stop(self) -> BoxFuture<'static, Result<(), Error>> {
         Box::pin(self.end())
     }
@@ -77,7 +79,8 @@ impl RunningNode {
         } = self;
         let shards = Arc::clone(&node.core.shards);
         let stopped = tokio::task::spawn_blocking(move || {
-            // No appends behind the last checkpoint; what it makes durable is still answered.
+            // Allow no appends after the last checkpoint, but still acknowledge what it makes
+            // durable.
             shards.close();
             let stopped = storage.stop();
             shards.stop();
@@ -90,7 +93,7 @@ impl RunningNode {
             peers.close();
         }
         tasks.iter().for_each(JoinHandle::abort);
-        // The peer listener's port is free only then.
+        // The peer listener's port is released only after the tasks end.
         futures::future::join_all(tasks).await;
         match stopped {
             Ok(result) => result.map_err(Error::from),
@@ -98,8 +101,8 @@ impl RunningNode {
         }
     }
 
-    /// Ends it as a crash does: nobody is told, nothing is handed over, and nothing goes on that could still speak for this broker.
-    /// Joins threads, which takes them what is in their inboxes.
+    /// Stops as if crashed, without notifying peers or transferring leadership. Joins the threads,
+    /// which first drain their inboxes.
     pub fn crash(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
         let core = &self.node.core;

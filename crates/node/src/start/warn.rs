@@ -1,6 +1,7 @@
-//! Warnings of what a running broker can't do, although it counts as ready.
+//! Warnings about a broker that is ready but impaired.
 //!
-//! They are derived anew each time, and change nothing. Not here: the limits of the host (`broker/host`).
+//! They are recomputed each time and have no side effects. Host limits are checked in
+//! `broker/host`.
 
 use timberline_state::topic::config;
 
@@ -8,7 +9,7 @@ use crate::core::Core;
 use crate::refusals::WHY_FORBIDDEN;
 use crate::warnings::WarningSubject;
 
-/// Sets those that hold, and ends the others.
+/// Raises the warnings that apply and clears the rest.
 pub(super) fn update(core: &Core) {
     let warnings = &core.lifecycle.warnings;
     warnings.set(WarningSubject::FailedWrites, failed_writes(core));
@@ -23,7 +24,7 @@ fn failed_writes(core: &Core) -> Option<String> {
     ))
 }
 
-/// A topic was configured at a broker that takes larger batches than this one.
+/// Warns if a topic was configured through a broker that accepts larger batches than this one.
 fn batch_size(core: &Core) -> Option<String> {
     const KEY: &str = "max.message.bytes";
     let table = core.metadata.table();

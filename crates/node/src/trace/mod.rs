@@ -1,17 +1,17 @@
-//! Spans of batches for an OTLP receiver, under the trace that the first record's `traceparent` names.
+//! OTLP spans for batches, in the trace named by the first record's `traceparent`.
 //!
 //! ```text
-//!  produce   from the batch's arrival to its answer
-//!    append  on its shard: the producer's sequence is checked, the entry is in the leader's log
-//!    commit  from there until a majority of the replicas has it on disk
+//!  produce   from the batch's arrival to its response
+//!    append  on its shard: sequence check and append to the leader's log
+//!    commit  until the batch is durable on a majority of the replicas
 //! ```
 //!
-//! What lies between the beginning of `produce` and that of `append` is the check of the batch and the wait in the shard's
-//! inbox. A trace that its sender records is recorded here; one that it does not record is not; of batches without a
-//! `traceparent` a fraction is. Followers and reads have no spans.
+//! The time before `append` is validation and queueing in the shard's inbox. Batches with a
+//! `traceparent` follow its sampling flag; a fraction of the others is sampled. Followers and reads
+//! have no spans.
 //!
-//! Compiled with the feature `otlp`. Without it, what is here is of size zero and does nothing; with it and without an
-//! endpoint, a batch costs one comparison. Where the spans go is the program's business, which sets the tracer provider.
+//! Requires the `otlp` feature. Without it, these types are zero-sized no-ops. With it but without
+//! an endpoint, a batch costs one comparison. The binary sets the tracer provider.
 
 #[cfg(not(feature = "otlp"))]
 mod none;

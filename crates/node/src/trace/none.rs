@@ -1,4 +1,4 @@
-//! Nothing, in place of `spans`.
+//! A no-op replacement for `spans`.
 
 use timberline_record::Batch;
 
@@ -10,7 +10,7 @@ pub(crate) struct Tracing;
 /// When a batch arrived.
 pub(crate) struct Arrived;
 
-/// A batch's way through the broker.
+/// A batch's trace.
 #[derive(Default)]
 pub(crate) struct Way(());
 

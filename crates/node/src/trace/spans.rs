@@ -1,5 +1,5 @@
-//! The spans. They are made all at once when a batch is answered, with the times that were noted on its way: nothing is
-//! open meanwhile, and what was refused before it came to a shard has none.
+//! Creates all of a batch's spans at response time, from timestamps recorded earlier. Batches
+//! rejected before reaching a shard have none.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -20,14 +20,14 @@ pub(crate) struct Tracing(Option<On>);
 
 struct On {
     tracer: Arc<BoxedTracer>,
-    /// Of the batches that are part of no trace.
+    /// Sampling ratio for batches without a trace.
     ratio: f64,
 }
 
-/// When a batch arrived, if anybody wants to know.
+/// When a batch arrived, if tracing is enabled.
 pub(crate) struct Arrived(Option<SystemTime>);
 
-/// A batch's way through the broker, if it is traced.
+/// A batch's trace, if it is sampled.
 #[derive(Default)]
 pub(crate) struct Way(Option<Box<Noted>>);
 
@@ -72,7 +72,7 @@ impl On {
         partition: i32,
         batch: &Batch,
     ) -> Option<Box<Noted>> {
-        // It was checked under narrower limits.
+        // The batch was already validated against stricter limits.
         let first = batch.records(&Limits::stored()).ok()?.next();
         let first = first.and_then(Result::ok);
         let told = first.and_then(|record| TraceParent::of(&record.headers));
@@ -114,7 +114,7 @@ fn remote(told: TraceParent) -> Context {
 }
 
 impl Way {
-    /// Its shard has come to it.
+    /// Records that the shard started on the batch.
     #[inline]
     pub(crate) fn taken(&mut self) {
         if let Some(noted) = &mut self.0 {
@@ -122,7 +122,7 @@ impl Way {
         }
     }
 
-    /// It is in the leader's log.
+    /// Records the append to the leader's log.
     #[inline]
     pub(crate) fn appended(&mut self) {
         if let Some(noted) = &mut self.0 {
@@ -130,7 +130,7 @@ impl Way {
         }
     }
 
-    /// It is answered.
+    /// Records the response and emits the spans.
     #[inline]
     pub(crate) fn answered(self, outcome: &Outcome) {
         if let Some(noted) = self.0 {

@@ -1,4 +1,4 @@
-//! Every part of a transaction hears how it ended, again and again until it has that on a majority.
+//! Sends a transaction's outcome to every participant, retrying until each has committed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,14 +27,14 @@ use crate::refusals;
 /// Ends a transaction in partitions that the receiver leads.
 pub(crate) const END: &str = "internal.EndTransaction";
 
-/// How long the leader of some parts may take.
+/// Timeout for a request to a participant's leader.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
-/// Between two tries; each pause is twice the one before.
+/// Initial and maximum delay of the exponential backoff.
 const AGAIN_AFTER: Duration = Duration::from_millis(10);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(1);
 
-/// Tells all parts, for as long as the coordinator is there. The `turn` is given back after the first try: a partition without a leader holds up no
-/// other transaction.
+/// Notifies all participants while the coordinator runs. The permit is released after the first
+/// attempt, so that a leaderless partition does not block other transactions.
 pub(super) async fn end(
     core: Arc<Core>,
     groups: Arc<Coordinators>,
@@ -67,13 +67,13 @@ pub(super) async fn end(
             return;
         }
         tokio::time::sleep(pause).await;
-        // Another leader may be known sooner.
+        // Retry sooner if leadership changes.
         let _ = tokio::time::timeout(pause, changes.changed()).await;
         pause = (2 * pause).min(AGAIN_AFTER_MAX);
     }
 }
 
-/// Returns the parts that have it.
+/// Returns the participants that have committed the outcome.
 async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransaction) -> Vec<Part> {
     let mut by_leader: BTreeMap<i32, Vec<Part>> = BTreeMap::new();
     let mut unknown = Vec::new();
@@ -92,7 +92,8 @@ async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransac
             by_leader.entry(leader).or_default().push(*part);
         }
     }
-    // Gone for certain only by metadata that are confirmed. A new topic of the same name has another id.
+    // Only confirmed metadata proves that a topic was deleted. A recreated topic has a different
+    // ID.
     let deleted = async {
         if unknown.is_empty() || core.confirm(CERTAIN_WITHIN).await.is_err() {
             return Vec::new();
@@ -147,10 +148,10 @@ async fn ask(
     pb::EndTransactionPartsResponse::decode(answer).map_err(|error| malformed(&error.to_string()))
 }
 
-/// Ends a transaction in partitions that are led here.
+/// Ends a transaction in partitions that this broker leads.
 ///
 /// # Errors
-/// `MALFORMED_MESSAGE`. What is wrong with a part is told of that one.
+/// `MALFORMED_MESSAGE`. Errors of individual participants are in the response.
 pub(crate) async fn answer(
     core: &Arc<Core>,
     groups: &Coordinators,
@@ -205,7 +206,7 @@ async fn end_in_groups(groups: &Coordinators, number: i32, marker: Marker) -> Re
     ended.await.map(drop)
 }
 
-/// Answers for each partition, in their order.
+/// Writes the markers and returns one result per partition, in order.
 pub(super) async fn end_in_partitions(
     core: &Core,
     partitions: &[(Uuid, i32)],

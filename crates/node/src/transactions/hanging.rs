@@ -1,8 +1,8 @@
-//! Transactions that are open in a partition, and that no coordinator knows of: nobody would ever end them, and readers of committed records would
-//! wait for ever. The partition's leader finds them, and aborts them there.
+//! Aborts hanging transactions: those open in a partition but unknown to every coordinator. They
+//! would block `read_committed` consumers forever, so each leader checks for them.
 //!
-//! There are none unless a coordinator's log was lost: a partition takes records of a transaction only after the coordinator has written the partition
-//! down.
+//! They occur only if coordinator records were lost, because a partition accepts transactional
+//! records only after the coordinator has logged it as a participant.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -23,16 +23,17 @@ use crate::machines::{Location, moving};
 use crate::partition::Partition;
 use crate::peer::question;
 
-/// Asks a coordinator which transactional id has a partition in a transaction.
+/// Queries a coordinator for the transactional ID whose transaction includes a partition.
 pub(crate) const OWNER: &str = "internal.OwnerOfTransaction";
-/// A look at all partitions comes after this part of the longest time-out; what is older than that by as much is looked into.
+/// The maximum transaction timeout divided by this gives the check interval, and the grace period
+/// beyond that timeout.
 const PART: u32 = 10;
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(60);
-/// After a loss, checks start this many times more often than usual.
+/// Divides the check interval after a coordinator has lost records.
 const RECHECK_DIVISOR: u32 = 128;
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Looks for them until the broker stops.
+/// Checks for hanging transactions until the broker stops.
 pub(crate) async fn run(transactions: Arc<Transactions>) {
     let longest = Duration::from_millis(transactions.settings.timeout_max_ms.into());
     let every = (longest / PART).min(LOOK_EVERY_MAX);
@@ -110,10 +111,10 @@ impl Transactions {
         }
     }
 
-    /// Aborts in one partition what no coordinator ends.
+    /// Aborts a hanging transaction in one partition.
     ///
     /// # Errors
-    /// Those of a batch of the broker's own.
+    /// Any error from writing the marker.
     pub(crate) async fn end_alone(
         &self,
         partition: &Partition,
@@ -138,10 +139,10 @@ impl Transactions {
         Ok(())
     }
 
-    /// The transactional id that has the part in a transaction of this producer.
+    /// The transactional ID whose transaction includes this producer and participant.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`, and those of the way there.
+    /// `NO_COORDINATOR` or a transport error.
     pub(crate) async fn owner(
         &self,
         producer: i64,
@@ -169,7 +170,7 @@ impl Transactions {
         Ok(answer.transactional_id)
     }
 
-    /// As [`Transactions::owner`], of a coordinator here.
+    /// Like [`Transactions::owner`], for a local coordinator.
     ///
     /// # Errors
     /// `NO_COORDINATOR`, `OVERLOADED`, `MALFORMED_MESSAGE`.

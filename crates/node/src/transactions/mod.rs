@@ -1,14 +1,15 @@
-//! Transactions: their coordinators on partitions that are led here, and what leaders do for them.
+//! Transaction coordinators, and the work that partition leaders do for them.
 //!
 //! ```text
-//!  client ── InitProducerId, AddPartitions, EndTxn ──► coordinator ── ends ──► leaders of the transaction's partitions
-//!     └───── batches ──► leader ── register, once for each transaction ──┘
+//!  client ── InitProducerId, AddPartitions, EndTxn ──► coordinator ── markers ──► leaders
+//!     └───── batches ──► leader ── register (once) ────────┘
 //! ```
 //!
-//! - here: which coordinators run on this broker, and where the others are. `task`: one of them. `ending`: every part of a transaction hears
-//!   how it ended. `hanging`: what no coordinator ends.
+//! This module locates coordinators. `task` runs one, `ending` sends outcomes to participants, and
+//! `hanging` aborts transactions that no coordinator knows.
 //!
-//! The rules are in `timberline_state::transactions`, those of a partition in `timberline_replica`.
+//! The coordinator's state machine is in `timberline_state::transactions`; the partition's logic is
+//! in `timberline_replica`.
 
 pub(crate) mod ending;
 pub(crate) mod hanging;
@@ -34,21 +35,21 @@ use crate::core::Core;
 use crate::machines::{self, Coordinator, Location, MachineTopic, Running, keep, moving};
 use crate::peer::question;
 
-/// Where transactions are written.
+/// The internal topic that stores transaction state.
 pub(crate) const TRANSACTIONS_TOPIC: MachineTopic = MachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,
     config,
     create: "internal.CreateTransactions",
 };
-/// Asks a coordinator for the number of a transaction.
+/// Requests a transaction's number from its coordinator.
 pub(crate) const REGISTER: &str = "internal.RegisterTransaction";
 
-/// How long a leader waits for the coordinator's answer. Batches wait meanwhile.
+/// Timeout for a leader's request to the coordinator. Batches wait meanwhile.
 const REGISTERED_WITHIN: Duration = Duration::from_secs(5);
-/// How long the metadata may take to be confirmed before a topic counts as not there.
+/// Timeout for confirming the metadata before treating a topic as missing.
 const CERTAIN_WITHIN: Duration = Duration::from_secs(5);
-/// Between two warnings of a time-out that was refused: engines start again and again.
+/// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 impl Coordinator for Rules {
@@ -63,11 +64,12 @@ type Handle = machines::Handle<Rules>;
 /// All coordinators of this broker.
 pub(crate) struct Transactions {
     core: Arc<Core>,
-    /// Groups commit in transactions, too.
+    /// Group coordinators, which participate in transactions that commit offsets.
     groups: Arc<Coordinators>,
     settings: Arc<Settings>,
     running: Running<Rules>,
-    /// By partition of the transactions' topic: transactions that are open or ending, and when the oldest began.
+    /// For each partition of the transaction topic: the number of open or completing transactions,
+    /// and the start time of the oldest.
     busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
     creating: tokio::sync::Mutex<()>,
     warned_at: Mutex<Option<Instant>>,
@@ -89,7 +91,8 @@ impl Transactions {
         })
     }
 
-    /// How many transactions that are coordinated here are open or ending, and for how many seconds the oldest has been.
+    /// The number of open or completing transactions on this broker, and the oldest one's age in
+    /// seconds.
     pub(crate) fn busy(&self) -> (usize, f64) {
         let busy = self.busy.lock();
         let here = busy
@@ -107,7 +110,8 @@ impl Transactions {
         self.running.unreadable().into_iter().map(warning).collect()
     }
 
-    /// Makes the topic, and keeps brokers out that can't read what transactions write.
+    /// Raises the feature level to exclude brokers without transaction support, and creates the
+    /// topic.
     async fn begin(&self) -> Result<(), ApiError> {
         let core = &self.core;
         let is_raised = || core.metadata.table().feature_level() >= TRANSACTIONS_LEVEL;
@@ -129,7 +133,7 @@ impl Transactions {
                 }
             };
             match raised {
-                // Another broker was faster, and this one may not have heard yet.
+                // Ignore INVALID_ARGUMENT: another broker raised the level first.
                 Err(error) if error.reason != Some(Reason::InvalidArgument) => return Err(error),
                 _ => {}
             }
@@ -143,10 +147,11 @@ impl Transactions {
         self.running.locate_key(&self.core, topic, name)
     }
 
-    /// The broker that coordinates a transactional id. Makes the topic, if it is not there.
+    /// Returns the broker that coordinates a transactional ID. Creates the internal topic if
+    /// necessary.
     ///
     /// # Errors
-    /// `NO_COORDINATOR`; `UNSUPPORTED_VERSION` while a broker is of an older version.
+    /// `NO_COORDINATOR`; `UNSUPPORTED_VERSION` while a broker runs an older version.
     pub(crate) async fn coordinator(&self, name: &str) -> Result<i32, ApiError> {
         self.begin().await?;
         Ok(match self.find(name)? {
@@ -155,10 +160,10 @@ impl Transactions {
         })
     }
 
-    /// Asks the coordinator, if it is here.
+    /// Sends a request to the coordinator, which must be local.
     ///
     /// # Errors
-    /// `NOT_COORDINATOR`, `NO_COORDINATOR`, and what it refuses.
+    /// `NOT_COORDINATOR`, `NO_COORDINATOR`, or the coordinator's rejection.
     pub(crate) async fn ask(
         &self,
         name: &str,
@@ -175,7 +180,8 @@ impl Transactions {
         }
     }
 
-    /// Kafka's answer has no room for a message, and its clients name a key that does not exist here.
+    /// Logs the cause: Kafka's response has no message field, and its clients name a key that
+    /// Timberline lacks.
     fn warn_of_timeout(&self, name: &str) {
         let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
@@ -188,10 +194,11 @@ impl Transactions {
         }
     }
 
-    /// As [`Transactions::ask`], about an id that somebody has used.
+    /// Like [`Transactions::ask`], for a transactional ID that should already exist.
     ///
     /// # Errors
-    /// As [`Transactions::ask`]; `UNKNOWN_TRANSACTIONAL_ID` before there are any.
+    /// `UNKNOWN_TRANSACTIONAL_ID` if transactions have never been used, or see
+    /// [`Transactions::ask`].
     pub(crate) async fn ask_about(
         &self,
         name: &str,
@@ -207,10 +214,10 @@ impl Transactions {
         self.ask(name, input).await
     }
 
-    /// Transactional ids that are coordinated here.
+    /// Lists the transactional IDs that this broker coordinates.
     ///
     /// # Errors
-    /// `NO_COORDINATOR` while one of the coordinators has not read its log, `OVERLOADED`.
+    /// `NO_COORDINATOR` while a coordinator is loading its log; `OVERLOADED`.
     pub(crate) async fn list(&self, listed: Listed) -> Result<Vec<View>, ApiError> {
         let topic = self.core.directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
@@ -228,10 +235,11 @@ impl Transactions {
         Ok(all)
     }
 
-    /// The number of a producer's transaction, which has these parts from here on. Wherever the coordinator is.
+    /// Adds participants to a transaction at its local or remote coordinator, and returns the
+    /// transaction number.
     ///
     /// # Errors
-    /// As [`Transactions::ask`].
+    /// See [`Transactions::ask`].
     pub(crate) async fn register(
         &self,
         request: pb::RegisterTransactionRequest,
@@ -248,10 +256,10 @@ impl Transactions {
         Ok(answer.number)
     }
 
-    /// As [`Transactions::register`], of a coordinator here.
+    /// Like [`Transactions::register`], for a local coordinator.
     ///
     /// # Errors
-    /// As [`Transactions::ask`].
+    /// See [`Transactions::ask`].
     pub(crate) async fn register_here(
         &self,
         request: pb::RegisterTransactionRequest,
@@ -318,7 +326,7 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
             );
             return ApiError::invalid("transaction_timeout_ms", why);
         }
-        // Asking again does not help.
+        // Not retriable.
         Refusal::TooManyParts => {
             let why = format!("a transaction can include at most {PARTS_MAX} partitions");
             return ApiError::new(Reason::InvalidTransactionState, why).with("limit", PARTS_MAX);
@@ -332,10 +340,10 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
     ApiError::new(reason, why)
 }
 
-/// Set in refusals of a producer whose transaction was aborted for its time.
+/// Error metadata key: the producer's transaction timed out and was aborted.
 pub const TIMED_OUT: &str = "timed_out";
 
-/// Runs a coordinator for each partition of the transactions' topic that is led here, for as long as the broker runs.
+/// Runs a coordinator for each transactions topic partition that this broker leads.
 pub(crate) async fn run(transactions: Arc<Transactions>) {
     keep::<task::TransactionService>(transactions).await;
 }

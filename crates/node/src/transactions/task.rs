@@ -15,15 +15,15 @@ use super::{Ask, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
 use crate::machines::{Driver, MachineTopic, Replay, Running, Service, now};
 
-/// Aborts whose markers are sent concurrently. Each commit has a waiting request, which bounds their
-/// number, but any number of transactions may time out together.
+/// Aborts whose markers are sent concurrently. Each commit has a waiting request, which bounds
+/// their number, but any number of transactions may time out together.
 const ABORTS_MAX: usize = 32;
-/// Producer ids of transactions lie above those of others, whose epochs clients raise themselves. The last bits name the coordinator. They
-/// exceed 2^53, so a reader of JSON may round them.
+/// Transactional producer IDs lie above those of idempotent producers, which bump their own epochs.
+/// The low bits identify the coordinator. JSON readers may round IDs above 2^53.
 const PRODUCERS_FROM: i64 = 1 << 52;
 const COORDINATOR_BITS: u32 = 4;
 
-/// The partition of the transactions' topic whose coordinator gave out this producer id.
+/// The partition of the transaction topic whose coordinator allocated this producer ID.
 pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
     let last_bits = producer & ((1 << COORDINATOR_BITS) - 1);
     (producer >= PRODUCERS_FROM).then_some(last_bits as i32)
@@ -174,7 +174,7 @@ impl TransactionService {
     }
 }
 
-/// New producer ids; fewer or none, if the controller can't be asked.
+/// Allocates producer IDs. Returns fewer if the controller is unreachable.
 async fn producer_ids(core: &Core, partition: i32, count: usize) -> Vec<i64> {
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {

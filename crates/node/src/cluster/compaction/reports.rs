@@ -1,4 +1,4 @@
-//! How far replicas have compacted, from one broker to another.
+//! Exchanges compaction progress between brokers.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use timberline_storage::{CompactionReport, CompactionState, ReplicaId};
 use crate::core::Core;
 use crate::peer::question;
 
-/// The question's name.
+/// The request's method name.
 pub(crate) const REPORTS: &str = "internal.CompactionReports";
 
-/// Replicas of one question: the answer must fit into a call.
+/// Maximum replicas per request, so that the response fits in one message.
 const REPLICAS_MAX: usize = 4096;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// What a broker says of these replicas, as far as it answers.
+/// Fetches a broker's reports for these replicas, stopping at the first failure.
 pub(super) async fn ask(
     core: &Core,
     broker: i32,
@@ -46,7 +46,7 @@ pub(super) async fn ask(
     reports
 }
 
-/// Answers another broker.
+/// Handles another broker's request for compaction reports.
 pub(crate) fn answer(
     core: &Core,
     wanted: &pb::CompactionReportsRequest,

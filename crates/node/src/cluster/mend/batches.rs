@@ -1,4 +1,5 @@
-//! Batches by offset from one broker to another: for damage in the part of a log that is compacted, where entries are gone.
+//! Fetches batches by offset from a peer, to repair the compacted part of a log, which no longer
+//! has Raft entries.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use crate::core::Core;
 use crate::peer::question;
 use crate::refusals;
 
-/// The question's name.
+/// The request's method name.
 pub(crate) const BATCHES: &str = "internal.RepairBatches";
 
-/// Replaces damaged files that begin below an offset; returns the bytes that came. Each piece comes from the first broker that can give it.
+/// Replaces damaged segments that start below an offset, and returns the number of bytes received.
+/// Each chunk is fetched from the first broker that can supply it.
 pub(super) async fn repair(
     core: &Core,
     log: &Arc<Log>,
@@ -63,7 +65,7 @@ pub(super) async fn repair(
     Ok(bytes)
 }
 
-/// At least one batch, if there is one.
+/// Fetches at least one batch, if any exists.
 async fn ask(
     core: &Core,
     broker: i32,
@@ -107,10 +109,10 @@ async fn ask(
     }
 }
 
-/// Answers a broker that repairs its replica.
+/// Serves batches to a broker that is repairing its replica.
 ///
 /// # Errors
-/// `NOT_LEADER` or `NO_LEADER` where the replica is not here; those of reading.
+/// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or any read error.
 pub(crate) async fn answer(
     core: &Core,
     wanted: pb::RepairBatchesRequest,

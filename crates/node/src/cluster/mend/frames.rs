@@ -1,4 +1,4 @@
-//! Frames by index from one broker to another, in pieces.
+//! Fetches frames by index from a peer, in chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use crate::peer::question;
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
-/// Bytes of one answer.
+/// Maximum bytes per response.
 const PIECE_BYTES: usize = 1 << 20;
-/// How long an answer may take: it may have to wait for `cluster.transfer_rate`.
+/// Response timeout, which allows for throttling by `cluster.transfer_rate`.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// What came with one answer.
+/// The contents of one response.
 pub(super) struct Came {
     pub(super) frames: Vec<(FrameHeader, Bytes)>,
     pub(super) commit_index: u64,
     pub(super) last_index: u64,
 }
 
-/// A broker that is asked for frames of a partition, and the part of a frame that it gave already.
+/// Fetches a partition's frames from one broker and buffers a partially received frame.
 pub(super) struct Asked<'a> {
     core: &'a Core,
     broker: i32,
@@ -54,10 +54,11 @@ impl<'a> Asked<'a> {
         }
     }
 
-    /// Some frames from `from` on, at least one; none only where its log has ended.
+    /// Fetches at least one frame starting at `from`, unless the peer's log ends earlier.
     ///
     /// # Errors
-    /// Those of the call, `MALFORMED_MESSAGE`; `OFFSET_OUT_OF_RANGE` where the other log begins behind `from`.
+    /// The request's error; `MALFORMED_MESSAGE`; `OFFSET_OUT_OF_RANGE` if the peer's log starts
+    /// after `from`.
     pub(super) async fn more(&mut self, from: u64, to: u64) -> Result<Came, ApiError> {
         let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
         let peers = self.core.cluster.peers().ok_or_else(refusals::gone)?;
@@ -101,7 +102,8 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// The first frame, if all of it is there. What it holds is checked by the log that takes it.
+/// Takes the first frame from the buffer, if it is complete. The receiving log validates its
+/// contents.
 pub(super) fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Bytes)>, ApiError> {
     if data.len() < FRAME_HEADER_LEN {
         return Ok(None);
@@ -116,10 +118,11 @@ pub(super) fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Byt
     Ok(Some((header, data.split_to(len).freeze())))
 }
 
-/// Answers a broker whose replica lacks entries.
+/// Serves entries to a broker whose replica is missing them.
 ///
 /// # Errors
-/// `NOT_LEADER` or `NO_LEADER` where the replica is not here, or does not lead as it should; those of reading.
+/// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or is not the leader when
+/// the request requires one. Also any read error.
 pub(crate) async fn answer(
     core: &Core,
     wanted: pb::FramesRequest,
@@ -135,7 +138,7 @@ pub(crate) async fn answer(
             return Err(elsewhere());
         }
     }
-    // Whoever wants all there is must not ask one that has lost its end, too.
+    // A replica that lost its own tail cannot supply another's.
     if wanted.to == u64::MAX && hosted.log.broken().is_some() {
         return Err(elsewhere());
     }
@@ -143,7 +146,7 @@ pub(crate) async fn answer(
     blocking(move || read(&log, &wanted)).await
 }
 
-/// Blocking.
+/// Reads the requested frames, blocking the thread.
 fn read(
     log: &Arc<Log>,
     wanted: &pb::FramesRequest,
@@ -177,7 +180,7 @@ fn read(
     })
 }
 
-/// One answer's worth of these frames, behind the bytes that the asker has.
+/// One chunk of these frames, starting after the bytes that the requester already has.
 pub(super) fn piece_of(frames: &[(FrameHeader, Bytes)], skip: u64) -> Bytes {
     let mut data = BytesMut::new();
     for (header, payload) in frames {

@@ -1,4 +1,4 @@
-//! Replicas here, as the table has them: made, opened, configured, let go.
+//! Creates, opens, configures and releases local replicas according to the table.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,14 +19,15 @@ use timberline_state::metadata::table::{self, Topic};
 use timberline_state::topic::config::TopicConfig;
 
 impl Backend {
-    /// Makes the replicas of the topic that belong here and are not there yet. Those found on disk are taken out of
-    /// `on_disk`. One that fails costs no other.
+    /// Opens or creates the topic's missing local replicas and removes them from `on_disk`. One
+    /// failure does not affect the others.
     pub(super) fn host(&self, topic: &Topic, on_disk: &mut HashMap<ReplicaId, Arc<Log>>) {
         let waiting = &self.committed.waiting;
         let config = self.config_of(topic);
         let handle = self.directory.by_id(topic.id).unwrap_or_else(|| {
             let handle = TopicHandle::new(topic.id, topic.name.clone(), config.clone());
-            // All partitions are there, none is hosted yet. What its first leaders tell has the topic's name.
+            // Register the topic before hosting any partition, so that the first election events
+            // have its name.
             handle.set(topic.partitions.len() as i32 - 1, None);
             self.directory.insert(Arc::clone(&handle));
             handle
@@ -39,7 +40,7 @@ impl Backend {
             if let Some(lost) = hosted.take_if(goes) {
                 self.leave(topic, number, lost.replica);
             }
-            // The newest one: an older one of a change that was turned back is on its way out.
+            // Use the newest: an older replica from a reverted reassignment is being removed.
             let mine = partition.hosted_on(self.broker_id).max_by_key(|one| one.id);
             let is_open = |id: u64| {
                 let is_it = hosted.as_ref().is_some_and(|hosted| hosted.replica.0 == id);
@@ -74,28 +75,28 @@ impl Backend {
         }
     }
 
-    /// A replica without a group: it leads nothing and follows nobody, but what it has can be looked at, and goes with its
-    /// topic.
+    /// A replica outside its Raft group. It can be inspected and is deleted with its topic.
     fn stand_by(&self, replica: ReplicaId, topic: Uuid, number: i32) -> Option<Arc<Partition>> {
         let log = self.store.log(replica)?;
         let is_it = (log.spec().topic, log.spec().partition) == (topic, number as u32);
         is_it.then(|| Partition::new(log))
     }
 
-    /// Whether there is no other broker that could have what this one lacks, or know more members than it does.
+    /// Whether no other broker could hold data that this broker lacks, or know of additional
+    /// members.
     pub(super) fn is_alone(&self) -> bool {
         let is_sole = || self.is_only_member() && self.committed.table.read().brokers().len() <= 1;
         !self.has_peers || is_sole()
     }
 
-    /// Whether the metadata have no other member.
+    /// Whether this broker is the only member of the metadata group.
     pub(super) fn is_only_member(&self) -> bool {
         let (_, payload) = self.log.last_membership();
         let members = ConfigEntry::decode(&payload).map(|entry| entry.result.members());
         members.is_ok_and(|all| matches!(all[..], [only] if only.broker == self.broker_id))
     }
 
-    /// Whether nobody else has what a replica has, nor ever will have without it.
+    /// Whether this replica is the only copy of its partition.
     fn is_only_copy(&self, partition: &table::Partition, replica: u64) -> bool {
         let only = matches!(&partition.replicas[..], [only] if only.id == replica);
         let known = only && partition.reassign.is_none() && self.cluster.currency().is_current();
@@ -111,7 +112,7 @@ impl Backend {
         config
     }
 
-    /// The same for the log of one of its partitions.
+    /// The log configuration for one of the topic's partitions.
     fn log_config(&self, config: &TopicConfig) -> LogConfig {
         LogConfig {
             segment_bytes: config.segment_bytes,
@@ -153,7 +154,8 @@ impl Backend {
                     log
                 }
                 Err(error) => {
-                    // An empty log in its place would be all that is left of the partition.
+                    // Do not create an empty log instead: it would become the partition's only
+                    // copy.
                     tracing::error!(%error, topic = %topic.name, number, "could not take over the surviving log; retrying at the next start");
                     return Ok(None);
                 }
@@ -202,20 +204,20 @@ impl Backend {
         Ok(Some(partition))
     }
 
-    /// Whether what the table names and the disk lacks is new. Otherwise an empty log would vote as if it were the replica that this
-    /// broker had, with another disk or before it was removed (INV-6).
+    /// Whether replicas missing from disk are known to be new. Otherwise an empty log could vote in
+    /// place of a replica that this broker had on another disk or before its removal (INV-6).
     fn may_make(&self) -> bool {
         let is_sole = !self.has_peers && self.committed.table.read().brokers().len() <= 1;
         is_sole || self.is_admitted && self.is_registered() || self.has(Bug::MakeUnconfirmed)
     }
 
-    /// Whether the table names this data directory as the broker's.
+    /// Whether the metadata table lists this data directory for this broker.
     pub(in crate::metadata) fn is_registered(&self) -> bool {
         let table = self.committed.table.read();
         table.has_directory(self.broker_id, self.store.directory_id())
     }
 
-    /// Makes a replica that is not there.
+    /// Creates a missing replica.
     fn make(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>, Error> {
         let log = self.store.create_replica(spec, config)?;
         let doubt = self.doubt.as_ref();
@@ -225,7 +227,7 @@ impl Backend {
         Ok(log)
     }
 
-    /// Takes a replica out of service that is to take no part ever again. What it has stays on disk.
+    /// Permanently stops a replica but keeps its files.
     pub(super) fn retire(&self, topic: &Topic, number: i32, replica: ReplicaId) {
         if self.store.log(replica).is_none() {
             return;
@@ -239,9 +241,10 @@ impl Backend {
         self.retire_replica(topic.id, number, replica);
     }
 
-    /// The same of one that no topic's handle has any more.
+    /// Retires a replica that is no longer in any topic handle.
     pub(super) fn retire_replica(&self, topic: Uuid, number: i32, replica: ReplicaId) {
-        // It says nothing any more once this is back. A shard that stops drops it, and says nothing either.
+        // Wait until the replica can send no more messages. A stopping shard drops the callback,
+        // which also ends the wait.
         let (done, released) = std::sync::mpsc::channel();
         let then = Box::new(move || {
             let _ = done.send(());
@@ -252,7 +255,8 @@ impl Backend {
         self.committed.quarantined.lock().insert(replica);
     }
 
-    /// Takes a replica out of service that counts as lost. Its files go when another one has taken its place.
+    /// Takes a replica that is marked as lost out of service. Its files are deleted once it has
+    /// been replaced.
     fn leave(&self, topic: &Topic, number: i32, replica: ReplicaId) {
         tracing::warn!(%replica, topic = %topic.name, number, "stopped a replica that counts as lost because this broker ran with another data directory");
         let committed = Arc::clone(&self.committed);
@@ -262,7 +266,7 @@ impl Backend {
         self.shards.release(replica, then);
     }
 
-    /// Retires what is hosted and not in the table.
+    /// Retires hosted replicas that are not in the metadata table.
     pub(super) fn retire_unknown(&self) {
         for topic in self.topics() {
             let Some(handle) = self.directory.by_id(topic.id) else {
@@ -280,7 +284,7 @@ impl Backend {
         }
     }
 
-    /// Lets one replica go that is a tombstone now.
+    /// Releases and deletes a replica that has a tombstone.
     pub(super) fn release(&self, topic: &Topic, number: i32, replica: ReplicaId) {
         if let Some(handle) = self.directory.by_id(topic.id)
             && let Some(hosted) = handle.hosted_here(number)
@@ -293,7 +297,7 @@ impl Backend {
 
     pub(super) fn bury_when_released(&self, replica: ReplicaId) {
         let (store, committed) = (self.store.clone(), Arc::clone(&self.committed));
-        // The shard may have appends of it under way: the files go when it has let go.
+        // Appends may be in progress, so delete only after the shard has released the replica.
         let then = Box::new(move || bury(&store, &committed, replica));
         self.shards.release(replica, then);
     }
@@ -323,7 +327,8 @@ impl Backend {
     }
 }
 
-/// Whether the broker has come back without the replica meanwhile, with another data directory.
+/// Whether the replica was lost because its broker has since rejoined with a different data
+/// directory.
 fn is_lost(partition: &table::Partition, replica: ReplicaId) -> bool {
     let mut all = partition.all();
     all.any(|one| one.id == replica.0 && one.lost)

@@ -1,7 +1,7 @@
-//! Entries that are not here any more, or can't be read: an image that comes later says what they said.
+//! Skips trimmed or unreadable metadata entries by applying a later snapshot.
 //!
-//! A broker that was away gets the leader's files in place of entries that the leader has no more. Then the table jumps, and what is
-//! hosted here is compared with all of it. Each broker cuts its own log.
+//! A broker that was offline receives the leader's segments instead of trimmed entries. All local
+//! replicas are then reconciled with the new table. Each broker trims its own log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::Backend;
 use crate::Error;
 use crate::metadata::images::{self, is_long};
 
-/// Whether entries are missing that other brokers may have, or an image.
+/// Whether the error means missing entries that a peer or snapshot can replace.
 pub(super) fn is_missing(error: &Error) -> bool {
     let Error::Storage(error) = error else {
         return false;
@@ -27,7 +27,7 @@ pub(super) fn is_missing(error: &Error) -> bool {
 }
 
 impl Backend {
-    /// Follows the log, from a later image on where what comes next is missing.
+    /// Replays the log, skipping to a later snapshot if the next entry is missing.
     pub(super) fn replay_or_jump(&mut self) -> Result<(), Error> {
         let replayed = self.replay(true);
         if !matches!(&replayed, Err(error) if is_missing(error)) {
@@ -48,18 +48,18 @@ impl Backend {
         replayed
     }
 
-    /// Leaves out what is before an image.
+    /// Replays the log starting at a snapshot.
     pub(super) fn replay_from(&mut self, image: u64, reconcile: bool) -> Result<(), Error> {
         let before = std::mem::replace(&mut self.next_index, image);
         let replayed = self.replay(reconcile);
         if self.next_index == image {
-            // Not even that was applied.
+            // The snapshot itself was not applied.
             self.next_index = before;
         }
         replayed
     }
 
-    /// Makes local replicas what the table says, whatever was said in between.
+    /// Reconciles local replicas with the metadata table, regardless of any skipped changes.
     pub(super) fn host_anew(&self) {
         let topics: HashMap<Uuid, Arc<Topic>> = {
             let table = self.committed.table.read();
@@ -67,7 +67,7 @@ impl Backend {
         };
         for handle in self.directory.topics() {
             let Some(topic) = topics.get(&handle.id) else {
-                // First: another topic may have its name by now.
+                // Remove the topic first, because another topic may have reused its name.
                 self.directory.remove(handle.id);
                 self.cluster.forget(handle.id);
                 self.committed.waiting.forget(handle.id);
@@ -94,7 +94,8 @@ impl Backend {
         }
     }
 
-    /// A replica that is in the table no more: it is deleted, unless it was retired. Then it has records, and no tombstone.
+    /// Deletes a replica that left the table, unless it was retired: then it has records and no
+    /// tombstone.
     fn let_go(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         match self.committed.may_delete(&self.store, replica) {
             true => self.bury_when_released(replica),
@@ -102,15 +103,15 @@ impl Backend {
         }
     }
 
-    /// Cuts the log where it is long, or damaged.
+    /// Trims the metadata log if it is too long or damaged.
     pub(super) fn keep_short(&self) {
         if is_long(&self.log) || !self.log.quarantined().is_empty() {
             self.cut();
         }
     }
 
-    /// Lets files go whose entries an image says again. Not before all brokers know how to go on from one; and who was removed keeps
-    /// what says so.
+    /// Deletes segments that a snapshot covers, once all brokers support that. A removed broker
+    /// keeps the entries that record its removal.
     pub(in crate::metadata) fn cut(&self) {
         let Some(index) = self.committed.images.lock().cut() else {
             return;

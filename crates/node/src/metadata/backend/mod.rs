@@ -1,8 +1,9 @@
-//! Follows the metadata log: applies what is committed, and makes local logs what the table says.
+//! Applies committed metadata entries and reconciles the local logs with the table.
 //!
-//! One thread. Replicas are created and deleted here and nowhere else.
+//! Runs on one thread. Only the backend creates and deletes replicas.
 //!
-//! - `host`: the replicas that belong here. `jump`: entries that are gone, and the image that says the same. `planted`: deliberate mistakes, which the simulator must find.
+//! - `host`: local replicas. `jump`: skipping missing entries with a snapshot. `injected`: bugs
+//!   that the simulator must find.
 
 mod host;
 mod jump;
@@ -35,12 +36,12 @@ use timberline_state::metadata::table::{Boot, Effect, Rejected, Topic};
 use timberline_state::topic::config::Defaults;
 use uuid::Uuid;
 
-/// Has replicas take part, and lets them go.
+/// Starts and stops replicas.
 pub(crate) trait Hosts: Send + Sync {
-    /// `on_commit` is told of the commit index.
+    /// Starts a replica. `on_commit` receives its commit index.
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, on_commit: Option<OnCommit>);
 
-    /// `then` is done after the last append of the replica, or dropped by a broker that stops.
+    /// Runs `then` after the replica's last append, or drops it if the broker is shutting down.
     fn release(&self, replica: ReplicaId, then: Box<dyn FnOnce() + Send>);
 }
 
@@ -59,7 +60,7 @@ impl Hosts for Shards {
     }
 }
 
-/// The backend, before it is given to its thread.
+/// The metadata backend, before it is moved to its thread.
 pub(crate) struct Backend {
     pub(crate) broker_id: i32,
     pub(crate) log: Arc<Log>,
@@ -68,20 +69,20 @@ pub(crate) struct Backend {
     pub(crate) directory: Arc<Directory>,
     pub(crate) shards: Arc<dyn Hosts>,
     pub(crate) cluster: Arc<Cluster>,
-    /// There are other brokers, or may be.
+    /// Whether the cluster has, or may have, other brokers.
     pub(crate) has_peers: bool,
     pub(crate) timing: Timing,
     pub(crate) defaults: Defaults,
     pub(crate) producer_expiry_ms: u64,
     /// Index of the next entry to apply.
     pub(crate) next_index: u64,
-    /// Entries were left out: the image that comes next says more than what was applied.
+    /// Entries were skipped, so the next snapshot contains unapplied changes.
     pub(crate) jumps: bool,
-    /// The metadata log's own replica, until it takes part.
+    /// The local metadata replica, until it joins its Raft group.
     pub(crate) joining: Option<Joining>,
-    /// Replicas are made here ([`Committed::admit`]).
+    /// Whether replicas may be created ([`Committed::admit`]).
     pub(crate) is_admitted: bool,
-    /// Which of them may have been here before.
+    /// Missing replicas that may have existed in this directory before.
     pub(crate) doubt: Option<Doubt>,
     pub(crate) planted: Option<Bug>,
 }
@@ -89,25 +90,27 @@ pub(crate) struct Backend {
 /// Replicas that the directory should have, and may have lost.
 pub(crate) struct Doubt {
     why: Arc<str>,
-    /// First replica id that was given out since: those are new.
+    /// Replicas with this ID or higher are new.
     below: u64,
 }
 
-/// The metadata log's replica here, as a member of its group.
+/// The local metadata replica and its node ID in the Raft group.
 pub(crate) struct Joining {
     pub(crate) node: NodeId,
     pub(crate) partition: Arc<Partition>,
 }
 
 impl Backend {
-    /// Replays the metadata log and makes local logs match. `found` are the other replicas on disk.
+    /// Replays the metadata log and reconciles the local logs with it. `found` lists the other
+    /// replicas on disk.
     ///
     /// # Errors
-    /// [`Error::Metadata`] when the log can't be understood: then nothing is served, and nothing deleted. Where damage hides the
-    /// rest of it, that comes from other brokers.
+    /// [`Error::Metadata`] if the log cannot be decoded, in which case nothing is served or
+    /// deleted. If damage makes the rest of the log unreadable, that part is fetched from other
+    /// brokers.
     pub(crate) fn recover(&mut self, found: Vec<Arc<Log>>) -> Result<(), Error> {
         if self.is_only_member() {
-            // Its own vote is the majority: what it has found is committed.
+            // The only voter is a majority, so every recovered entry is committed.
             self.log.commit_to(self.log.last_index());
         }
         let replayed = match images::begin(&self.log)? {
@@ -133,15 +136,16 @@ impl Backend {
         Ok(())
     }
 
-    /// Starts of brokers in entries that this one does not know to be committed. They were, whatever becomes of the entries: with this
-    /// an older copy of a directory is refused before its vote makes a leader that lacks what the copy lost.
+    /// Collects boots from entries not known to be committed. These boots happened regardless, so a
+    /// rolled-back directory can be rejected before its vote elects a leader that lacks the lost
+    /// entries.
     fn later_starts(&self) -> BTreeMap<i32, (Uuid, Boot)> {
         let mut table = self.committed.table.read().clone();
         let read = self.log.replay_uncommitted(|entry| {
             if entry.kind == EntryKind::Command
                 && let Ok(command) = pb::MetadataCommand::decode(entry.payload)
             {
-                // One that does not fit tells nothing.
+                // Ignore commands that do not apply.
                 let _ = table.apply(entry.index, &command);
             }
             Ok(())
@@ -155,11 +159,11 @@ impl Backend {
             .collect()
     }
 
-    /// Has the table name again what damage took from it, where nobody else could.
+    /// Restores partitions that damage removed from the table, if no peer has the metadata.
     fn regain(&mut self, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> Result<(), Error> {
         let image = {
             let table = self.committed.table.read();
-            // A metadata log that was just founded anew knows no broker.
+            // A newly bootstrapped metadata log lists no brokers.
             let is_lossy =
                 table.brokers().is_empty() || self.committed.lacks_entries.load(Ordering::Relaxed);
             match is_lossy && self.is_only_member() {
@@ -186,8 +190,8 @@ impl Backend {
         self.replay(false)
     }
 
-    /// Replicas that no topic claims are left alone. After a crash this broker's table is behind: what is to be deleted is
-    /// deleted once that is confirmed ([`Committed::carry_out`]), and what is still unknown then is told.
+    /// Quarantines replicas that no topic claims. The table may lag after a crash, so deletion and
+    /// reporting wait until it is confirmed ([`Committed::carry_out`]).
     fn settle_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
         for (replica, log) in on_disk {
             let spec = log.spec();
@@ -202,7 +206,7 @@ impl Backend {
         }
     }
 
-    /// Makes the replicas that belong here and are not there, once it is known which do.
+    /// Creates missing replicas once this broker's assignment is known.
     pub(super) fn make_missing(&mut self) {
         if self.is_admitted || !self.committed.is_admitted() {
             return;
@@ -214,7 +218,7 @@ impl Backend {
         self.host_all();
     }
 
-    /// Runs until [`Committed::stop`], whatever fails meanwhile.
+    /// Runs until [`Committed::stop`] is called, regardless of errors.
     pub(crate) fn run(mut self) {
         let mut followed = Followed::of(&self.committed.table.read());
         let mut next = match self.committed.waiting.is_followed() {
@@ -235,7 +239,7 @@ impl Backend {
                 self.try_again();
                 again_at = Instant::now() + TRY_EVERY;
             }
-            // An entry that can't be read or applied holds up those behind it. More of them are no reason to try again.
+            // A failed entry blocks all later ones, so new commits do not trigger a retry.
             next = match self.follow() {
                 true => self.next_index,
                 false => u64::MAX,
@@ -245,13 +249,13 @@ impl Backend {
         }
     }
 
-    /// Does what could not be done when it was due.
+    /// Retries pending work.
     pub(super) fn try_again(&mut self) {
         self.join();
         self.host_waiting();
     }
 
-    /// Applies what is committed and carries it out here; whether that got to the end.
+    /// Applies committed entries and their local effects. Returns whether all were applied.
     pub(super) fn follow(&mut self) -> bool {
         let gave_up = !self.committed.waiting.is_followed() && self.has(Bug::GiveUp);
         let replayed = match gave_up {
@@ -276,7 +280,7 @@ impl Backend {
         }
     }
 
-    /// Has the metadata log's replica take part, if it can prove what it has.
+    /// Adds the metadata replica to its Raft group, if its log is verified.
     pub(crate) fn join(&mut self) {
         let Some(joining) = &self.joining else { return };
         if self.is_alone() {
@@ -306,7 +310,7 @@ impl Backend {
         self.joining = None;
     }
 
-    /// Tries replicas again that could not be opened.
+    /// Retries replicas that could not be opened.
     fn host_waiting(&self) {
         for id in self.committed.waiting.topics() {
             let topic = self.committed.table.read().topic(id).cloned();
@@ -330,7 +334,8 @@ impl Backend {
         self.committed.applied.send_replace(self.next_index - 1);
     }
 
-    /// Applies what the log has to the table and, with `reconcile`, makes local logs follow.
+    /// Applies committed entries to the metadata table. With `reconcile`, also updates the local
+    /// logs to match.
     fn replay(&mut self, reconcile: bool) -> Result<(), Error> {
         let commit = self.log.commit_index();
         if self.next_index > commit {
@@ -347,7 +352,7 @@ impl Backend {
                     Ok(Some(effect)) if reconcile => self.reconcile(effect),
                     Ok(_) => {}
                     Err(error) => {
-                        // Only ends the replay; the error itself goes out beside it.
+                        // This error only aborts the replay; the real error is returned separately.
                         let why = timberline_storage::Error::Refused(error.to_string());
                         failed = Some(error);
                         return Err(why);
@@ -357,7 +362,7 @@ impl Backend {
             next_index = entry.index + 1;
             Ok(())
         };
-        // Where nobody can tell what was lost, all that can be read counts.
+        // Without peers to repair from, apply everything that is readable.
         let replayed = match self.is_alone() {
             true => log.replay_readable(from.max(log.first_stored_index()), each),
             false => log.replay(from, each).map(|()| true),
@@ -373,7 +378,7 @@ impl Backend {
         Ok(())
     }
 
-    /// What nobody else has is damaged, now or when the last image was made.
+    /// Records that entries were permanently lost, now or before the last snapshot.
     fn lack_entries(&self) {
         if !self.committed.lacks_entries.swap(true, Ordering::Relaxed) {
             tracing::error!(
@@ -387,7 +392,7 @@ impl Backend {
         Ok(self.log.replay_readable(first, |_| Ok(()))?)
     }
 
-    /// Applies one command; one that does not fit has no effect.
+    /// Applies one command. A command that is invalid in the current state has no effect.
     fn apply(&self, index: u64, payload: Bytes) -> Result<Option<Effect>, Error> {
         let bytes = payload.len();
         let command = pb::MetadataCommand::decode(payload)
@@ -395,7 +400,7 @@ impl Backend {
         if let Some(pb::metadata_command::Command::Image(image)) = &command.command {
             let lacks = match image.lacks_entries {
                 Some(lacks) => lacks,
-                // Those of older versions do not say: then any damage counts.
+                // Snapshots from older versions lack this flag, so any damage counts.
                 None => self.is_alone() && !self.is_all_readable()?,
             };
             if lacks {
@@ -421,8 +426,8 @@ impl Backend {
         match effect {
             Effect::None => {}
             Effect::Replaced if self.jumps => self.host_anew(),
-            // An image holds what was committed before it, but not all of that may have come by: what was retired meanwhile
-            // must not go on here, and what was given to this broker is to be made.
+            // A snapshot may include changes that this broker never saw: stop retired replicas and
+            // create newly assigned ones.
             Effect::Replaced => {
                 self.retire_unknown();
                 self.host_all();

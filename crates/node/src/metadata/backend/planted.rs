@@ -1,17 +1,18 @@
-//! Deliberate mistakes: each must be found by the simulator, or it proves nothing. A broker has none.
+//! Injected bugs that the simulator must find to show that it works. Never enabled in a real
+//! broker.
 
-/// A mistake that an engineer could make.
+/// A plausible bug that the simulation can inject.
 #[cfg_attr(not(feature = "simulation"), allow(dead_code, unreachable_pub))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// One entry that can't be read ends the following of the metadata until the next start.
+    /// Stops applying metadata after one unreadable entry, until a restart.
     GiveUp,
-    /// What the table does not know when a broker starts is deleted.
+    /// Deletes replicas that are missing from the table at startup.
     DeleteUnknown,
-    /// What the table names is made before it is known whether that is what was agreed on last.
+    /// Creates replicas before the metadata is confirmed.
     MakeUnconfirmed,
-    /// A replica that counts as lost takes part as long as it can.
+    /// Keeps running a replica that is marked as lost.
     KeepLost,
-    /// A topic's new configuration does not get to its logs.
+    /// A topic's new configuration is not applied to its logs.
     ForgetConfig,
 }

@@ -1,4 +1,4 @@
-//! Peers that forge, flood and fall silent: each hurts itself only.
+//! Tests that a peer that forges messages, floods or goes silent affects only itself.
 
 use std::io::{Read, Write};
 
@@ -44,7 +44,7 @@ fn batch(bytes: impl Into<bytes::Bytes>) -> pb::PeerMessage {
     }
 }
 
-/// A stream written by hand.
+/// A raw stream that the test writes directly.
 struct Raw {
     messages: mpsc::Sender<pb::PeerMessage>,
     answers: Streaming<pb::PeerAnswer>,
@@ -66,7 +66,7 @@ impl Raw {
         Ok(Raw { messages, answers })
     }
 
-    /// The next answer is of this kind.
+    /// Reads the next response.
     async fn answer(&mut self) -> pb::peer_answer::Answer {
         let answer = self.answers.message().await.unwrap();
         answer.unwrap().answer.unwrap()
@@ -110,7 +110,7 @@ fn a_hello_out_of_form_is_refused_with_a_reason() {
         &|h| h.directory_id = bytes::Bytes::from_static(b"short"),
         Reason::MalformedMessage,
     );
-    // A newer sender that still speaks our version.
+    // A newer sender that still supports this broker's version.
     let newer = pb::PeerHello {
         version_max: VERSION_MAX + 7,
         ..hello(1, 2)
@@ -170,7 +170,7 @@ fn bytes_that_are_not_http_hurt_nobody() {
     ] {
         let mut socket = std::net::TcpStream::connect(&b.address).unwrap();
         socket.write_all(bytes).unwrap();
-        // It is hung up, with or without a word.
+        // The broker closes the connection, with or without a response.
         let _ = socket.read_to_end(&mut Vec::new());
     }
     a.peers.send(2, vec![beat(1)]);
@@ -226,7 +226,7 @@ fn a_newer_stream_takes_the_place_of_one_and_an_older_boot_is_refused() {
 #[test]
 fn a_sender_that_never_reads_costs_nothing() {
     let (a, b) = pair();
-    // Its answers wait in the stream; its messages are read all the same.
+    // The peer leaves its responses unread, but its messages are still processed.
     let raw = b
         .block_on(Raw::open(&b.address, greeting(hello(3, 2))))
         .ok()

@@ -1,4 +1,4 @@
-//! A broker that records what it is told.
+//! A test broker that records its callbacks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicI32;
@@ -18,9 +18,9 @@ use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
 
 pub(super) const CLUSTER: &str = "c1";
-/// A test that waits for longer has failed.
+/// A test fails if it waits longer than this.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What does not come within this has nothing that brings it.
+/// An event that does not occur within this time is assumed never to occur.
 const SOON: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -50,7 +50,7 @@ impl Event {
     }
 }
 
-/// The commits of a group's messages, in the order in which they came.
+/// The commit indexes of a group's messages, in arrival order.
 pub(super) fn commits(events: &[Event], group: u64) -> Vec<u64> {
     let of_group = events
         .iter()
@@ -65,7 +65,7 @@ pub(super) fn commits(events: &[Event], group: u64) -> Vec<u64> {
         .collect()
 }
 
-/// A prompt message of group 1.
+/// A priority message of group 1.
 pub(super) fn beat(commit: u64) -> Envelope {
     Envelope {
         group: 1,
@@ -79,7 +79,7 @@ pub(super) fn beat(commit: u64) -> Envelope {
     }
 }
 
-/// An entry of a shard's group.
+/// Builds an append message with one entry for a shard's Raft group.
 pub(super) fn append(group: u64, commit: u64, bytes: usize) -> Envelope {
     let payload = vec![commit as u8; bytes];
     let header = FrameHeader {
@@ -116,9 +116,9 @@ pub(super) struct Recorder {
     changed: Condvar,
     stalled: Mutex<bool>,
     released: Condvar,
-    /// No more entries are read.
+    /// Whether reading of entries is paused.
     held: tokio::sync::watch::Sender<bool>,
-    /// A broker that is in the cluster no more; 0 is nobody.
+    /// The ID of a broker removed from the cluster, or 0 for none.
     removed: AtomicI32,
 }
 
@@ -140,23 +140,23 @@ impl Recorder {
         self.events.lock().iter().filter(|e| *e == event).count()
     }
 
-    /// While stalled, whoever brings entries waits.
+    /// While stalled, the handler blocks any thread that delivers entries.
     pub(super) fn stall(&self, stalled: bool) {
         *self.stalled.lock() = stalled;
         self.released.notify_all();
     }
 
-    /// While held, entries wait on their way.
+    /// While held, entries remain unread in the transport.
     pub(super) fn hold(&self, held: bool) {
         self.held.send_replace(held);
     }
 
-    /// From now on it may not speak.
+    /// Rejects this broker from now on.
     pub(super) fn remove(&self, broker: i32) {
         self.removed.store(broker, Ordering::Relaxed);
     }
 
-    /// Whether the event comes soon.
+    /// Whether the event occurs within a short timeout.
     pub(super) fn comes(&self, event: &Event) -> bool {
         let deadline = Instant::now() + SOON;
         let mut events = self.events.lock();
@@ -168,7 +168,7 @@ impl Recorder {
         true
     }
 
-    /// Waits until `look` finds what it looks for.
+    /// Waits until the closure returns `Some` for the recorded events.
     pub(super) fn wait<T>(&self, what: &str, look: impl Fn(&[Event]) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         let mut events = self.events.lock();
@@ -204,7 +204,7 @@ impl PeerHandler for Recorder {
             .iter()
             .any(|message| matches!(message.body, Body::Append(_)))
         {
-            // The thread's other tasks go on elsewhere.
+            // The thread's other tasks move to another worker.
             tokio::task::block_in_place(|| {
                 let mut stalled = self.stalled.lock();
                 self.released.wait_while(&mut stalled, |stalled| *stalled);
@@ -240,7 +240,7 @@ impl PeerHandler for Recorder {
     }
 
     async fn takes_entries(&self) {
-        // Its sender lives as long as this.
+        // The sender lives as long as `self`.
         let _ = self.held.subscribe().wait_for(|held| !held).await;
     }
 
@@ -277,12 +277,12 @@ impl PeerHandler for Recorder {
     }
 }
 
-/// Told when the listener's task has ended.
+/// Signaled when the listener's task has ended.
 pub(super) struct Serving(mpsc::Receiver<()>);
 
 impl Serving {
     pub(super) fn wait_end(&self) {
-        // An error is the end too: the sender went with the task.
+        // A disconnect also means that the task ended, since it owned the sender.
         let timed_out = self.0.recv_timeout(PATIENCE) == Err(mpsc::RecvTimeoutError::Timeout);
         assert!(!timed_out, "the listener goes on");
     }
@@ -376,14 +376,14 @@ impl Node {
         self.peers.set_known(self.known.clone());
     }
 
-    /// Ends all at once, as the death of a process does.
+    /// Stops everything at once, like a process crash.
     pub(super) fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(PATIENCE);
         }
     }
 
-    /// The next boot, at the same address.
+    /// Restarts the broker at the same address.
     pub(super) fn restart(mut self) -> Node {
         self.kill();
         self.identity.boot += 1;
@@ -394,7 +394,7 @@ impl Node {
         node
     }
 
-    /// The next boot, of the newest version.
+    /// Restarts the broker with the newest protocol version.
     pub(super) fn upgrade(mut self) -> Node {
         self.identity.version = VERSION_MAX;
         self.restart()
@@ -404,7 +404,7 @@ impl Node {
         self.runtime.as_ref().unwrap().block_on(work)
     }
 
-    /// Waits until the state of a link is as wanted. There is no event for each of its changes, so it looks again and again.
+    /// Polls until a link reaches the desired state, because not every state change emits an event.
     pub(super) fn wait_state<T>(&self, broker: i32, look: impl Fn(PeerState) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -421,7 +421,7 @@ impl Node {
         self.wait_state(broker, |state| (state.prompt && state.bulk).then_some(()));
     }
 
-    /// Waits until a connection was tried again in vain, by both lines.
+    /// Waits until a reconnect attempt has failed on both the priority and the bulk connection.
     pub(super) fn wait_down(&self, broker: i32) {
         let links = self.peers.shared.links.load();
         let link = &links[&broker];

@@ -1,4 +1,4 @@
-//! Users, and what they may do.
+//! Manages users, ACLs and quotas.
 
 use std::any::Any;
 
@@ -12,19 +12,20 @@ use uuid::Uuid;
 
 use crate::session::Session;
 
-/// Rules that a line of the audit trail shows.
+/// Maximum ACLs shown in an audit entry.
 const SHOWN_MAX: usize = 20;
 
-/// Raises the feature level where no user and no rule has been yet: brokers of an older version could not follow.
+/// Raises the feature level before the first user or ACL is stored, because older brokers cannot
+/// read them.
 ///
 /// # Errors
-/// `UNSUPPORTED_VERSION` naming such a broker.
+/// `UNSUPPORTED_VERSION`, naming a broker that is too old.
 async fn begin(
     session: &Session,
     plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
 ) -> Result<(), ApiError> {
     let metadata = &session.core().metadata;
-    // What is refused anyway must not cost brokers of an older version their place.
+    // Validate first, so that an invalid request does not lock out older brokers.
     metadata.check_only(plan)?;
     session.core().raise_level(ACCESS_LEVEL).await?;
     if metadata.table().access().secret.is_empty() {
@@ -169,7 +170,7 @@ pub(super) async fn explain(
     })
 }
 
-/// Whom a call about users and rights is about. No secret is in it.
+/// Describes the target of an access control call for the audit trail, without secrets.
 pub(in crate::session) fn subject(request: &dyn Any) -> String {
     let rules = |acls: &[v1::Acl]| {
         let shown = acls
@@ -197,7 +198,7 @@ pub(in crate::session) fn subject(request: &dyn Any) -> String {
     String::new()
 }
 
-/// An address from which it would be allowed, where none was named.
+/// If the request names no host, finds one from which the operation would be allowed.
 fn elsewhere<'a>(rights: &'a Rights, question: &Question<'_>) -> Option<&'a str> {
     if !question.host.is_empty() {
         return None;

@@ -1,4 +1,4 @@
-//! How the cluster is; draining, decommissioning and removing brokers; whether one may stop, and what the cluster would survive.
+//! Cluster health, safe-to-stop checks, and draining, decommissioning and removing brokers.
 
 use std::collections::HashMap;
 
@@ -18,16 +18,16 @@ use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::table::{Table, id_bytes};
 use timberline_state::metadata::{moves, plan};
 
-/// How the metadata group is called among partitions at risk. No topic can have this name.
+/// The metadata group's name in the list of at-risk partitions. It is not a valid topic name.
 const METADATA_NAME: &str = "(the cluster's metadata)";
-/// Damaged groups that an answer names.
+/// Maximum damaged groups per response.
 const DAMAGED_GROUPS_MAX: usize = 100;
-/// For so long it is told that producers were forgotten, ms.
+/// How long producer evictions are reported after the last one.
 const FORGOTTEN_TOLD_MS: i64 = 600_000;
-/// Partitions at risk that an answer lists.
+/// Maximum at-risk partitions per response.
 const AT_RISK_MAX: usize = 1000;
 
-/// Who keeps the metadata, at their leader.
+/// Describes the metadata quorum. Runs on the controller.
 pub(super) async fn quorum(
     session: &Session,
     _: pb::QuorumRequest,
@@ -181,7 +181,7 @@ pub(super) async fn can_stop(
     core.nearly_certain().await;
     let table = core.metadata.table();
     plan::known_broker(&table, request.broker_id)?;
-    // Of who is gone the leader may not have noticed yet.
+    // The leader may not have noticed yet that a broker is offline.
     let live = core.cluster.live_brokers();
     let in_sync = |topic, number| -> Vec<i32> {
         let known = core.cluster.in_sync(topic, number).into_iter();
@@ -189,7 +189,7 @@ pub(super) async fn can_stop(
     };
     let at_risk = leaders::can_stop(&table, in_sync, request.broker_id);
     let in_sync = in_sync(METADATA.0, METADATA.1);
-    // Nobody is left to miss the metadata of a broker that is alone.
+    // In a single-broker cluster, no other broker depends on the metadata quorum.
     let voters = match table.brokers().len() {
         1 => Vec::new(),
         _ => core.metadata.voters(),
@@ -221,25 +221,25 @@ pub(super) async fn can_stop(
     })
 }
 
-/// The name of a topic, for people.
+/// A topic's name, for display.
 pub(super) fn name_of(table: &Table, topic: Uuid) -> String {
     let known = table.topic(topic);
     known.map(|topic| topic.name.clone()).unwrap_or_default()
 }
 
-/// What of the cluster's state is computed from table and leadership.
+/// Computes cluster health from the metadata table and leadership state.
 fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
     let mut leaderless = 0;
     let mut under_replicated = 0;
     let mut in_sync = HashMap::new();
     let live = core.cluster.live_brokers();
     for (topic, number, partition) in table.partitions() {
-        // A leader that is gone is none.
+        // An offline leader counts as no leader.
         let leader = core.cluster.leader_of(topic.id, number);
         let led = leader.is_some_and(|(_, id)| id == core.cluster.me() || live.contains(&id));
         leaderless += i32::from(!led);
         let mut brokers = core.cluster.in_sync(topic.id, number);
-        // A list outlives those on it where nobody is left to lead.
+        // Without a leader, the in-sync list may still contain offline brokers.
         brokers.retain(|id| live.contains(id));
         let mut replicas = partition.replicas.iter();
         let whole = replicas.all(|one| !one.lost && brokers.contains(&one.broker));

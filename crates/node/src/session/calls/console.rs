@@ -1,4 +1,4 @@
-//! What consoles show of a broker: how it is, its replicas, and records with keys and values cut before anything travels.
+//! Console queries: a broker's status, its replicas, and records with truncated keys and values.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,17 +18,17 @@ use crate::refusals;
 use crate::session::reader::{Isolation, Reader, Reading};
 use crate::session::{Operation, Session, blocking};
 
-/// Replicas that one answer describes.
+/// Maximum replicas per response.
 const ROLES_MAX: usize = 1000;
-/// Clients that one answer names.
+/// Maximum clients per response.
 const CLIENTS_MAX: usize = 200;
-/// Headers of a record that are shown, and bytes of each.
+/// Maximum headers shown per record, and bytes per header.
 const HEADERS_MAX: usize = 16;
 const HEADER_BYTES: usize = 256;
-/// Bytes read from the log at a time, and for one list.
+/// Maximum bytes per log read and per listing.
 const READ_BYTES: usize = 1 << 20;
 const LIST_BYTES_MAX: usize = 64 << 20;
-/// How long one list may take to read.
+/// Time limit for one listing.
 const LIST_TIME_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn status(
@@ -98,7 +98,7 @@ fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
     roles
 }
 
-/// The configuration without what might be a secret, if there ever is one.
+/// The configuration, without potential secrets.
 fn settings(core: &Core) -> Vec<pb::ConsoleSetting> {
     let pairs = keys().into_iter().zip(core.config.values());
     pairs
@@ -138,7 +138,7 @@ pub(super) async fn replicas(
     })
 }
 
-/// Records of a partition that is led here, with keys and values cut.
+/// Reads records from a local leader, truncating keys and values.
 pub(super) async fn browse(
     session: &Session,
     request: pb::ConsoleBrowseRequest,
@@ -172,7 +172,7 @@ pub(super) async fn browse(
         let batches = match reader.there(READ_BYTES, &bell).await {
             Ok(Some(batches)) => batches,
             Ok(None) => break,
-            // What was found before the damage is good; the next list meets it.
+            // Return the records before the damage. The next request reports the error.
             Err(_) if !found.records.is_empty() => break,
             Err(error) => return Err(error),
         };
@@ -188,7 +188,7 @@ pub(super) async fn browse(
     Ok(found)
 }
 
-/// Where a list begins. Blocking.
+/// Resolves a listing's start offset. Blocking.
 fn begin(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError> {
     let (start, end) = (ends.log_start, ends.high_watermark);
     Ok(match from {
@@ -206,7 +206,7 @@ fn begin(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError
     })
 }
 
-/// Takes a batch's records, as far as they are wanted.
+/// Adds a batch's records to the response, up to the limit.
 fn take(
     batch: Bytes,
     from: i64,
@@ -235,7 +235,7 @@ fn take(
 
 fn cut(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
     pb::ConsoleBytes {
-        // A copy: a slice would keep the whole batch.
+        // Copy, because a slice would keep the whole batch alive.
         prefix: Bytes::copy_from_slice(&bytes[..bytes.len().min(prefix)]),
         size: bytes.len() as u64,
     }

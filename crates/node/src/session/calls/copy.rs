@@ -1,4 +1,4 @@
-//! Batches of another log, appended at the offsets that they have there.
+//! Appends batches from another log at their original offsets.
 
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::refusals;
 use crate::session::{AnswerTo, Flow, Operation, Sending, Session};
 
-/// Batches in one call.
+/// Maximum batches per call.
 const BATCHES_MAX: usize = 4096;
 
 pub(super) async fn append(

@@ -1,4 +1,4 @@
-//! How the cluster, its brokers and its topics are shown to clients.
+//! Builds cluster, broker and topic metadata for clients.
 
 use std::collections::HashMap;
 
@@ -14,9 +14,9 @@ use timberline_state::topic::name::is_internal;
 use crate::core::Core;
 use crate::session::{Operation, Resource, Session};
 
-/// Topics named in one call.
+/// Maximum topics per request.
 const TOPICS_MAX: usize = 100_000;
-/// Partitions of one answer. Clients of a larger cluster name the topics they use.
+/// Maximum partitions per response. Clients of larger clusters must list their topics.
 const ANSWER_PARTITIONS_MAX: usize = 250_000;
 
 pub(super) async fn get_metadata(
@@ -31,7 +31,8 @@ pub(super) async fn get_metadata(
         false if !all_known(core, &request.topics, request.partitions) => {
             core.certain().await?;
         }
-        // A topic that is known may have grown. Who looks for leaders does not wait for a controller.
+        // A known topic may have gained partitions, but leader discovery must not depend on a
+        // controller.
         false if !core.cluster.currency().is_current() => core.nearly_certain().await,
         false => {}
     }
@@ -52,7 +53,7 @@ pub(in crate::session) fn check_count(topics: &[TopicRef]) -> Result<(), ApiErro
     Ok(())
 }
 
-/// Whether the topics are known here, with at least so many partitions.
+/// Whether all topics are in the local metadata with at least this many partitions.
 pub(in crate::session) fn all_known(core: &Core, topics: &[TopicRef], partitions: u32) -> bool {
     let last = partitions
         .checked_sub(1)
@@ -60,17 +61,17 @@ pub(in crate::session) fn all_known(core: &Core, topics: &[TopicRef], partitions
     topics.iter().all(|topic| core.knows(Some(topic), last))
 }
 
-/// The metadata, with these topics or with all; what is not known is named.
+/// Returns metadata for the given topics, or all if none are given, and lists unknown ones.
 ///
 /// # Errors
-/// More than is told at a time.
+/// Fails if the response would be too large.
 pub(in crate::session) fn metadata(
     session: &Session,
     topics: &[TopicRef],
     no_topics: bool,
 ) -> Result<GetMetadataResponse, ApiError> {
     let core = session.core();
-    // By name it is refused whether there is such a topic or not.
+    // Access by name is denied whether or not the topic exists.
     let hidden = |topic: &&TopicRef| match &topic.r#ref {
         Some(topic_ref::Ref::Name(name)) => session
             .allow(Operation::Describe, Resource::Topic(name))
@@ -102,7 +103,7 @@ pub(in crate::session) fn metadata(
     Ok(response)
 }
 
-/// The cluster as the table has it.
+/// Describes the cluster from the metadata table.
 pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo {
     let core = session.core();
     let live = core.cluster.live_brokers();
@@ -128,7 +129,7 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
     }
 }
 
-/// A broker as the table has it; this one knows itself better.
+/// Describes a broker from the metadata table, or from live values for this broker.
 fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
     let core = session.core();
     let known = |mine: &str, registered: &str| match id == core.config.broker.id {
@@ -154,7 +155,7 @@ fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
     }
 }
 
-/// A topic with what is known of its leaders.
+/// Describes a topic and its known leaders.
 pub(super) fn describe_topic(core: &Core, topic: &Topic) -> TopicInfo {
     let live = core.cluster.live_brokers();
     let brokers_of = |replicas: &mut dyn Iterator<Item = &Replica>| -> Vec<i32> {
@@ -176,7 +177,7 @@ pub(super) fn describe_topic(core: &Core, topic: &Topic) -> TopicInfo {
         }
     });
     let internal = is_internal(&topic.name);
-    // Those of the broker grow with the cluster.
+    // The replication factor of internal topics grows with the cluster.
     let replicas = topic.partitions.iter().map(|one| one.replicas.len() as i32);
     TopicInfo {
         name: topic.name.clone(),

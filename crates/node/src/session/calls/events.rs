@@ -1,4 +1,4 @@
-//! What this broker saw happen, for clients.
+//! Lists the cluster events that this broker has observed.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{self, event::Kind as Shown};

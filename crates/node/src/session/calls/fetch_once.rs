@@ -1,4 +1,4 @@
-//! `FetchOnce`: a long poll that answers with plain records, at the partition's leader.
+//! `FetchOnce`: a long poll that returns decoded records from the partition's leader.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::session::{Flow, Operation, Session, blocking};
 const RECORDS_DEFAULT: usize = 1000;
 const RECORDS_MAX: usize = 1_000_000;
 const BYTES_DEFAULT: usize = 1 << 20;
-/// A caller that did not raise its own limit receives 4 MiB; the rest is for framing.
+/// Fits gRPC's default 4 MiB receive limit, with room for framing.
 const BYTES_MAX_UNASKED: usize = 3 << 20;
 const BYTES_MAX: usize = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -58,7 +58,7 @@ fn wanted(request: &FetchOnceRequest) -> Result<Wanted, ApiError> {
     })
 }
 
-/// Answers here, or has the leader answer, unless another broker asks.
+/// Serves the fetch locally, or forwards it to the leader unless it was already forwarded.
 pub(super) async fn fetch_once(
     session: &Session,
     request: FetchOnceRequest,
@@ -87,7 +87,7 @@ async fn fetch(
         max_bytes: request.max_bytes.min(BYTES_MAX_UNASKED as i64),
         ..request
     };
-    // The caller may go there itself.
+    // If too many polls are being forwarded, redirect the caller.
     let Ok(_place) = core.polls_elsewhere.try_acquire() else {
         return Err(error);
     };
@@ -96,7 +96,7 @@ async fn fetch(
         answer = session.ask_leader((leader, &error), &request, timeout) => answer,
         () = core.lifecycle.reached(Phase::Draining) => return Err(refusals::draining()),
     };
-    // It is the caller's to find a way to whom this broker does not reach.
+    // If this broker cannot reach the leader, redirect the caller.
     answer.map_err(|why| match why.reason {
         Some(Reason::PeerUnreachable) => error.clone(),
         _ => why,
@@ -134,7 +134,8 @@ async fn fetch_here(
     })
 }
 
-/// Records from the offset on, within the bounds; the first comes whatever its size. Waits for one until the deadline.
+/// Reads records within the bounds, waiting until the deadline for the first. The first record is
+/// returned whatever its size.
 async fn read(core: &Core, reader: &mut Reader, wanted: &Wanted) -> Result<Page, ApiError> {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
@@ -148,7 +149,7 @@ async fn read(core: &Core, reader: &mut Reader, wanted: &Wanted) -> Result<Page,
         match reader.there(READ_BYTES, &bell).await {
             Ok(Some(batches)) => {
                 let wanted = *wanted;
-                // Batches are decompressed.
+                // Decompression must not block the network thread.
                 let taken = blocking(move || {
                     let full = page.take_all(batches, &wanted)?;
                     Ok::<_, ApiError>((page, full))
@@ -167,7 +168,7 @@ async fn read(core: &Core, reader: &mut Reader, wanted: &Wanted) -> Result<Page,
                 },
                 () = &mut draining => return Err(refusals::draining()),
             },
-            // What was found before the damage is good; the next call meets it.
+            // Return the records before the damage. The next call reports the error.
             Err(_) if !page.records.is_empty() => return Ok(page),
             Err(error) => return Err(error),
         }
@@ -181,7 +182,7 @@ struct Page {
 }
 
 impl Page {
-    /// Takes batches; true when the page is full.
+    /// Adds batches to the page. Returns true when the page is full.
     fn take_all(&mut self, batches: Vec<Bytes>, wanted: &Wanted) -> Result<bool, ApiError> {
         for batch in batches {
             if self.take(batch, wanted)? {
@@ -191,7 +192,7 @@ impl Page {
         Ok(false)
     }
 
-    /// Takes a batch's records; true when the page is full.
+    /// Adds a batch's records to the page. Returns true when the page is full.
     fn take(&mut self, batch: Bytes, wanted: &Wanted) -> Result<bool, ApiError> {
         let batch = Batch::parse(batch).map_err(|error| refusals::from_record(&error))?;
         if batch.header().is_control() {
@@ -224,8 +225,8 @@ impl Page {
     }
 }
 
-/// A stored record as calls give it. Header keys that are not UTF-8 are shown with replacement characters: the API's are text, the
-/// format's are bytes.
+/// Converts a stored record for the API. Header keys are strings in the API, so invalid UTF-8
+/// becomes replacement characters.
 fn plain_record(record: timberline_record::Record) -> Record {
     let headers = record.headers.into_iter().map(|header| RecordHeader {
         key: String::from_utf8_lossy(&header.key).into_owned(),

@@ -1,8 +1,10 @@
-//! Every question with one answer, in one table: its name, what its caller must be allowed, its messages, and what answers it.
+//! The table of unary calls: name, required permission, message types and handler.
 //!
-//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`: topics and their records. `partitions`: where replicas and leaderships are.
-//!   `brokers`, `operations`, `events`: brokers, and what happens to them. `describe`: how the cluster is shown. `groups`: consumer
-//!   groups. `transactions`: what is committed together. `access`: users and their rights. `console`: what the consoles of other brokers ask.
+//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`: topics and records.
+//! - `partitions`: replica placement and leadership. `describe`: metadata.
+//! - `brokers`, `operations`, `events`: cluster administration.
+//! - `groups`, `transactions`: coordinator calls.
+//! - `access`: users, ACLs and quotas. `console`: data for the web console.
 
 pub(super) mod access;
 mod brokers;
@@ -29,7 +31,8 @@ use self::Resource::{Cluster, Group, Named, Topic, TransactionalId, Visible};
 use super::hand_on::{decode, name_of};
 use super::{Call, Operation, Resource, Session};
 
-/// `change`: it changes the metadata, and is answered where they are led. `led`: it does not, but only their leader knows. `ask`: everybody does.
+/// `change` calls modify metadata on the controller. `led` calls read state that only the
+/// controller has. Any broker accepts `ask` calls.
 macro_rules! is_led {
     (change) => {
         true
@@ -64,17 +67,17 @@ macro_rules! calls {
             }
         })*
 
-        /// Answers a call that another broker hands on, by its name.
+        /// Executes a forwarded call by name.
         ///
         /// # Errors
-        /// `NOT_SUPPORTED` for a name that this version does not know; those of the call.
+        /// `NOT_SUPPORTED` for an unknown name, or any error from the call.
         pub(crate) async fn perform(
             session: &Session,
             name: &str,
             payload: Bytes,
         ) -> Result<Bytes, ApiError> {
             match name_of(name) {
-                // Each apart: they are large, and one of them runs.
+                // Boxed, because the handler futures are large and only one runs.
                 $($name => Box::pin(answer::<$request>(session, payload)).await,)*
                 _ => Err(ApiError::new(
                     Reason::NotSupported,
@@ -149,7 +152,7 @@ calls! {
     "ListTransactions" ask Describe Visible, v1::ListTransactionsRequest => v1::ListTransactionsResponse, transactions::list;
     "DescribeTransaction" ask Describe TransactionalId(&q.transactional_id), v1::DescribeTransactionRequest => v1::DescribeTransactionResponse, transactions::describe;
     "AbortTransaction" ask Write TransactionalId(&q.transactional_id), v1::AbortTransactionRequest => v1::AbortTransactionResponse, transactions::abort;
-    // Who may do what.
+    // Access control.
     "AlterUser" change Alter Cluster, v1::AlterUserRequest => v1::AlterUserResponse, access::alter_user;
     "ListUsers" ask Describe Cluster, v1::ListUsersRequest => v1::ListUsersResponse, access::list_users;
     "AlterAcls" change Alter Cluster, v1::AlterAclsRequest => v1::AlterAclsResponse, access::alter_acls;
@@ -157,7 +160,7 @@ calls! {
     "AlterQuota" change Alter Cluster, v1::AlterQuotaRequest => v1::AlterQuotaResponse, access::alter_quota;
     "ListQuotas" ask Describe Cluster, v1::ListQuotasRequest => v1::ListQuotasResponse, access::list_quotas;
     "ExplainAccess" ask Describe Cluster, v1::ExplainAccessRequest => v1::ExplainAccessResponse, access::explain;
-    // What consoles ask, of this broker and of others.
+    // Console queries, local or from other brokers.
     "internal.Console.Status" ask Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
     "internal.Console.Replicas" ask Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
     "internal.Console.Browse" ask Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, console::browse;

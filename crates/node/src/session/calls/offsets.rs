@@ -1,4 +1,4 @@
-//! Where partitions begin and end, and where the records of a time are.
+//! `ListOffsets`: start and end offsets, and lookups by timestamp.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::session::certain::denies;
 use crate::session::hand_on::{LEADER_WAIT, leader_in};
 use crate::session::{Operation, Session, blocking};
 
-/// Items of one `ListOffsets`.
+/// Maximum items per request.
 const LIST_ITEMS_MAX: usize = 100_000;
 /// Items in one blocking task. A lookup by time may read a segment, so a large request must release
 /// its thread in between, and stop when it is cancelled.
@@ -33,7 +33,7 @@ pub(super) async fn list(
         ));
     }
     let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
-    // What is known is answered in any case.
+    // Known partitions are served even if the metadata cannot be confirmed.
     let doubt = match request.items.iter().all(known) {
         true => None,
         false => core.certain().await.err(),
@@ -56,7 +56,7 @@ pub(super) async fn list(
     Ok(ListOffsetsResponse { results })
 }
 
-/// Has the leaders answer what this broker does not lead. Those that can't be asked leave the refusals as they are.
+/// Forwards items to their leaders. An item keeps its error if its leader is unreachable.
 async fn ask_leaders(
     session: &Session,
     items: &[ListOffsetsItem],
@@ -97,7 +97,8 @@ async fn ask_leaders(
     }
 }
 
-/// `is_unsure`: nobody confirms that the partition is still led here. `doubt`: why nothing can be denied now.
+/// Looks up one item. Returns a retriable error if the result depends on leadership or metadata
+/// that could not be confirmed.
 fn list_one(
     session: &Session,
     item: ListOffsetsItem,

@@ -1,4 +1,4 @@
-//! Operations and how far they are.
+//! Long-running operations and their progress.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
@@ -58,7 +58,7 @@ fn parse(id: &str) -> Result<Uuid, ApiError> {
         .map_err(|_| ApiError::invalid("operation_id", "an operation ID must be a UUID"))
 }
 
-/// The operation with this id as clients see it, if there is one.
+/// The API representation of the operation with this ID, if it exists.
 pub(super) fn shown(core: &Core, id: Uuid) -> Option<v1::Operation> {
     let table = core.metadata.table();
     let operation = table.operations().get(id)?;
@@ -66,7 +66,7 @@ pub(super) fn shown(core: &Core, id: Uuid) -> Option<v1::Operation> {
 }
 
 fn show(core: &Core, table: &Table, operation: &Operation) -> v1::Operation {
-    // What is left of one that has ended is nothing, whoever leads.
+    // A finished operation has no remaining work, regardless of current leadership.
     let left = if operation.ended.is_some() {
         0
     } else {
@@ -78,7 +78,7 @@ fn show(core: &Core, table: &Table, operation: &Operation) -> v1::Operation {
     let total = operation.total;
     let done = match ended.map(|ended| ended.result) {
         None | Some(OperationResult::Done) => total.saturating_sub(left),
-        // How far it had come is not known any more.
+        // The progress of an unsuccessful operation is not retained.
         Some(_) => 0,
     };
     v1::Operation {

@@ -1,4 +1,5 @@
-//! Moving replicas and leaderships; the last resort of a partition that has no majority any more.
+//! Reassignments, leadership transfers, and unclean recovery of a partition that has lost its
+//! majority.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::table::{Partition, Replica, Table, Topic, id_bytes};
 use timberline_state::metadata::{moves, plan};
 
-/// How long the new incarnation's leader is waited for.
+/// How long to wait for the recovered partition to elect a leader.
 const RECOVERED_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) async fn move_partition(
@@ -98,7 +99,7 @@ pub(super) async fn transfer_leader(
     };
     let number = request.partition;
     let led = core.cluster.leader_of(topic, number);
-    // A transfer that took place is not made again: a retry finds its leader.
+    // Idempotent: a retry finds that the target already leads.
     if led.is_none_or(|(_, leader)| leader != to) {
         if !core.cluster.in_sync(topic, number).contains(&to) {
             let why = format!("the replica on broker {to} is not in sync");
@@ -203,7 +204,8 @@ pub(super) async fn force_recover(
         .applied_request(&request.request_id)
         .is_some()
     {
-        // A retry of what was done: what was left before can't be told any more.
+        // A retry of a completed recovery. The surviving replicas' earlier state is no longer
+        // known.
         return Ok(v1::ForceRecoverPartitionResponse::default());
     }
     let left = match topic.partition(number) {
@@ -236,7 +238,7 @@ pub(super) async fn force_recover(
             let leader = core.cluster.leader_of(id, number);
             leader.is_some_and(|(term, _)| term >= taken.term)
         });
-        // It is written, whether or not somebody leads by then.
+        // The recovery is committed even if no leader is elected in time.
         let _ = tokio::time::timeout(RECOVERED_WITHIN, led).await;
     }
     let committed = left.iter().map(|left| left.told.high_watermark).max();

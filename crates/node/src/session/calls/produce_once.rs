@@ -1,5 +1,4 @@
-//! Producers that write by calls: plain records in one call, grouped into batches at the leaders of their partitions; ids and
-//! epochs of producers.
+//! `ProduceOnce`, which batches individual records at their leaders, and producer ID allocation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,20 +23,20 @@ use crate::session::hand_on::{LEADER_WAIT, leader_in};
 use crate::session::produce::too_large;
 use crate::session::{AnswerTo, Flow, Operation, Sending, Session};
 
-/// Records in one call.
+/// Maximum records per call.
 const RECORDS_MAX: usize = 100_000;
 
-/// Where records without key and partition go next.
+/// Round-robin counter for records without a key or partition.
 static ROUND_ROBIN: AtomicU32 = AtomicU32::new(0);
 
-/// A batch on its way, with the places of its records in the request.
+/// A submitted batch and its records' indexes in the request.
 struct Sent {
     partition: i32,
     records: Vec<usize>,
     outcome: oneshot::Receiver<Outcome>,
 }
 
-/// Records of a partition that another broker leads, with their places in the request.
+/// Records to forward to another leader, and their indexes in the request.
 struct HandedOn {
     leader: i32,
     refusal: ApiError,
@@ -56,7 +55,8 @@ impl HandedOn {
     }
 }
 
-/// Writes what is led here, and has leaders elsewhere write the rest, unless another broker asks.
+/// Writes to local leaders and forwards the remaining records, unless the call was itself
+/// forwarded.
 pub(super) async fn produce_once(
     session: &Session,
     mut request: ProduceOnceRequest,
@@ -88,7 +88,7 @@ pub(super) async fn produce_once(
         results[at].partition = number;
         by_partition.entry(number).or_default().push((at, record));
     }
-    // Before anything is written: a call that is refused as a whole may be repeated as a whole.
+    // Check before writing anything, so that a wholly rejected call is safe to retry.
     let led = by_partition
         .into_iter()
         .map(|(number, records)| (core.led(&topic, number), records));
@@ -150,7 +150,7 @@ pub(super) async fn produce_once(
                     results[at] = result;
                 }
             }
-            // As a whole, as here.
+            // All records failed, so fail the whole call, as a local leader would.
             Err(error) if places.len() == results.len() => return Err(error),
             Err(error) => fail(&places, &error, &mut results),
         }
@@ -171,7 +171,7 @@ pub(super) async fn produce_once(
     Ok(ProduceOnceResponse { results })
 }
 
-/// A new id for a producer, or the next epoch of one.
+/// Allocates a producer ID, or bumps the epoch of an existing one.
 pub(super) async fn init(
     session: &Session,
     request: InitProducerRequest,
@@ -227,7 +227,8 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
     }
 }
 
-/// As Kafka's default partitioner: murmur2 of the key; without a key, in turn, of those that have a leader.
+/// Partitions by the key's murmur2 hash, like Kafka's default partitioner. Records without a key go
+/// round-robin to partitions that have a leader.
 fn choose(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
     let count = topic.partition_count();
     if let Some(key) = &record.key {
@@ -240,12 +241,13 @@ fn choose(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
     led.unwrap_or(turn as i32)
 }
 
-/// The partition, of so many, that records with this key go to.
+/// The partition for a key, given the partition count.
 pub(in crate::session) fn partition_of_key(key: &[u8], partitions: usize) -> i32 {
     ((murmur2(key) & 0x7fff_ffff) % partitions.max(1) as u32) as i32
 }
 
-/// MurmurHash2, 32 bits, with the seed that Kafka's clients use: the same key goes to the same partition from everywhere.
+/// 32-bit MurmurHash2 with the seed that Kafka's clients use, so that a key maps to the same
+/// partition.
 fn murmur2(key: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const M: u32 = 0x5bd1_e995;
@@ -267,7 +269,7 @@ fn murmur2(key: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// A partition's part of a call.
+/// Writes one partition's records of a call.
 struct Part<'a> {
     core: &'a Core,
     topic: &'a TopicHandle,
@@ -278,7 +280,8 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
-    /// Builds batches within the topic's limit and hands them to the shard. Records that do not fit get their error here.
+    /// Builds batches within the topic's size limit and submits them to the shard. Records that do
+    /// not fit fail immediately.
     fn send(mut self, records: Vec<(usize, ProduceRecord)>) {
         let config = self.topic.config.load();
         let options = BatchOptions {
@@ -294,7 +297,7 @@ impl Part<'_> {
             let key = record.key.as_deref();
             let value = record.value.as_deref();
             let mut appended = builder.append(timestamp, key, value, &headers);
-            // A sequence names one batch: it can't be split.
+            // A sequence number identifies one batch, so idempotent writes cannot be split.
             if appended.is_err() && !builder.is_empty() && self.stamp.is_none() {
                 let full = std::mem::replace(&mut builder, BatchBuilder::with_options(options));
                 self.submit(full, std::mem::take(&mut places));
@@ -303,7 +306,8 @@ impl Part<'_> {
             match appended {
                 Ok(()) => places.push(at),
                 Err(error) if self.stamp.is_some() => {
-                    // All or nothing: the next sequence must not depend on which records were taken.
+                    // All or nothing: the next sequence must not depend on which records were
+                    // taken.
                     places.push(at);
                     return fail(&places, &limit_error(&error, &config), self.results);
                 }

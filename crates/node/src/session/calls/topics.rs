@@ -1,4 +1,4 @@
-//! Topics: making, deleting, growing, trimming and configuring them, and how they are.
+//! Creates, deletes, expands, trims, configures and describes topics.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(super) async fn create(
     create_at(session, request, &[]).await
 }
 
-/// As [`create`], with replicas where the caller wants them.
+/// Like [`create`], with explicit replica assignments.
 pub(super) async fn create_placed(
     session: &Session,
     request: pb::CreatePlacedTopicRequest,
@@ -103,7 +103,7 @@ pub(super) async fn grow(
     grow_at(session, request, &[]).await
 }
 
-/// As [`grow`], with replicas where the caller wants them.
+/// Like [`grow`], with explicit replica assignments.
 pub(super) async fn grow_placed(
     session: &Session,
     request: pb::AddPlacedPartitionsRequest,
@@ -235,10 +235,11 @@ pub(super) async fn configure(
     Ok(v1::AlterConfigResponse { entries })
 }
 
-/// Whether something is to be kept that a broker of the first release would delete, and nothing keeps those out yet.
+/// Whether the feature level must be raised, because the configuration retains records that a
+/// first-release broker would delete.
 ///
 /// # Errors
-/// `NOT_SUPPORTED` while one is connected.
+/// `NOT_SUPPORTED` while such a broker is connected.
 fn check_kept<'a>(
     core: &Core,
     mut config: impl Iterator<Item = (&'a String, &'a String)>,
@@ -254,7 +255,8 @@ fn check_kept<'a>(
     Err(ApiError::new(Reason::NotSupported, why))
 }
 
-/// The feature level keeps them out from now on. While one that is away can't follow, it is not let in as long as it is of that release.
+/// Raises the feature level to exclude first-release brokers. If an offline one prevents that, it
+/// is still rejected until it is upgraded.
 async fn keep(core: &Core) {
     if let Err(error) = core.raise_level(KEPT_LEVEL).await {
         tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
@@ -268,7 +270,7 @@ fn info_by_id(core: &Core, id: Uuid) -> Option<TopicInfo> {
 
 type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
 
-/// Proposes a trim; nothing to wait for when it is only checked.
+/// Proposes a trim. Returns no receiver when only validating.
 fn start_trim(core: &Core, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
     let partition = core.led(topic, item.partition)?;
     let Ends {

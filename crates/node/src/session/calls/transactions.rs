@@ -1,4 +1,4 @@
-//! Calls about transactions: they go to the transactional id's coordinator, here or on another broker.
+//! Routes transaction calls to the local or remote coordinator of the transactional ID.
 
 use futures::future::join_all;
 use timberline_proto::error::{ApiError, Reason};
@@ -13,7 +13,7 @@ use timberline_state::transactions::api::{Identity, Listed, Part, State, View};
 use crate::session::Session;
 use crate::session::transactions::{Epochs, TransactionEnd};
 
-/// Transactions in one answer.
+/// Maximum transactions per response.
 const LISTED_MAX: usize = 10_000;
 
 fn identity(producer: Option<ProducerIdentity>) -> Result<Identity, ApiError> {
@@ -130,7 +130,7 @@ async fn abort_here(
     Ok(AbortTransactionResponse {})
 }
 
-/// Those of all coordinators; of those here, if another broker asks.
+/// Lists transactions on all coordinators, or only local ones for a forwarded call.
 pub(super) async fn list(
     session: &Session,
     request: ListTransactionsRequest,

@@ -1,7 +1,7 @@
-//! Whether a replica that does not lead may serve a reader: it must be in sync, or have been a moment ago.
+//! Decides whether a follower may serve a reader: it must be in sync, or have been recently.
 //!
-//! What it serves is below its own high watermark, and so committed, whatever it lags behind: nothing here guards that. What is
-//! guarded is that a reader does not stay with a replica that hears nothing new.
+//! A follower serves only committed records, however much it lags. These checks only keep readers
+//! from staying on a replica that no longer receives data.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,13 +11,13 @@ use timberline_proto::error::ApiError;
 use crate::core::Core;
 use crate::partition::{Partition, ReadHere, TopicHandle};
 
-/// How long a reader stays with a replica that is not known to be in sync: longer than an election, and than a leader takes to hear
-/// from its followers.
+/// How long a reader may use a replica not known to be in sync. Covers an election and the new
+/// leader's first contact with its followers.
 const OUT_OF_SYNC_MAX: Duration = Duration::from_secs(3);
-/// How long a reader may be ahead of all that the replica has: it comes from one that heard more.
+/// How long a reader may be past the replica's end, after switching from a more current replica.
 const AHEAD_MAX: Duration = Duration::from_secs(1);
 
-/// A reader's stay with a replica.
+/// The state of a reader that may use a follower.
 pub(super) struct Following {
     topic: Arc<TopicHandle>,
     in_sync_at: Instant,
@@ -27,8 +27,8 @@ pub(super) struct Following {
 
 impl Following {
     /// # Errors
-    /// `NOT_LEADER` or `NO_LEADER` unless the partition is led here or its replica here is in sync; `UNKNOWN_TOPIC`,
-    /// `UNKNOWN_PARTITION`.
+    /// `NOT_LEADER` or `NO_LEADER` unless the local replica is the leader or in sync;
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`.
     pub(super) fn begin(
         core: &Core,
         topic: &Arc<TopicHandle>,
@@ -50,10 +50,10 @@ impl Following {
         Ok((following, partition))
     }
 
-    /// Looked at now and then while the reader stays; `offset` is the next one that it wants.
+    /// Checks periodically that the replica may still serve the reader's next `offset`.
     ///
     /// # Errors
-    /// As [`Following::begin`], when it has to go elsewhere.
+    /// See [`Following::begin`].
     pub(super) fn check(
         &mut self,
         core: &Core,
@@ -84,7 +84,7 @@ impl Following {
     }
 }
 
-/// The answer to a reader that should ask the leader.
+/// The error that redirects a reader to the leader.
 pub(super) fn refusal(core: &Core, partition: &Partition) -> ApiError {
     let (topic, number) = (partition.topic, partition.number);
     core.cluster

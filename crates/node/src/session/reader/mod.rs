@@ -1,9 +1,9 @@
-//! A place in a partition, from which a caller reads on: at the partition's leader or, if it says so, at a replica near to it.
+//! Reads a partition from an offset, at its leader or optionally at a follower.
 //!
-//! `following`: whether a reader may stay with a replica that does not lead.
+//! `following` decides whether a reader may keep using a follower.
 //!
-//! **Invariant.** Nothing above the high watermark is given out, and the end of the log is told only by a leader that has just been
-//! confirmed (INV-3).
+//! **Invariant.** Records above the high watermark are never returned, and only a freshly confirmed
+//! leader reports the end of the log (INV-3).
 
 mod following;
 
@@ -25,47 +25,48 @@ use crate::core::Core;
 use crate::partition::{Ends, Partition, Signal, TopicHandle};
 use crate::refusals;
 
-/// Empty reads below the high watermark, one after the other, until the reader fails. The log start may move while a
-/// read is under way, and the next read says so; what is still missing then is missing for good.
+/// Consecutive empty reads below the high watermark before the reader fails. One can result from
+/// the log start moving during a read; repeated ones mean that data is missing.
 const EMPTY_READS_MAX: u8 = 3;
 
-/// What a reader wants of transactions.
+/// A reader's transaction isolation level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// All that is in the log.
+    /// All records up to the high watermark.
     #[default]
     Uncommitted,
-    /// What was committed, as far as all transactions have ended.
+    /// Records up to the last stable offset, without aborted ones.
     Committed,
-    /// As far as all transactions have ended, and a list of those that were aborted: [`Reader::take_aborted`].
+    /// Records up to the last stable offset. [`Reader::take_aborted`] lists the aborted
+    /// transactions.
     Listed,
 }
 
-/// How to read.
+/// Options for opening a reader.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
-    /// Where to begin.
+    /// The start offset.
     pub offset: i64,
-    /// Any replica that is in sync may serve it, not the leader alone.
+    /// Whether an in-sync follower may serve the reader.
     pub any_replica: bool,
-    /// What of transactions.
+    /// The isolation level.
     pub isolation: Isolation,
 }
 
-/// What a look at a partition gives.
+/// The result of polling a reader.
 pub enum Next {
-    /// Batches from the reader's place on; the first may begin before it.
+    /// Batches from the reader's offset. The first may start before it.
     Batches(Vec<Bytes>),
-    /// Nothing now. The bell rings when that has changed.
+    /// No data is available. The signal fires when that changes.
     CaughtUp,
-    /// There is something, and no bytes were asked for.
+    /// Data is available, but zero bytes were requested.
     HeldBack,
-    /// What comes next has to be read from the disk first: then ask again.
+    /// Run this disk read, then poll again.
     Cold(Cold),
-    /// The place lies behind the end, as far as is known here. Ends when that is confirmed: then ask again after
-    /// [`Reader::end_is_confirmed`]. After an error the reader has to go.
+    /// The offset is past the local log end. Await the confirmation, call
+    /// [`Reader::end_is_confirmed`] and poll again. An error ends the reader.
     Unsure(Doubt),
-    /// It moved while it was looked at: ask again.
+    /// Poll again immediately.
     Again,
 }
 
@@ -74,7 +75,7 @@ pub struct Cold(ColdWork);
 
 enum ColdWork {
     Records(ColdRead),
-    /// Which transactions were aborted; the answer goes to the reader.
+    /// Looks up aborted transactions and stores the result for the reader.
     Aborted((i64, i64), ColdLookup, Arc<Mutex<Option<Aborted>>>),
 }
 
@@ -86,10 +87,10 @@ struct Aborted {
 }
 
 impl Cold {
-    /// To be called where it may block.
+    /// Performs the read. Blocking.
     ///
     /// # Errors
-    /// `DATA_DAMAGED`, and others of the disk.
+    /// `DATA_DAMAGED` or another storage error.
     pub fn run(self) -> Result<(), ApiError> {
         let done = match self.0 {
             ColdWork::Records(read) => read.run(),
@@ -101,31 +102,31 @@ impl Cold {
     }
 }
 
-/// See the module.
+/// A cursor over one partition.
 pub struct Reader {
     core: Arc<Core>,
     partition: Arc<Partition>,
     cursor: Cursor,
-    /// Any replica may serve it; `None`: only the leader.
+    /// Follower read state; `None` if only the leader may serve this reader.
     following: Option<Following>,
-    /// It is registered with the partition and has not been rung.
+    /// Whether the reader is registered for a wakeup.
     waiting: bool,
-    /// Reads since the last data that found nothing though there must be something.
+    /// Consecutive empty reads below the high watermark.
     empty_reads: u8,
-    /// A majority confirmed the lead since the place was found behind the end.
+    /// Whether a majority has confirmed leadership since the offset was found to be past the end.
     end_confirmed: bool,
-    /// What it reads goes out as it is.
+    /// Whether returned batches count in the consumer metrics.
     counts: bool,
     isolation: Isolation,
-    /// Of [`Isolation::Listed`], since the caller took them last.
+    /// Aborted transactions not yet taken, for [`Isolation::Listed`].
     aborted: Vec<AbortedTransaction>,
-    /// What the last [`ColdWork::Aborted`] found.
+    /// The result of the last [`ColdWork::Aborted`].
     looked_up: Arc<Mutex<Option<Aborted>>>,
-    /// Who reads, until it may not any more.
+    /// The caller's permission, rechecked when ACLs change.
     permit: Option<Permit>,
 }
 
-/// That a caller may read a topic, by the rules as they were.
+/// A caller's permission to read a topic under a given version of the ACLs.
 struct Permit {
     session: Session,
     topic: Arc<TopicHandle>,
@@ -133,7 +134,7 @@ struct Permit {
 }
 
 impl Permit {
-    /// Asks again when the rules have changed.
+    /// Reauthorizes if the ACLs have changed.
     fn check(&mut self) -> Result<(), ApiError> {
         let rights = self.session.core().metadata.rights();
         if !Arc::ptr_eq(&rights, &self.rights) {
@@ -146,17 +147,18 @@ impl Permit {
 }
 
 impl Session {
-    /// A place in a partition. What is read there counts as sent to a consumer.
+    /// Opens a reader whose reads count in the consumer metrics.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `INVALID_ARGUMENT`. See [`Session::doubt`].
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `INVALID_ARGUMENT`. See
+    /// [`Session::doubt`].
     pub fn read(
         &self,
         topic_id: &[u8],
         partition: i32,
         reading: Reading,
     ) -> Result<Reader, ApiError> {
-        // Before the right is asked for: what changes meanwhile is asked for again.
+        // Capture the ACLs before authorizing, so that a concurrent change triggers a recheck.
         let rights = self.core().metadata.rights();
         let topic = self.topic_by_id(Operation::Read, topic_id)?;
         let reader = Reader::new(self.core(), &topic, partition, reading)?;
@@ -208,7 +210,7 @@ impl Reader {
         })
     }
 
-    /// The topic's id.
+    /// The topic ID.
     pub fn topic(&self) -> Uuid {
         self.partition.topic
     }
@@ -218,28 +220,28 @@ impl Reader {
         self.partition.number
     }
 
-    /// The leader's term, as clients know it.
+    /// The leader's term, exposed to clients as the leader epoch.
     pub fn leader_epoch(&self) -> i32 {
         self.partition.leader_epoch()
     }
 
-    /// Whether the partition is led here.
+    /// Whether this broker leads the partition.
     pub fn leads(&self) -> bool {
         self.partition.lead().here
     }
 
-    /// Reads on from another place.
+    /// Moves the reader to another offset.
     pub fn go_to(&mut self, offset: i64) {
         self.cursor = self.partition.log.cursor(offset);
         self.end_confirmed = false;
     }
 
-    /// The offset that it wants next.
+    /// The next offset to read.
     pub fn offset(&self) -> i64 {
         self.cursor.offset()
     }
 
-    /// The partition's ends.
+    /// The partition's start and end offsets.
     pub fn ends(&self) -> Ends {
         self.partition.ends()
     }
@@ -253,22 +255,24 @@ impl Reader {
         }
     }
 
-    /// Transactions that were aborted and have records among those that were read, for who leaves them out itself.
+    /// The aborted transactions among the records read, for clients that filter them out
+    /// themselves.
     pub fn take_aborted(&mut self) -> Vec<AbortedTransaction> {
         std::mem::take(&mut self.aborted)
     }
 
-    /// Whether it may stay only as long as [`Reader::look`] says so, and no bell tells when that ends: it follows any replica, or reads one
-    /// that takes no more writes while no other leader is known.
+    /// Whether [`Reader::look`] must be called periodically, because no signal reports when the
+    /// replica becomes unusable. True for follower reads, and for a former leader without a known
+    /// successor.
     pub fn needs_looks(&self) -> bool {
         self.following.is_some() || !self.leads()
     }
 
-    /// One look at the partition: batches of about `max_bytes`, or a registration of `bell` for when there are some. The bell tells
-    /// `key`.
+    /// Returns about `max_bytes` of batches, or registers the signal to fire with `key` when data
+    /// arrives.
     ///
     /// # Errors
-    /// Why it has to go; [`Reader::refusal`] makes of it what its caller is told.
+    /// Any error ends the reader. Convert it for the client with [`Reader::refusal`].
     pub fn next(
         &mut self,
         max_bytes: usize,
@@ -287,12 +291,12 @@ impl Reader {
         }
         let log = &partition.log;
         let offset = self.cursor.offset();
-        // A leader that has committed nothing yet does not know where the end is, and a follower never does.
+        // Only a leader that has committed in its term knows the end of the log.
         if offset > log.end_offset() && !follows && (lead.settled || !lead.here) {
             if !lead.here || self.end_confirmed {
                 return Err(refusals::out_of_range(offset, log));
             }
-            // Its successor may be further.
+            // A newer leader may have a longer log.
             let (core, led) = (Arc::clone(&self.core), [Arc::clone(&partition)]);
             let confirmed = async move {
                 match core.confirm_leads(&led).await == [true] {
@@ -302,7 +306,7 @@ impl Reader {
             };
             return Ok(Next::Unsure(Box::pin(confirmed)));
         }
-        // At the high watermark, or above it but not behind the end: it will be there.
+        // The offset is valid but not yet readable.
         if offset >= self.end() {
             return Ok(self.wait(bell, key));
         }
@@ -311,7 +315,7 @@ impl Reader {
         }
         let known = self.looked_up.lock().take();
         let known = known.filter(|known| known.from == offset);
-        // No further than what is known of.
+        // Read only as far as the aborted transactions are known.
         let end = known.as_ref().map_or(i64::MAX, |known| known.to);
         let (before, end) = (self.cursor.clone(), end.min(self.end()));
         match log.read_to(&mut self.cursor, end, max_bytes) {
@@ -360,7 +364,8 @@ impl Reader {
         }
     }
 
-    /// Nothing was read below the high watermark: looks again a few times, from a fresh position, then gives up.
+    /// Handles an empty read below the high watermark: retries a few times with a new cursor, then
+    /// fails.
     fn found_nothing(&mut self) -> Result<Next, ApiError> {
         self.empty_reads += 1;
         let offset = self.cursor.offset();
@@ -382,7 +387,7 @@ impl Reader {
             .with("high_watermark", high_watermark))
     }
 
-    /// Registers, then looks again: what moved in between would ring nowhere.
+    /// Registers for a wakeup, then rechecks the end to avoid missing one.
     fn wait(&mut self, bell: &Arc<Signal>, key: u64) -> Next {
         if !self.waiting {
             self.partition.waiters().register(bell, key);
@@ -391,19 +396,19 @@ impl Reader {
         if self.end() <= self.cursor.offset() {
             return Next::CaughtUp;
         }
-        // It will look again by itself: the bell must not send it a second time.
+        // The caller polls again anyway, so prevent a duplicate wakeup.
         self.leave(bell, key);
         Next::Again
     }
 
-    /// Takes its registration back, if it has one.
+    /// Cancels any wakeup registration.
     pub fn leave(&mut self, bell: &Arc<Signal>, key: u64) {
         if std::mem::take(&mut self.waiting) {
             self.partition.waiters().forget(bell, key);
         }
     }
 
-    /// The bell rang. False: for a registration that was taken back, which means nothing.
+    /// Consumes a wakeup. Returns false if its registration was cancelled.
     pub fn rang(&mut self) -> bool {
         std::mem::take(&mut self.waiting)
     }
@@ -413,17 +418,18 @@ impl Reader {
         self.end_confirmed = true;
     }
 
-    /// Looks whether a reader that [needs looks](Reader::needs_looks) may stay. True: there is more to read, and no bell rang for it.
+    /// Checks that the replica may still serve the reader; see [`Reader::needs_looks`]. Returns
+    /// true if data arrived without a signal.
     ///
     /// # Errors
-    /// As [`Reader::next`].
+    /// See [`Reader::next`].
     pub fn look(&mut self, bell: &Arc<Signal>, key: u64) -> Result<bool, ApiError> {
         let offset = self.cursor.offset();
         match &mut self.following {
             Some(following) => following.check(&self.core, &self.partition, offset)?,
             None => self.core.check_readable(&self.partition)?,
         }
-        // A snapshot that became the log rings nowhere.
+        // Installing a snapshot does not signal readers.
         let missed = self.waiting && offset < self.end();
         if missed {
             self.leave(bell, key);
@@ -431,9 +437,9 @@ impl Reader {
         Ok(missed)
     }
 
-    /// What its caller is told of an error.
+    /// Converts a read error to the error for the client.
     pub fn refusal(&self, error: ApiError) -> ApiError {
-        // What is wrong with a follower's copy, or too early for it, is not so everywhere.
+        // A follower's damage or lag is local, so redirect to the leader.
         let elsewhere = self.following.is_some() && !self.partition.lead().here;
         let final_anywhere = matches!(
             error.reason,
@@ -445,10 +451,10 @@ impl Reader {
         }
     }
 
-    /// What is there now, read from the disk where it has to be; `None` at the end.
+    /// Returns the available batches, reading from disk if necessary; `None` at the end of the log.
     ///
     /// # Errors
-    /// As [`Reader::next`].
+    /// See [`Reader::next`].
     pub(super) async fn there(
         &mut self,
         max_bytes: usize,
@@ -469,7 +475,7 @@ impl Reader {
     }
 }
 
-/// Records of a stored batch, out of its header: 4 bytes, big-endian, at 57.
+/// A stored batch's record count: a big-endian `u32` at byte 57 of its header.
 fn record_count(batch: &[u8]) -> u64 {
     batch
         .get(57..61)

@@ -1,4 +1,4 @@
-//! Unary calls, at the group's coordinator.
+//! Unary requests handled by the group coordinator.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use timberline_state::groups::parts::Tp;
 use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
 
-/// Before somebody asks again whose group has offsets in a transaction.
+/// The retry delay suggested while a group has offsets pending in a transaction.
 const RETRY_PENDING: Duration = Duration::from_millis(50);
 
 pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
@@ -36,7 +36,7 @@ pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// An answer of another kind than the question is a defect.
+/// Converts a failure to an error. Any other unexpected response is a bug.
 pub(super) fn unexpected(answer: Answer) -> ApiError {
     match answer {
         Answer::Failed(error) => convert::error(&error),
@@ -60,7 +60,7 @@ pub(super) async fn pending_offsets(
     })
 }
 
-/// Where the group has offsets in transactions that have not ended.
+/// Partitions with offsets pending in unfinished transactions.
 async fn pending(handle: &Handle, group: &Arc<str>) -> Result<BTreeSet<Tp>, ApiError> {
     let group = Arc::clone(group);
     match handle.call(|call| Input::Pending { call, group }).await? {
@@ -78,7 +78,7 @@ pub(super) async fn fetch_offsets(
     let which = convert::which(core, &request.topics)?;
     let group: Arc<str> = Arc::from(request.group_id.as_str());
     let pending = match request.settled {
-        // Before the offsets are read: what is settled in between is asked for again.
+        // Check before reading the offsets. A transaction that ends in between only causes a retry.
         true => pending(handle, &group).await?,
         false => BTreeSet::new(),
     };
@@ -141,7 +141,7 @@ pub(super) async fn reset_offsets(
             ));
         }
         Ok(description) => description.offsets.into_iter().collect(),
-        // A group may begin with where it is to begin.
+        // A reset may create the group.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => HashMap::new(),
         Err(error) => return Err(error),
     };
@@ -183,7 +183,7 @@ pub(super) async fn reset_offsets(
     })
 }
 
-/// Groups of all coordinators that answer, from this broker and the others.
+/// Lists the groups of all responding coordinators in the cluster.
 pub(super) async fn list_everywhere(
     session: &Session,
     request: &ListGroupsRequest,
@@ -204,14 +204,14 @@ pub(super) async fn list_everywhere(
         }
     }
     response.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
-    // A group that moved meanwhile was told of twice.
+    // A group whose coordinator moved may be reported twice.
     response.groups.dedup_by(|a, b| a.group_id == b.group_id);
     response.coordinators.sort_unstable();
     response.coordinators.dedup();
     Ok(response)
 }
 
-/// Groups of the coordinators on this broker.
+/// Lists the groups that this broker coordinates.
 pub(super) async fn list_here(
     session: &Session,
     request: &ListGroupsRequest,
@@ -228,7 +228,7 @@ pub(super) async fn list_here(
         let term = active.iter().find(|(one, _)| *one == number);
         let term = term.map_or(0, |(_, handle)| handle.term);
         match answer {
-            // Its successor elsewhere answers for it.
+            // Leadership is unconfirmed, so leave these groups to the new coordinator.
             Ok(Answer::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
             Ok(Answer::Groups(groups)) => {
                 response.coordinators.push(number);
@@ -277,7 +277,7 @@ pub(super) async fn describe_group(
     Ok(response)
 }
 
-/// Every partition that is held or has an offset.
+/// Every partition that is assigned or has a committed offset.
 fn partitions(core: &Core, description: &Description) -> Vec<GroupPartition> {
     let mut all: std::collections::BTreeMap<Tp, (Option<&str>, Option<&Committed>)> =
         std::collections::BTreeMap::new();

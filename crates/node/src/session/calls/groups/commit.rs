@@ -1,6 +1,6 @@
-//! Commits of offsets, at the group's coordinator.
+//! Offset commits at the group's coordinator.
 //!
-//! A commit is checked and queued first, and waited for then. So commits that must keep their order can still share a write.
+//! Queueing a commit is separate from awaiting it, so that ordered commits can share a write.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,12 +20,12 @@ use crate::coordinators::Handle;
 use crate::machines::{Location, Queued};
 use crate::session::{Call, Operation, Resource, Session};
 
-/// The answer to a commit that its coordinator has in its inbox.
+/// The pending response to a queued commit.
 pub type QueuedCommit = BoxFuture<'static, Result<CommitResponse, ApiError>>;
 
 impl Session {
-    /// Begins a commit where its group is coordinated here. Whatever is asked of the group after this has returned is done after it.
-    /// `None`: nothing was done, and [`Session::call`] does it or says why not.
+    /// Queues a commit at the local coordinator, ahead of any later request for the group. Returns
+    /// `None` if nothing was done; use [`Session::call`] then.
     pub fn queue_commit<'a>(
         &'a self,
         request: &'a CommitRequest,
@@ -34,7 +34,7 @@ impl Session {
             let (started, active) = (Instant::now(), self.begin().ok()?);
             let (operation, resource) = request.needs();
             if let Err(refusal) = self.allow(operation, resource) {
-                // A second look would be in the audit trail twice.
+                // Fail now: falling back would audit the denial twice.
                 return Some(self.counted_commit(request, started, async { Err(refusal) }));
             }
             check_group_id(&request.group_id).ok()?;
@@ -64,13 +64,13 @@ impl Session {
     }
 }
 
-/// A commit on its way.
+/// A commit in progress.
 struct Committing {
-    /// Of all items; those that name nothing have theirs already.
+    /// One result per item, already filled in for rejected items.
     results: Vec<CommitResult>,
-    /// Where the results of the others belong.
+    /// The result indexes of the queued items.
     places: Vec<usize>,
-    /// `None`: there are no others.
+    /// `None` if no item was queued.
     queued: Option<Queued<Groups>>,
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn commit_in_transaction(
         .await
 }
 
-/// Checks a commit, and puts it into the coordinator's inbox. `of`: the transaction whose end decides.
+/// Validates a commit and queues it at the coordinator. `of` is its transaction, if any.
 async fn queue(
     session: &Session,
     handle: &Handle,
@@ -137,7 +137,7 @@ async fn queue(
     if !request.items.iter().all(known) {
         core.certain().await?;
     }
-    // Items that name nothing are answered here, the others by the coordinator.
+    // Reject invalid and unauthorized items now; the coordinator handles the rest.
     let mut results = vec![CommitResult::default(); request.items.len()];
     let mut places = Vec::with_capacity(request.items.len());
     let mut items = Vec::with_capacity(request.items.len());
@@ -156,7 +156,7 @@ async fn queue(
                     leader_epoch: item.leader_epoch,
                     metadata: item.metadata.as_str().into(),
                     rewind: item.rewind,
-                    // As Kafka's clients do who want to begin anew.
+                    // Kafka clients commit a negative offset to clear their position.
                     takes_back: item.offset < 0 && item.rewind && item.anywhere,
                     allows_unassigned: session.caller.is_kafka(),
                     refused: None,

@@ -1,4 +1,4 @@
-//! Between the API's types and the core's.
+//! Conversions between API types and group state machine types.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use timberline_state::groups::subscription::Subscription;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{id_bytes, topic_id};
 
-/// What a client hears of a refusal of the core.
+/// Converts a state machine error to an API error.
 pub(in crate::session) fn error(error: &Error) -> ApiError {
     let text = error.to_string();
     match error {
@@ -59,7 +59,7 @@ pub(in crate::session) fn error(error: &Error) -> ApiError {
         Error::Generation(generation) => {
             ApiError::new(Reason::IllegalGeneration, text).with("generation", generation)
         }
-        // Whoever wants it waits, as for a coordinator: it may be repaired.
+        // Retriable, because the group may be repaired.
         Error::Damaged(_) => ApiError::new(Reason::NoCoordinator, text),
         Error::Rebalancing => ApiError::new(Reason::RebalanceInProgress, text),
         Error::InvalidPattern(_) => {
@@ -95,7 +95,7 @@ pub(in crate::session) fn topic(
 }
 
 /// # Errors
-/// `INVALID_ARGUMENT` for what can't be the number of a partition.
+/// `INVALID_ARGUMENT` if the partition number is out of range.
 pub(in crate::session) fn partition(number: i32) -> Result<u32, ApiError> {
     let number = u32::try_from(number).ok();
     let number = number.filter(|number| *number < PARTITIONS_MAX);
@@ -106,14 +106,14 @@ pub(in crate::session) fn subscription(
     wanted: Option<v1::Subscription>,
 ) -> Result<Subscription, ApiError> {
     let wanted = wanted.unwrap_or_default();
-    // A pattern of the client's that matches nothing yet.
+    // A client-side pattern that matches no topic yet.
     if wanted.wait_for_topics && wanted.topics.is_empty() && wanted.topic_pattern.is_none() {
         return Ok(Subscription::default());
     }
     Subscription::new(wanted.topics, wanted.topic_pattern).map_err(|why| error(&why))
 }
 
-/// What a member says when it comes.
+/// Converts a member's join request.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`, `INVALID_PATTERN`.
@@ -193,7 +193,7 @@ fn start(start: Start) -> StartPosition {
     }
 }
 
-/// What a member is told. `Left` is the end of the stream, without a message.
+/// Converts a message for a member. `Left` ends the stream without a message.
 pub(in crate::session) fn message(
     core: &Core,
     message: Message,
@@ -236,7 +236,7 @@ pub(in crate::session) fn failure(error: &ApiError) -> join_response::Kind {
     join_response::Kind::Failure(JoinFailure { error })
 }
 
-/// Which offsets a call means.
+/// The offsets that a request selects.
 ///
 /// # Errors
 /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`.

@@ -1,4 +1,5 @@
-//! Offsets against the ends of partitions: lag, commits that are too far, and where a reset leads.
+//! Compares group offsets with partition offsets to compute lag, validate commits and resolve
+//! resets.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,8 +20,9 @@ use timberline_state::groups::parts::{TopicId, Tp};
 use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::{id_bytes, topic_id};
 
-/// Marks items whose offset lies beyond the end. Where a replica here has as much already nobody is asked; where the leader
-/// can't be asked the item is let pass: its client may have read what only the leader that died had told it was committed.
+/// Rejects items whose offset is past the partition's end. Queries the leader only if no local
+/// replica has reached the offset. Accepts the item if the leader is unreachable: the client may
+/// have read records that only the failed leader knew to be committed.
 pub(super) async fn refuse_beyond_end(
     core: &Arc<Core>,
     items: &mut [CommitItem],
@@ -63,12 +65,12 @@ fn question(topic: Uuid, partition: i32) -> Question {
     }
 }
 
-/// Adds ends and lag.
+/// Fills in end offsets and lag.
 pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
     let questions: Vec<Question> = partitions
         .iter()
         .map(|one| Question {
-            // Without an offset the group is behind by all there is.
+            // Without a committed offset, the whole partition counts as lag.
             age_of: Some(one.committed_offset.unwrap_or(0)),
             ..question(topic_id(&one.topic_id).unwrap_or_default(), one.partition)
         })
@@ -92,7 +94,7 @@ pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
     }
 }
 
-/// What each partition of a reset would be set to; an item without a partition to name has none.
+/// Resolves each partition's target offset. An invalid item yields an error without a partition.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` for too many partitions.

@@ -1,7 +1,7 @@
-//! Calls about consumer groups: they go to the group's coordinator, here or on another broker.
+//! Routes consumer group calls to the local or remote coordinator.
 //!
-//! - here: which way a call goes, and each call's name. `calls`: what each does at the coordinator; `commit`: commits. `lag`: end offsets, ages, and
-//!   where a reset leads. `convert`: between the API's types and those of the rules.
+//! `calls` and `commit` hold the handlers. `lag` computes lag and reset targets. `convert` maps
+//! between API and state machine types.
 
 mod calls;
 pub(in crate::session) mod commit;
@@ -28,12 +28,14 @@ use crate::machines::{Location, OtherBroker, moving};
 use crate::session::hand_on::coordinator_deadline;
 use crate::session::{Call, Session};
 
-/// How long a list waits for coordinators that are missing; then it says so. A client's patience must not end before.
+/// How long a listing waits for missing coordinators before reporting them. Must be shorter than
+/// client timeouts.
 const LIST_WAIT: Duration = Duration::from_secs(2);
-/// Between two rounds of asking all brokers for their groups.
+/// Delay between attempts to list groups on all brokers.
 const LIST_EVERY: Duration = Duration::from_millis(100);
 impl Session {
-    /// Does a call at its group's coordinator. `tells`: its answer says how things are, and rests on the coordinator being the one.
+    /// Runs a call at the group's coordinator. If the call reads state, the coordinator's
+    /// leadership is confirmed before responding.
     async fn coordinated<C: Call>(
         &self,
         group: &str,
@@ -52,7 +54,7 @@ impl Session {
                         Ok(_) => tells,
                         Err(error) => error.reason == Some(Reason::UnknownGroup),
                     };
-                    // A successor elsewhere may know more.
+                    // A newer coordinator may have more recent state.
                     match tells && !coordinators.is_confirmed_for(group, handle.term).await {
                         true => Err(moving::<Groups>()),
                         false => answer,
@@ -89,7 +91,7 @@ pub(super) async fn find_coordinator(
 }
 
 impl Session {
-    /// Whether these, as a list of groups names them, are all coordinators that are to run here.
+    /// Whether the list includes every groups topic partition that this broker leads.
     pub fn are_all_coordinators_here(&self, answered: &[i32]) -> bool {
         let topic = self.core().directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
@@ -106,7 +108,8 @@ pub(super) async fn list(
         return calls::list_here(session, &request).await;
     }
     session.certain().await?;
-    // Right after a broker's death some groups have no coordinator. A list without them would be taken for all.
+    // Just after a broker fails, some groups have no coordinator. Wait, so that a partial list is
+    // not mistaken for a complete one.
     let deadline = Instant::now() + LIST_WAIT;
     loop {
         let mut response = calls::list_everywhere(session, &request).await?;
