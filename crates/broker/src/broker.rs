@@ -1,4 +1,4 @@
-//! Starting and stopping a broker: the node, and the listeners around it.
+//! Starts and stops a broker's node and listeners.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,17 +22,17 @@ use crate::kafka::ListenerName;
 use crate::waiting::WaitingStart;
 use crate::{canary, certificate, grpc, host, http, kafka};
 
-/// How long a browser, or a scraper, may take nothing of what it is sent.
+/// How long a write to an HTTP client may stall.
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long connections get to close by themselves after the last stream ended.
 const HANG_UP_AFTER: Duration = Duration::from_millis(250);
 
-/// A broker that is to be started.
+/// Entry point for starting a broker.
 pub struct Broker;
 
-/// A broker that serves. Dropped without [`RunningBroker::shutdown`], it ends as by a crash: nothing acknowledged is
-/// lost, the next start recovers.
+/// A running broker. Dropping it without [`RunningBroker::shutdown`] is equivalent to a crash: no
+/// acknowledged data is lost, and the next start runs recovery.
 pub struct RunningBroker {
     node: Arc<Node>,
     own_host: OwnHost,
@@ -44,30 +44,30 @@ pub struct RunningBroker {
     stopped: Arc<Notify>,
 }
 
-/// What is taken down, in the order it goes.
+/// The broker's components, in shutdown order.
 struct Parts {
     grpc: JoinHandle<Result<(), tonic::transport::Error>>,
     running: RunningNode,
-    /// The listeners for Kafka's protocol, the canary, what health checks are told, and what watches the host and the certificate.
+    /// The Kafka listeners, the canary, the health reporter, and the host and certificate monitors.
     tasks: Vec<JoinHandle<()>>,
     http: JoinHandle<std::io::Result<()>>,
     http_slot: Slot,
 }
 
 impl Broker {
-    /// Starts a broker on the current tokio runtime. Returns when it serves.
+    /// Starts a broker on the current tokio runtime. Returns once it is serving requests.
     ///
     /// # Errors
-    /// [`Error`]: an address in use, a data directory in use by another process or damaged, a metadata log that can't be
-    /// understood. Nothing is left running then.
+    /// [`Error`] if an address is in use, the data directory is locked or damaged, or the metadata
+    /// log cannot be decoded. Nothing is left running after an error.
     pub fn start(config: BrokerConfig) -> BoxFuture<'static, Result<RunningBroker, Error>> {
         Broker::start_on(config, Arc::new(RealDisk::new()))
     }
 
-    /// As [`Broker::start`], on a disk of the caller's: tests bring one that fails on purpose.
+    /// Like [`Broker::start`], with a custom disk implementation. Tests use it to inject faults.
     ///
     /// # Errors
-    /// As [`Broker::start`].
+    /// See [`Broker::start`].
     pub fn start_on(
         config: BrokerConfig,
         disk: Arc<dyn Disk>,
@@ -114,7 +114,7 @@ impl Broker {
         let (http_listener, http_addr) = http.await?;
         let http_listener = http_listener.with_tls(takes(&tls, Purpose::Http, config.tls.http));
         let kafka = kafka::open(&config, &tls, &metrics, &lifecycle, own_host).await?;
-        // Probes are answered while the log recovers.
+        // Health probes are served during log recovery.
         let http_slot = Slot::default();
         let http_listener = http_listener
             .with_descriptors_below(descriptors.for_probes())
@@ -184,36 +184,36 @@ impl Broker {
 }
 
 impl RunningBroker {
-    /// The clients' gRPC address, with the port that was taken.
+    /// The bound address of the gRPC listener.
     pub fn grpc_addr(&self) -> SocketAddr {
         self.grpc_addr
     }
 
-    /// The HTTP address, with the port that was taken.
+    /// The bound address of the HTTP listener.
     pub fn http_addr(&self) -> SocketAddr {
         self.http_addr
     }
 
-    /// The address for Kafka's protocol, with the port that was taken; `None`: it is not spoken.
+    /// The bound address of the Kafka listener, or `None` if it is disabled.
     pub fn kafka_addr(&self) -> Option<SocketAddr> {
         self.kafka_addr
     }
 
-    /// What clients are told to connect to, HOST:PORT.
+    /// The gRPC address advertised to clients, as HOST:PORT.
     pub fn advertised(&self) -> &str {
         self.node.grpc_address()
     }
 
-    /// The cluster's id.
+    /// The cluster ID.
     pub fn cluster_id(&self) -> String {
         self.node.cluster_id()
     }
 
-    /// Stops cleanly: not serving, streams told to go, pending answers given, everything synced, a last checkpoint.
-    /// A second call waits for the first.
+    /// Shuts down gracefully: stops serving, closes streams, sends pending responses, syncs all
+    /// data and writes a final checkpoint. A second call waits for the first.
     ///
     /// # Errors
-    /// [`Error::Storage`] when the last checkpoint fails; nothing acknowledged is lost then either.
+    /// [`Error::Storage`] if the final checkpoint fails. No acknowledged data is lost.
     pub fn shutdown(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(self.stop())
     }
@@ -232,7 +232,7 @@ impl RunningBroker {
         if tokio::time::timeout(grace, lifecycle.idle()).await.is_err() {
             tracing::warn!("streams are still open, closing them");
         }
-        // Idle connections close by themselves on HTTP/2's GOAWAY; the rest are hung up.
+        // Idle connections close on HTTP/2 GOAWAY; the rest are closed forcibly.
         let mut grpc = parts.grpc;
         if tokio::time::timeout(HANG_UP_AFTER, &mut grpc)
             .await
@@ -248,14 +248,14 @@ impl RunningBroker {
         lifecycle.enter(Phase::Stopped);
         lifecycle.hang_up.notify_waiters();
         parts.http.abort();
-        // Their ports are free only then.
+        // The ports are released only when these tasks have ended.
         let _ = parts.http.await;
         futures::future::join_all(parts.tasks).await;
         self.stopped.notify_waiters();
         stopped
     }
 
-    /// Ends when the broker has stopped, whoever stopped it, or when it has given up and is to be shut down.
+    /// Waits until the broker has stopped, or has failed fatally and must be shut down.
     pub async fn wait(&self) {
         tokio::select! {
             () = self.ended() => {}
@@ -263,14 +263,15 @@ impl RunningBroker {
         }
     }
 
-    /// Ends when the address that this broker has found for itself and tells others is not reached, or is no seed's, and a start would find
-    /// this better one. Never ends where addresses are configured.
+    /// Resolves to a better address, which a restart would select, when the auto-detected
+    /// advertised address is unreachable or is not a seed address. Never resolves if addresses are
+    /// configured explicitly.
     pub fn host_address_changed(&self) -> BoxFuture<'_, IpAddr> {
         let is_unreached = || self.node.is_unreached();
         Box::pin(self.own_host.changed(self.node.config(), is_unreached))
     }
 
-    /// Why the broker ended by itself, if it did: it serves nobody and will not do so again.
+    /// The fatal error that made the broker stop serving permanently, if any.
     pub fn given_up(&self) -> Option<String> {
         self.node.lifecycle().why_given_up()
     }
@@ -285,7 +286,7 @@ impl RunningBroker {
 }
 
 impl Drop for RunningBroker {
-    /// Without a shutdown before, this is a crash.
+    /// Acts as a crash unless the broker was shut down first.
     fn drop(&mut self) {
         let Some(parts) = self.parts.lock().take() else {
             return;

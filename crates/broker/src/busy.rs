@@ -1,4 +1,4 @@
-//! How long a future keeps a thread busy: what a client's requests are charged with.
+//! Measures the time spent polling a future, for request quotas.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,8 @@ impl BusyTime {
         .await
     }
 
-    /// Charges the caller with what was measured since the last call. How long it has to wait before its next request.
+    /// Charges the time measured since the last call to the caller's quota. Returns the throttle
+    /// time.
     pub(crate) fn charge(&self, session: &Session, client_id: &str) -> Duration {
         let micros = self.0.swap(0, Ordering::Relaxed) / 1000;
         session.pace(Flow::Requests, client_id, micros as usize)

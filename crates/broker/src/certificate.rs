@@ -1,4 +1,4 @@
-//! The broker's own certificate: loaded at the start, read again when its files change, and warned of before it expires.
+//! Loads the broker's certificate, reloads it when its files change, and warns before it expires.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
 use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientsShow};
 
-/// Between two looks whether the files have changed.
+/// Interval between checks for changed files.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 const DAY_S: i64 = 86_400;
 
@@ -43,7 +43,7 @@ pub(crate) fn load(
     Ok(Some(Arc::new(loaded)))
 }
 
-/// By which names and addresses others reach this broker, as the configuration has them.
+/// The configured host names and addresses of this broker.
 fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     let listen = &config.listen;
     let told = [
@@ -67,7 +67,7 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     hosts
 }
 
-/// Certificates are renewed while brokers run.
+/// Reloads renewed certificates without a restart.
 pub(crate) async fn keep_reading(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>) {
     let warnings = &lifecycle.warnings;
     loop {
@@ -93,8 +93,8 @@ pub(crate) async fn keep_reading(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>)
     }
 }
 
-/// Begins when the alert does: with less than 14 days and less than a fifth of the lifetime left. The text changes once a day, and is logged
-/// as often.
+/// Uses the alert's threshold: less than 14 days and less than a fifth of the lifetime remain. The
+/// text changes, and is therefore logged, once a day.
 fn expiry_warning(valid_s: Range<i64>, now_s: i64) -> Option<String> {
     let left_s = valid_s.end - now_s;
     let within = match left_s.abs() / DAY_S {

@@ -1,4 +1,5 @@
-//! The limits of the host that a broker runs on: bounds are fitted to them, and those that it will meet become warnings.
+//! Adapts the configuration to the host's resource limits, and warns of limits that the broker will
+//! reach.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,10 +10,10 @@ use timberline_node::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
 use timberline_node::{Lifecycle, WarningSubject, Warnings};
 use timberline_storage::disk::is_in_memory;
 
-/// How often it is tried whether the blocking pool takes work.
+/// Interval between checks that the blocking pool runs jobs.
 const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
 
-/// Lowers bounds where a container has less memory than they allow for.
+/// Lowers memory settings to fit the container's limit.
 pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
     let Some(memory) = memory_limit() else { return };
     for (key, value) in config.fit_into(memory) {
@@ -25,7 +26,7 @@ pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
     warnings.set(WarningSubject::Memory, text);
 }
 
-/// Warns of the limits of this process.
+/// Warns about restrictive resource limits on this process.
 pub(crate) fn check_limits(warnings: &Warnings) {
     let limit = |resource| getrlimit(resource).current.map(ByteSize);
     let text = limit(Resource::As).map(|limit| {
@@ -38,7 +39,7 @@ pub(crate) fn check_limits(warnings: &Warnings) {
     warnings.set(WarningSubject::FileSize, text);
 }
 
-/// Warns if the data directory, which must exist, keeps nothing for good.
+/// Warns if the data directory, which must exist, is on an in-memory file system.
 pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
     let dir = &config.storage.data_dir;
     let text = is_in_memory(dir).then(|| {
@@ -50,7 +51,8 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
     warnings.set(WarningSubject::DataDir, text);
 }
 
-/// Warns while work for the blocking pool waits for a thread. Its jobs also make the pool start one when there is room again.
+/// Warns while the blocking pool lacks threads. The test jobs also make the pool spawn a thread
+/// once it can.
 pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
     const SHORT: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {

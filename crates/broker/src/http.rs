@@ -1,4 +1,4 @@
-//! The HTTP listener: probes, metrics, the console, and what helps to find a fault.
+//! The HTTP listener: probes, metrics, the console and debug endpoints.
 
 use std::sync::Arc;
 
@@ -82,8 +82,9 @@ pub(crate) fn serve(
     })
 }
 
-/// Around every request: gives it its session. Probes are answered to everybody, and metrics if that is said. Who logs in to them all the same is
-/// told more, or why not.
+/// Middleware that attaches a session to each request. Probes need no authentication, nor does
+/// `/metrics` with `access.open_metrics`. A scraper that sends credentials anyway gets group
+/// metrics too, or an authentication error.
 async fn identify(
     State((slot, access)): State<(Slot, AccessSection)>,
     ConnectInfo(origin): ConnectInfo<Origin>,
@@ -138,7 +139,7 @@ async fn ready(State(slot): State<Slot>, start: &WaitingStart) -> Response {
         None => unavailable(start.why().as_deref().unwrap_or("starting")),
         Some(node) => match node.not_ready() {
             Some(why) => unavailable(&why),
-            // Who reads is served.
+            // A broker with a full disk still serves reads.
             None if node.is_full() => format!("ok, but {DISK_IS_FULL}\n").into_response(),
             None => "ok\n".into_response(),
         },

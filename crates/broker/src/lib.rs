@@ -1,11 +1,14 @@
-//! The server: a [`Broker`] is a node of the cluster with the listeners that clients, people, probes and scrapes reach.
+//! The server: a [`Broker`] is a cluster node together with its network listeners.
 //!
-//! - `broker`: start and stop. `grpc`: the API for clients. `kafka`: the same in Kafka's protocol. `http`: probes, metrics and what helps to find a fault. `console`: pages for
-//!   people. `login`: who a request of HTTP is from. `canary`: a client of its own, that measures what clients feel. `busy`: how long
-//!   requests keep a thread busy. `waiting`: what is said before there is a cluster. `host`: its limits. `certificate`: the broker's own.
+//! - `broker`: startup and shutdown. `waiting`: responses during startup.
+//! - `grpc`, `kafka`: the client APIs. `busy`: request time accounting for quotas.
+//! - `http`: probes, metrics and diagnostics. `console`: the web UI. `login`: HTTP authentication.
+//! - `canary`: a built-in client that measures latency and availability.
+//! - `host`: resource limits. `certificate`: the broker's TLS certificate.
 //!
-//! It translates between protocols and a `Session` of `timberline_node`, and decides nothing: who may do what, what an answer is and which
-//! broker gives it is said there. What else a program needs that runs or inspects a broker is given on: [`config`], [`last_resort`].
+//! This crate translates between wire protocols and a `Session` of `timberline_node`, and owns
+//! protocol-specific policy such as retries. The session authorizes, routes and executes requests.
+//! [`config`] and [`last_resort`] are re-exported for programs that run or inspect a broker.
 #![forbid(unsafe_code)]
 
 mod broker;

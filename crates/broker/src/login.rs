@@ -1,4 +1,4 @@
-//! The login that requests of HTTP carry, those of gRPC among them: `authorization`, or the certificate of their connection.
+//! Authenticates HTTP and gRPC requests by `authorization` header or client certificate.
 
 use axum::http::{HeaderMap, header};
 use base64::Engine;
@@ -23,16 +23,16 @@ fn bearer(value: &[u8]) -> Option<&str> {
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
 }
 
-/// What the caller's software calls itself.
+/// The caller's user agent.
 pub(crate) fn software(headers: &HeaderMap) -> &str {
     let said = headers.get(header::USER_AGENT);
     said.and_then(|said| said.to_str().ok()).unwrap_or_default()
 }
 
-/// Logs the caller in, if it says who it is.
+/// Authenticates the caller if the request has credentials.
 ///
 /// # Errors
-/// `UNAUTHENTICATED` where a login is needed and this is none.
+/// `UNAUTHENTICATED` if credentials are required but missing or invalid.
 pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(), ApiError> {
     let mode = session.config().access.mode;
     let Some(value) = headers.get(header::AUTHORIZATION) else {
@@ -44,7 +44,7 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
             }
         };
     };
-    // What clients sent before there were users was nobody's business.
+    // Ignore the header, as versions without access control did.
     if mode == AccessMode::Off {
         return Ok(());
     }

@@ -1,4 +1,5 @@
-//! What clients and probes are told by a start that waits for other brokers: a cluster is founded when all seeds are there.
+//! The status reported to clients and probes while a starting broker waits for others.
+//! Bootstrapping a cluster requires all seeds.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 
 use crate::config::AccessMode;
 
-/// Where a start says what it waits for, and whether strangers may hear it.
+/// The startup status, and whether unauthenticated callers may see its details.
 #[derive(Clone)]
 pub(crate) struct WaitingStart {
     pub(crate) lifecycle: Arc<Lifecycle>,
@@ -18,12 +19,12 @@ impl WaitingStart {
     pub(crate) fn new(lifecycle: &Arc<Lifecycle>, access: AccessMode) -> WaitingStart {
         WaitingStart {
             lifecycle: Arc::clone(lifecycle),
-            // Who a caller is can't be known without a cluster.
+            // Callers cannot be authenticated before the cluster exists.
             is_open: access != AccessMode::Enforce,
         }
     }
 
-    /// What is waited for, in words; `None`: nothing that others have to bring.
+    /// Describes the wait; `None` if startup is not waiting for other brokers.
     pub(crate) fn why(&self) -> Option<String> {
         let why = self.lifecycle.waits_for()?;
         Some(match self.is_open {
@@ -34,7 +35,7 @@ impl WaitingStart {
         })
     }
 
-    /// What a call is refused with.
+    /// The error returned to callers.
     pub(crate) fn refusal(&self) -> ApiError {
         match self.why() {
             Some(why) => ApiError::new(Reason::NoCluster, why),
@@ -42,7 +43,7 @@ impl WaitingStart {
         }
     }
 
-    /// Ends when nothing is waited for any more. Owns what it needs.
+    /// Resolves when the wait is over.
     pub(crate) fn over(&self) -> impl Future<Output = ()> + Send + 'static {
         let lifecycle = Arc::clone(&self.lifecycle);
         async move { lifecycle.waits_no_more().await }

@@ -1,4 +1,4 @@
-//! The way of Kafka's clients: a record there and back, on one connection to whoever leads.
+//! The canary's round trip over the Kafka protocol, on one connection to the leader.
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
-/// By which topics are named by their ids.
+/// A Produce and Fetch version that identifies topics by ID.
 const VERSION: i16 = 13;
 const CLIENT: &str = "canary";
-/// Largest answer: a record, and what is said around it.
+/// Maximum response size: one record plus protocol overhead.
 const ANSWER_BYTES_MAX: u32 = 1 << 20;
-/// How long a majority may take, and how long a record may take to be readable.
+/// Timeout for a record to be committed, and for it to become readable.
 const WAIT_MS: i32 = 500;
 
 pub(super) struct Connection {

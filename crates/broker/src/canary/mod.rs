@@ -1,13 +1,15 @@
-//! The canary: a client inside the broker, that writes to and reads from a partition of every broker, again and again, and
-//! measures what other clients feel.
+//! The canary: a built-in client that measures latency and availability by repeatedly producing to
+//! and consuming from every broker.
 //!
-//! Each broker is the preferred leader of a partition of the internal topic `__canary`, its *home*. The canary sends a record
-//! to whoever leads a broker's home, over that one's listener for clients, and reads it back; so it meets what a client meets
-//! whose partition is led there, failover included. Every broker that has it on runs one of its own.
+//! Each broker is the preferred leader of one partition of the internal topic `__canary`, its
+//! *home* partition. The canary writes a record through the current leader's client listener and
+//! reads it back, so it sees the same failovers as other clients. Every broker with the canary
+//! enabled runs its own.
 //!
-//! `probe` tries one broker's home for ever, by gRPC or as `kafka` does; the topic, and which partition is whose, is the node's ([`CanaryTopic`]).
+//! `probe` tests one home partition over gRPC or, through `kafka`, the Kafka protocol. The node
+//! manages the topic ([`CanaryTopic`]).
 //!
-//! What it is not: part of any promise. It is a client, has no way around the front, and is off unless configured.
+//! The canary is disabled by default and uses only the client API. No guarantee depends on it.
 
 mod kafka;
 mod probe;
@@ -22,7 +24,7 @@ use probe::Probe;
 use timberline_node::{CanaryTopic, Node, Phase};
 use timberline_tls::BrokerTls;
 
-/// Between two looks at which brokers there are, and whether each has its partition.
+/// Interval between checks that every broker has a home partition.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until the broker drains.
@@ -49,12 +51,12 @@ pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
     }
 }
 
-/// A task for each broker; dropped, they end.
+/// One probe task per broker, aborted on drop.
 #[derive(Default)]
 struct Probes(HashMap<i32, AbortHandle>);
 
 impl Probes {
-    /// Everybody who is registered has one.
+    /// Ensures that every registered broker has a probe.
     async fn look(&mut self, node: &Arc<Node>, tls: &Option<Arc<BrokerTls>>) {
         let topic = CanaryTopic::of(node);
         if let Err(error) = topic.ensure().await {

@@ -1,4 +1,4 @@
-//! One broker's home: a record there and back, at every interval; and again at once while that fails.
+//! Probes one broker's home partition with a round trip per interval, retrying promptly on failure.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use timberline_node::config::CanarySection;
 use timberline_state::metadata::table::id_bytes;
 use timberline_tls::{BrokerTls, Outgoing, dial};
 
-/// Between two tries while it fails.
+/// Delay between failed attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 /// An outage is logged once, when it has lasted longer than any election.
 const LOGGED_AFTER: Duration = Duration::from_secs(10);
-/// How long a record that was acknowledged may take to be readable before the read comes back without it.
+/// How long a fetch waits for an acknowledged record to become readable.
 const READ_WAIT_MS: i64 = 500;
 
 pub(super) struct Probe {
@@ -37,12 +37,12 @@ pub(super) struct Probe {
     broker: i32,
     latency: Histogram,
     unavailable: Counter,
-    /// By Kafka's protocol.
+    /// Whether to use the Kafka protocol.
     is_kafka: bool,
     kafka: Option<Connection>,
-    /// To the leader that was asked last, by its address.
+    /// Address of and channel to the most recently used leader.
     channel: Option<(String, Channel)>,
-    /// By which leaders are called; plainly without it.
+    /// TLS configuration for connections to leaders; `None` for plaintext.
     tls: Option<Arc<BrokerTls>>,
     sent: u64,
 }
@@ -72,19 +72,19 @@ impl Probe {
 
     pub(super) async fn run(mut self) {
         while self.topic.home(self.broker).is_none() {
-            // There is nothing to be available yet.
+            // The partition does not exist yet, so this is not an outage.
             tokio::time::sleep(RETRY_EVERY).await;
         }
         let mut due = Instant::now();
         loop {
             tokio::time::sleep_until(due.into()).await;
             self.attempt(due).await;
-            // What is missed is not made up for: its time has been counted.
+            // Skip missed intervals: their time has already been counted.
             due = (due + self.interval).max(Instant::now());
         }
     }
 
-    /// Tries until a record was there and back. It should have been sent at `due`.
+    /// Retries until a round trip succeeds. Latency is measured from `due`.
     async fn attempt(&mut self, due: Instant) {
         let mut counted_to = due;
         let (mut failed, mut is_logged) = (false, false);
@@ -93,7 +93,7 @@ impl Probe {
             let done = matches!(tried, Ok(Ok(())));
             let now = Instant::now();
             if failed || !done {
-                // As it goes on, so that an outage shows before it is over.
+                // Count incrementally, so that an outage is visible before it ends.
                 self.unavailable.inc_by((now - counted_to).as_secs_f64());
                 counted_to = now;
             }
@@ -185,7 +185,7 @@ impl Probe {
         }
     }
 
-    /// A way to whoever leads.
+    /// Returns a channel to the partition's leader.
     fn leader(&mut self, topic: uuid::Uuid, partition: i32) -> Result<Channel, ApiError> {
         let address = self.topic.leader(topic, partition)?;
         if let Some((known, channel)) = &self.channel

@@ -1,4 +1,4 @@
-//! How answers look: headers that let a browser do no more than show them, JSON, and errors.
+//! Builds responses: security headers, JSON and errors.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -6,7 +6,8 @@ use serde::Serialize;
 use timberline_proto::error::ApiError;
 use tonic::Code;
 
-/// Only our own files and our own API; no inline script or style; no text becomes HTML or script.
+/// Allows only same-origin files and API calls. Forbids inline scripts and styles, and interpreting
+/// text as HTML or script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -25,7 +26,7 @@ static HEADERS: [(HeaderName, &str); 6] = [
     ),
 ];
 
-/// Puts the headers on an answer that every answer has.
+/// Adds the security headers that every response carries.
 pub(super) fn secure(headers: &mut HeaderMap) {
     for (name, value) in &HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
@@ -34,14 +35,14 @@ pub(super) fn secure(headers: &mut HeaderMap) {
     unset.or_insert(HeaderValue::from_static("no-store"));
 }
 
-/// An answer with this JSON.
+/// Builds a JSON response.
 pub(super) fn json(body: Vec<u8>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// The JSON of an answer.
+/// Serializes a response body as JSON.
 pub(super) fn encoded(value: &impl Serialize) -> Vec<u8> {
-    // Types of ours without maps of odd keys: this does not fail.
+    // Cannot fail: these types have no map keys that JSON cannot represent.
     serde_json::to_vec(value).unwrap_or_default()
 }
 
@@ -66,7 +67,7 @@ struct Refused<'a> {
     error: Failure<'a>,
 }
 
-/// The error as an answer.
+/// Converts an error to an HTTP response.
 pub(crate) fn refused(error: &ApiError) -> Response {
     let status = match error.code {
         Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
@@ -86,7 +87,7 @@ pub(crate) fn refused(error: &ApiError) -> Response {
     });
     let mut response = (status, json(body)).into_response();
     if status == StatusCode::UNAUTHORIZED {
-        // A browser asks for user and password then.
+        // Makes the browser prompt for credentials.
         let scheme = HeaderValue::from_static("Basic realm=\"timberline\", charset=\"UTF-8\"");
         response
             .headers_mut()

@@ -1,4 +1,4 @@
-//! The pages' files, in the binary. A browser keeps them and asks whether they are still the same.
+//! Static files embedded in the binary. Browsers cache them and revalidate by ETag.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -15,7 +15,7 @@ macro_rules! files {
     };
 }
 
-/// Name, kind, text.
+/// Name, content type and content.
 const FILES: &[(&str, &str, &str)] = files! {
     "index.html": HTML,
     "style.css": CSS,
@@ -35,7 +35,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     "transactions.js": SCRIPT,
 };
 
-/// The file with this name, or that it has not changed; `None` if there is none.
+/// Responds with the named file or 304 Not Modified. `None` if there is no such file.
 pub(super) fn answer(name: &str, headers: &HeaderMap) -> Option<Response> {
     let (_, kind, text) = FILES.iter().find(|(known, ..)| *known == name)?;
     let tag = format!("\"{:016x}\"", xxh3_64(text.as_bytes()));

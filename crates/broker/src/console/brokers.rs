@@ -1,4 +1,4 @@
-//! Brokers: how each is, what it hosts, its configuration, and drains.
+//! Broker pages: status, replicas, configuration and draining.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use timberline_node::Overview;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
-/// How long another broker may take to say how it is.
+/// Timeout for a status request to another broker.
 const STATUS_WAIT: Duration = Duration::from_secs(1);
 
-/// How a broker is, as it says.
+/// Requests a broker's status.
 ///
 /// # Errors
-/// Those of the way there.
+/// Fails if the broker cannot be reached.
 pub(super) async fn status(
     cluster: &Overview,
     broker: i32,
@@ -33,7 +33,7 @@ pub(super) async fn status(
     cluster.call_at(broker, request, STATUS_WAIT).await
 }
 
-/// A broker in short. What is not known is left out.
+/// A broker summary. Unknown values are omitted.
 #[derive(Serialize)]
 pub(super) struct Card {
     id: i32,
@@ -72,7 +72,7 @@ impl Card {
         broker: &Broker,
     ) -> Card {
         let lives = live.contains(&id);
-        // What a broker that is gone last said is no news.
+        // Ignore the stale status of an offline broker.
         let sampled = history.brokers.get(&id).filter(|_| lives);
         let status = sampled.and_then(|one| one.last.as_ref());
         let me = id == cluster.me();
@@ -199,7 +199,7 @@ struct Setting {
     documentation: String,
 }
 
-/// Partitions at risk that are named.
+/// Maximum number of at-risk partitions listed.
 const AT_RISK_MAX: usize = 20;
 
 pub(super) async fn one(
@@ -277,10 +277,10 @@ struct Changed {
     change: &'static str,
 }
 
-/// Drains a broker, or ends that.
+/// Drains or undrains a broker.
 ///
 /// # Errors
-/// Those of the change.
+/// Any error from the drain or undrain request.
 pub(super) async fn set_drain(
     cluster: &Overview,
     _write: &Write,

@@ -1,4 +1,4 @@
-//! Groups: how far behind, which member has what, and what changed.
+//! Group pages: lag, assignments and rebalances.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,11 @@ use super::history::{GroupChange, SAMPLE_MS, Series, lag_of, state_name};
 use timberline_node::Overview;
 use timberline_state::metadata::table::topic_id;
 
-/// Groups of one list.
+/// Maximum number of groups listed.
 const LISTED_MAX: usize = 500;
-/// Partitions of one group that are listed; those furthest behind come first.
+/// Maximum partitions listed per group; those with the highest lag take priority.
 const PARTITIONS_MAX: usize = 1000;
-/// Topics of a group that the list names.
+/// Maximum topics listed per group.
 const TOPICS_MAX: usize = 5;
 
 #[derive(Serialize)]
@@ -24,10 +24,10 @@ pub(super) struct List {
     me: i32,
     sample_ms: u64,
     groups: Vec<Row>,
-    /// Groups that the filter lets through, and all there are.
+    /// Number of groups that match the filter; `count` is the total.
     found: usize,
     count: usize,
-    /// Coordinators that do not answer.
+    /// Errors from coordinators that did not respond.
     errors: Vec<String>,
 }
 
@@ -113,7 +113,7 @@ struct Member {
     epoch: i64,
     connected: bool,
     assigned: Vec<Assigned>,
-    /// It still has to release or to take partitions.
+    /// Whether the member still has partitions to release or acquire.
     moving: bool,
 }
 
@@ -183,7 +183,7 @@ pub(super) async fn one(
     let group = cluster.call(request).await?;
     let (lag, lag_ms) = lag_of(&group);
     let state = state_name(group.state());
-    // Before the history is held: who names topics holds the table, and other pages hold that first.
+    // Lock order: resolving topic names locks the table, which must precede locking the history.
     let members = group.members.into_iter().map(|one| Member {
         assigned: assigned(cluster, &one.assigned),
         moving: one.assigned != one.target,

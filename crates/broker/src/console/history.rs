@@ -1,4 +1,4 @@
-//! What was sampled while somebody watched: the last few minutes of rates, lag and syncs. Bounded, and lost at a restart.
+//! The last few minutes of rate, lag and sync latency samples. Bounded and held in memory only.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,21 +10,21 @@ use uuid::Uuid;
 
 use timberline_node::{Position, now_ms};
 
-/// Between two looks at what others saw.
+/// Interval between polls for other brokers' events.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Looks in one sample of rates and lag.
+/// Polls per sample of rates and lag.
 pub(super) const LOOKS_PER_SAMPLE: u64 = 4;
-/// Milliseconds between two samples, as pages are told.
+/// The sampling interval reported to pages.
 pub(super) const SAMPLE_MS: u64 = LOOK_EVERY.as_millis() as u64 * LOOKS_PER_SAMPLE;
-/// Samples kept of each thing.
+/// Samples retained per series.
 pub(super) const SAMPLES_MAX: usize = 120;
-/// Topics whose rates are kept.
+/// Maximum number of topics tracked.
 pub(super) const TOPICS_MAX: usize = 2000;
-/// Groups whose lag is kept.
+/// Maximum number of groups tracked.
 pub(super) const GROUPS_MAX: usize = 500;
-/// Changes of a group that are kept.
+/// Changes retained per group.
 const CHANGES_MAX: usize = 50;
-/// Samples over which a quantile of syncs is taken: a minute.
+/// Number of samples (one minute) over which sync quantiles are computed.
 const SYNC_SAMPLES: usize = 30;
 
 /// The newest samples of a value, oldest first.
@@ -45,30 +45,30 @@ impl<T: Copy> Series<T> {
     }
 }
 
-/// Everything kept.
+/// All retained samples.
 #[derive(Default)]
 pub(super) struct History {
     pub(super) topics: HashMap<Uuid, TopicHistory>,
     pub(super) groups: BTreeMap<String, GroupHistory>,
     pub(super) brokers: BTreeMap<i32, BrokerHistory>,
-    /// Coordinators that did not answer the last time.
+    /// Errors from coordinators that did not respond to the last poll.
     pub(super) group_errors: Vec<String>,
-    /// All groups there are, those not kept among them.
+    /// Total number of groups, including untracked ones.
     pub(super) groups_count: usize,
 }
 
-/// A topic's ends, and how fast they grow.
+/// A topic's offsets and produce rate.
 #[derive(Default)]
 pub(super) struct TopicHistory {
-    /// Log start and end of each partition, as last heard.
+    /// Last reported start and end offsets of each partition.
     ends: Vec<Option<(i64, i64)>>,
     at: Option<Instant>,
-    /// Records a second, over all partitions.
+    /// Records per second across all partitions.
     pub(super) rates: Series<f64>,
 }
 
 impl TopicHistory {
-    /// Records that can be read; `None` while a partition never answered.
+    /// Number of readable records; `None` until every partition has reported its offsets.
     pub(super) fn records(&self) -> Option<i64> {
         if self.ends.is_empty() {
             return None;
@@ -77,7 +77,7 @@ impl TopicHistory {
         each.map(|one| one.map(|(start, end)| end - start)).sum()
     }
 
-    /// Takes what the leaders said; those that did not answer count as they were.
+    /// Adds a sample. Partitions whose leader did not respond keep their previous offsets.
     pub(super) fn add(&mut self, now: Instant, answers: &[Option<Position>]) {
         let mut grown = 0;
         let known = self.at.is_some();
@@ -100,20 +100,20 @@ impl TopicHistory {
     }
 }
 
-/// A change of a group, as it was seen between two samples.
+/// A group change observed between two samples.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct GroupChange {
     at_ms: i64,
     epoch: i64,
     joined: Vec<String>,
     left: Vec<String>,
-    /// Partitions that another member, or none, has now.
+    /// Number of partitions whose owner changed.
     moved: usize,
     members: usize,
     state: &'static str,
 }
 
-/// A state as the pages and the command line call it.
+/// The state's name in the console and the CLI.
 pub(super) fn state_name(state: GroupState) -> &'static str {
     match state {
         GroupState::Unspecified => "unknown",
@@ -130,14 +130,14 @@ pub(super) fn state_name(state: GroupState) -> &'static str {
 pub(super) struct GroupHistory {
     pub(super) last: DescribeGroupResponse,
     pub(super) at_ms: i64,
-    /// Records behind, over all partitions.
+    /// Total lag in records.
     pub(super) lag: Series<i64>,
-    /// Milliseconds behind, of the worst partition.
+    /// Highest partition lag in milliseconds.
     pub(super) lag_ms: Series<i64>,
     pub(super) changes: VecDeque<GroupChange>,
 }
 
-/// Records behind, and milliseconds of the worst partition; `None` where no partition's lag is known.
+/// Total lag in records and highest lag in milliseconds; `None` if no partition's lag is known.
 pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>) {
     let known = || group.partitions.iter().filter(|one| one.lag.is_some());
     let records = known().filter_map(|one| one.lag).reduce(|a, b| a + b);
@@ -204,16 +204,16 @@ fn change(
     })
 }
 
-/// A broker as it last said it is.
+/// A broker's last reported status and its samples.
 #[derive(Default)]
 pub(super) struct BrokerHistory {
     pub(super) last: Option<pb::ConsoleStatusResponse>,
     pub(super) started_at_ms: i64,
     at: Option<Instant>,
-    /// Bytes a second.
+    /// Bytes per second.
     pub(super) bytes_in: Series<f64>,
     pub(super) bytes_out: Series<f64>,
-    /// Milliseconds within which 99 of 100 syncs of the last minute ended.
+    /// 99th percentile of sync latency over the last minute.
     pub(super) sync_p99_ms: Series<f64>,
     syncs: VecDeque<Vec<pb::ConsoleBucket>>,
 }
@@ -221,7 +221,7 @@ pub(super) struct BrokerHistory {
 impl BrokerHistory {
     pub(super) fn add(&mut self, now: Instant, status: pb::ConsoleStatusResponse) {
         let started = now_ms() - status.uptime_ms;
-        // Two looks at one start differ by what an answer takes.
+        // Estimates of the same start time vary with response latency.
         if (started - self.started_at_ms).abs() > 5000 {
             *self = BrokerHistory {
                 started_at_ms: started,
@@ -252,7 +252,8 @@ impl BrokerHistory {
     }
 }
 
-/// A quantile of what was counted between two looks at a histogram, by linear interpolation. `None` if that is nothing.
+/// Linearly interpolates a quantile of the observations between two histogram samples. `None` if
+/// there are none.
 fn quantile(q: f64, before: &[pb::ConsoleBucket], after: &[pb::ConsoleBucket]) -> Option<f64> {
     let counts: Vec<(f64, u64)> = after
         .iter()
@@ -306,10 +307,10 @@ mod tests {
             (topic.rates.last(), topic.records()),
             (Some(10.0), Some(170))
         );
-        // A new leader that does not know its end yet is behind: nothing was taken back.
+        // A new leader may report a stale end offset; that must not count as negative growth.
         topic.add(at(4), &[position(110), position(54)]);
         assert_eq!(topic.rates.last(), Some(2.0));
-        // A new partition's records are new.
+        // All records of a new partition count towards the rate.
         topic.add(at(6), &[position(110), position(54), position(8)]);
         assert_eq!(topic.rates.last(), Some(4.0));
         for second in 0..1000 {

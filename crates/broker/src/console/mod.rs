@@ -1,16 +1,17 @@
-//! The console: a few pages on the HTTP listener that show the cluster live, for people.
+//! The web console: live views of the cluster, served by the HTTP listener.
 //!
-//! - here: what the pages share, and which request goes where. `request`: paths, parameters, and who may ask. `answer`: how
-//!   an answer looks. `assets`: the files. `view`: a page's data; `racks`, `timeline`, `topics`, `groups`, `brokers`, `transactions`
-//!   make it.
-//! - `records`: the browser of records, and the form that produces one. `stream`: server-sent events. `watch`: what is
-//!   sampled while somebody watches, kept by `history`.
+//! - This module holds shared state and routing. `request` parses and checks requests, `response`
+//!   builds responses, and `assets` serves static files.
+//! - `view` selects a page's data from `racks`, `timeline`, `topics`, `groups`, `brokers` or
+//!   `transactions`.
+//! - `records` browses and produces records. `stream` sends server-sent events. `watch` collects
+//!   samples into `history`.
 //!
-//! **Invariants.** Nothing is sampled or asked while nobody watches. Whatever a client does or does not read, a stream holds
-//! one answer at most. Every list has a bound. It changes nothing unless `console.write` is set, and then only for a request
-//! that another origin can't make.
+//! **Invariants.** Sampling runs only while the console has viewers. A stream buffers at most one
+//! response, however slowly its client reads. Every list is bounded. Changes require
+//! `console.write` and a request that another origin cannot forge.
 //!
-//! What it is not: an API for programs (that is gRPC), and no place where the cluster's state is kept.
+//! The console stores no cluster state. Programs should use the gRPC API instead.
 
 mod answer;
 mod assets;
@@ -53,12 +54,12 @@ use watch::Watchers;
 /// The broker, once it has recovered.
 pub(crate) type Slot = Arc<ArcSwapOption<Node>>;
 
-/// Lists of records that are made at a time; more wait.
+/// Maximum concurrent record listings; further requests wait.
 const BROWSES_MAX: usize = 4;
-/// Body of a request.
+/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 << 20;
 
-/// What the pages of one broker share.
+/// State shared by all console pages of a broker.
 pub(crate) struct Console {
     slot: Slot,
     lifecycle: Arc<Lifecycle>,
@@ -70,7 +71,7 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// The cluster for what is sampled for all who watch, once the broker has recovered and as long as it runs.
+    /// The cluster view used for shared sampling. Available between recovery and shutdown.
     fn cluster(&self) -> Result<Overview, ApiError> {
         let node = self.slot.load_full().ok_or_else(|| {
             ApiError::new(Reason::Draining, "this broker is starting or stopping")
@@ -79,7 +80,7 @@ impl Console {
     }
 }
 
-/// The console's part of the HTTP listener.
+/// The console's routes on the HTTP listener.
 pub(crate) fn router(slot: &Slot, lifecycle: &Arc<Lifecycle>) -> Router<Slot> {
     let console = Arc::new(Console {
         slot: Arc::clone(slot),
@@ -183,7 +184,7 @@ fn missing_asset() -> Response {
     refused(&not_found("there is no such file"))
 }
 
-/// Nothing of this name is served.
+/// The error for an unknown page or file.
 fn not_found(why: &str) -> ApiError {
     let mut error = ApiError::new(Reason::InvalidArgument, why);
     error.code = tonic::Code::NotFound;

@@ -1,4 +1,4 @@
-//! The first page: racks, brokers, who leads and follows what, and what one more loss would do.
+//! The home page: racks, brokers, replica roles and the impact of losing another rack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use timberline_state::metadata::leaders;
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{Partition, Table, Topic};
 
-/// Partitions that are listed; those in trouble come first.
+/// Maximum partitions listed; unhealthy ones take priority.
 const PARTITIONS_MAX: usize = 1000;
-/// Events of the timeline that are shown beside.
+/// Number of recent timeline events shown.
 const LATEST: usize = 5;
 
 #[derive(Serialize)]
@@ -31,14 +31,14 @@ pub(super) struct Page {
     latest: Vec<Shown>,
 }
 
-/// What is wrong, in numbers.
+/// Counts of cluster problems.
 #[derive(Serialize)]
 struct Health {
     leaderless: usize,
     under_replicated: usize,
     brokers_down: usize,
     survives: bool,
-    /// Racks whose loss would stop partitions.
+    /// Racks whose loss would make partitions unavailable.
     fragile: Vec<Fragile>,
 }
 
@@ -55,7 +55,7 @@ struct Rack {
     brokers: Vec<Hosting>,
 }
 
-/// A broker and what it hosts.
+/// A broker and its replicas.
 #[derive(Serialize)]
 struct Hosting {
     #[serde(flatten)]
@@ -67,7 +67,7 @@ struct Hosting {
     topics: Vec<(String, Vec<Chip>)>,
 }
 
-/// Number, role, state.
+/// A replica's partition number, role and health.
 pub(super) type Chip = (i32, Role, ReplicaHealth);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -75,9 +75,9 @@ pub(super) type Chip = (i32, Role, ReplicaHealth);
 pub(super) enum Role {
     Leader,
     Follower,
-    /// It is being built.
+    /// A reassignment is adding this replica.
     Adding,
-    /// It goes when the others are there.
+    /// This replica is removed once the new replicas have caught up.
     Removing,
 }
 
@@ -149,7 +149,7 @@ impl Seen {
             .all(|(_, _, state)| *state == ReplicaHealth::Ok)
     }
 
-    /// Whether a replica in force is not in sync.
+    /// Whether any replica, other than one being added, is out of sync.
     pub(super) fn is_under_replicated(&self) -> bool {
         let mut replicas = self.replicas.iter();
         replicas.any(|(_, role, state)| *role != Role::Adding && *state != ReplicaHealth::Ok)
@@ -234,7 +234,7 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
 }
 
 fn fragile(cluster: &Overview, table: &Table, live: &BTreeSet<i32>) -> Vec<Fragile> {
-    // Of who is gone the leader may not have noticed yet.
+    // The leader may not have noticed yet that a broker is offline.
     let in_sync = |topic, number| -> Vec<i32> {
         let known = cluster.leadership().in_sync(topic, number).into_iter();
         known.filter(|id| live.contains(id)).collect()

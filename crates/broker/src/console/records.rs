@@ -1,7 +1,7 @@
-//! The browser of records, and the form that produces one.
+//! The record browser and the produce form.
 //!
-//! The leader's broker reads, and cuts keys and values before anything travels. A record is shown as text or as hexadecimal
-//! and never as anything else.
+//! The leader reads the records and truncates keys and values before sending them. Records are only
+//! ever displayed as text or hexadecimal.
 
 use std::time::Duration;
 
@@ -20,28 +20,28 @@ use super::topics::{by_name, named};
 use timberline_node::Overview;
 use timberline_state::metadata::table::{Topic, id_bytes};
 
-/// Records of one list.
+/// Maximum records per listing.
 const RECORDS_MAX: i32 = 200;
 const RECORDS_DEFAULT: i32 = 50;
-/// Bytes of a key or a value in a list, and at most.
+/// Default and maximum bytes shown of a key or value.
 const PREFIX_DEFAULT: i32 = 512;
 const PREFIX_MAX: i32 = 64 << 10;
-/// Prefixes of one answer, about.
+/// Approximate limit on key and value bytes per response.
 const ANSWER_BYTES: i32 = 1 << 20;
-/// Partitions that are looked at in one go.
+/// Maximum partitions read per request.
 const PARTITIONS_MAX: usize = 32;
-/// How long a broker may take to look for records.
+/// Timeout for reading records from a broker.
 const BROWSE_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize)]
 struct List {
     records: Vec<Row>,
     partitions: Vec<PartitionRecords>,
-    /// Partitions there are; only some of them are looked at if nobody says which.
+    /// Total number of partitions. A request that specifies none may read only some.
     partitions_count: usize,
 }
 
-/// What was found of one partition.
+/// The result for one partition.
 #[derive(Serialize)]
 struct PartitionRecords {
     partition: i32,
@@ -66,7 +66,7 @@ struct Row {
     headers_count: i32,
 }
 
-/// The first of so many bytes, as text where they are UTF-8, else as hexadecimal.
+/// A prefix of a byte string, as text if it is UTF-8 and otherwise as hexadecimal.
 #[derive(Debug, PartialEq, Serialize)]
 struct Shown {
     size: u64,
@@ -74,7 +74,7 @@ struct Shown {
     text: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     hex: Option<String>,
-    /// There is more.
+    /// Whether the bytes were truncated.
     cut: bool,
 }
 
@@ -84,7 +84,7 @@ impl Shown {
         let cut = (prefix.len() as u64) < bytes.size;
         let text = match std::str::from_utf8(prefix) {
             Ok(text) => Some(text),
-            // A character that was cut in the middle.
+            // Truncation split a multi-byte character.
             Err(error) if cut && error.error_len().is_none() => {
                 std::str::from_utf8(&prefix[..error.valid_up_to()]).ok()
             }
@@ -100,10 +100,11 @@ impl Shown {
     }
 }
 
-/// Answers a question for records.
+/// Lists records.
 ///
 /// # Errors
-/// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `INVALID_ARGUMENT`; of a single partition, those of reading.
+/// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `INVALID_ARGUMENT`, or a read error if a single partition
+/// was requested.
 pub(super) async fn list(
     console: &Console,
     cluster: &Overview,
@@ -165,7 +166,7 @@ pub(super) async fn list(
     Ok(json(encoded(&list)))
 }
 
-/// Where the list begins; the tail, if nothing is said.
+/// Where the listing starts; the tail by default.
 fn from(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
     let said = ["offset", "time_ms", "tail"]
         .into_iter()
@@ -225,7 +226,8 @@ impl List {
         }
     }
 
-    /// One partition by offset; several by time, of which there is no other order. A tail shows the newest first.
+    /// Sorts one partition by offset, and several by timestamp. A tail listing shows the newest
+    /// first.
     fn order(&mut self, one: bool, tail: bool, limit: usize) {
         if one {
             self.records.sort_by_key(|row| row.offset);
@@ -240,7 +242,7 @@ impl List {
     }
 }
 
-/// A record that somebody typed in.
+/// A record submitted through the form.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Typed {
@@ -257,10 +259,10 @@ struct Produced {
     offset: i64,
 }
 
-/// Writes one record.
+/// Produces one record.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for what is no such JSON; those of writing.
+/// `INVALID_ARGUMENT` for a malformed body, or any produce error.
 pub(super) async fn produce(
     cluster: &Overview,
     _write: &Write,
@@ -316,10 +318,10 @@ mod tests {
     #[test]
     fn bytes_are_text_or_hexadecimal() {
         assert_eq!(shown("grün".as_bytes(), 5).text.as_deref(), Some("grün"));
-        // Cut in the middle of a character.
+        // Truncated in the middle of a character.
         let cut = shown(&"grün".as_bytes()[..3], 5);
         assert_eq!((cut.text.as_deref(), cut.cut), (Some("gr"), true));
-        // Not cut, and not UTF-8.
+        // Invalid UTF-8 that was not caused by truncation.
         let broken = shown(&"grün".as_bytes()[..3], 3);
         assert_eq!((broken.text, broken.hex.as_deref()), (None, Some("6772c3")));
         assert_eq!(shown(&[0xff, 0x00], 9).hex.as_deref(), Some("ff00"));

@@ -1,4 +1,4 @@
-//! What a request says: its path, its parameters, and whether it may say it.
+//! Parses a request's path and parameters, and checks its host and origin.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -8,10 +8,10 @@ use timberline_proto::error::{ApiError, Reason};
 
 use crate::config::BrokerConfig;
 
-/// Segments of a path, and parameters.
+/// Maximum number of path segments, and of query parameters.
 const PARTS_MAX: usize = 16;
-/// The header that a request which changes something must have, and its value. A page of another origin can't set it
-/// without being allowed to.
+/// The header required on mutating requests. A cross-origin page cannot set it without CORS
+/// permission.
 const WRITE_HEADER: &str = "x-timberline-console";
 const WRITE_VALUE: &str = "write";
 
@@ -52,12 +52,12 @@ fn decoded(text: &str, plus_is_space: bool) -> Result<String, ApiError> {
     String::from_utf8(bytes).map_err(|_| wrong())
 }
 
-/// The beginning of a text, for a message.
+/// Truncates text for an error message.
 fn short(text: &str) -> String {
     text.chars().take(40).collect()
 }
 
-/// A number out of a path.
+/// Parses a number from a path.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`, which names the field.
@@ -71,13 +71,14 @@ pub(super) fn number<T: FromStr>(field: &str, text: &str) -> Result<T, ApiError>
     })
 }
 
-/// The parameters behind the question mark.
+/// The parameters of a query string.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
     /// # Errors
-    /// `INVALID_ARGUMENT`: not percent-encoded, given twice, too many.
+    /// `INVALID_ARGUMENT` for invalid percent-encoding, a duplicate parameter or too many
+    /// parameters.
     pub(super) fn parse(text: &str) -> Result<Query, ApiError> {
         let mut all: Vec<(String, String)> = Vec::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -96,7 +97,7 @@ impl Query {
     }
 
     /// # Errors
-    /// `INVALID_ARGUMENT` for a parameter that is none of these.
+    /// `INVALID_ARGUMENT` for a parameter that is not in `known`.
     pub(super) fn only(&self, known: &[&str]) -> Result<(), ApiError> {
         let mut unknown = self
             .0
@@ -178,10 +179,10 @@ fn without_port(authority: &str) -> &str {
     }
 }
 
-/// A browser that was led here by a name of somebody else's (DNS rebinding) says that name.
+/// Checks the `Host` header to prevent DNS rebinding.
 ///
 /// # Errors
-/// `PERMISSION_DENIED` for a name that is not ours.
+/// `PERMISSION_DENIED` for an unrecognized host name.
 pub(super) fn check_host(config: &BrokerConfig, headers: &HeaderMap) -> Result<(), ApiError> {
     let host =
         without_port(text_of(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase();
@@ -221,7 +222,7 @@ pub(super) struct Write(());
 
 impl Write {
     /// # Errors
-    /// `PERMISSION_DENIED`: the console only reads, or another origin may have sent this.
+    /// `PERMISSION_DENIED` if the console is read-only or the request may be cross-origin.
     pub(super) fn check(config: &BrokerConfig, headers: &HeaderMap) -> Result<Write, ApiError> {
         if !config.console.write {
             return Err(denied(
@@ -340,7 +341,7 @@ mod tests {
         );
         config.console.write = true;
         assert!(Write::check(&config, &headers(&good)).is_ok());
-        // A program has no origin.
+        // Non-browser clients send no `Origin` header.
         assert!(Write::check(&config, &headers(&[good[0], good[3], good[4]])).is_ok());
         for (at, bad) in [
             (1, ("origin", "http://evil.example")),

@@ -1,7 +1,7 @@
-//! Server-sent events: a page's JSON whenever it differs from what was sent last.
+//! Server-sent events: sends a page's JSON whenever it changes.
 //!
-//! Nothing is queued. A stream makes its next answer when its client has taken the one before, and that is the newest; a
-//! client that takes nothing holds one answer, and is given up after a while.
+//! Nothing is queued. A stream builds its next event from current data once the client has read the
+//! previous one. A stalled client therefore holds one event, and eventually times out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +19,20 @@ use super::view::View;
 use super::watch::OpenStream;
 use timberline_node::{Phase, Session};
 
-/// Changes that come together are told together.
+/// Delay that coalesces a burst of changes.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest time without a word: pages that hear less know that something is wrong.
+/// Maximum time between events. Pages treat a longer silence as a failure.
 const BEAT_EVERY: Duration = Duration::from_secs(2);
-/// What a browser waits before it asks again, ms.
+/// The browser's reconnect delay.
 const RETRY_MS: u64 = 1000;
 
 struct Live {
     console: Arc<Console>,
-    /// Who watches, as long as it may.
+    /// The viewer's session. The stream ends if it loses permission.
     visitor: Session,
     view: View,
     place: OpenStream,
-    /// Of what was sent last.
+    /// Hash of the last page sent.
     sent: Option<u64>,
     said_at: Instant,
     greeted: bool,
@@ -103,7 +103,7 @@ impl Live {
                 return Some(event("beat", b"{}"));
             }
             let sooner = async {
-                // Ends with the broker.
+                // Also resolves when the broker stops.
                 let _ = changes.changed().await;
                 tokio::time::sleep(PAUSE).await;
             };

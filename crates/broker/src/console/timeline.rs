@@ -1,4 +1,4 @@
-//! What all brokers saw, in the order of time: who was lost, who leads since when, and how long a partition had no leader.
+//! Merges all brokers' events by time: broker failures, elections and partition downtime.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,36 +11,36 @@ use timberline_proto::v1::{
 use super::Console;
 use timberline_node::Overview;
 
-/// Events kept.
+/// Maximum events retained.
 const EVENTS_MAX: usize = 2000;
-/// Events of one page, the newest.
+/// Maximum events per page; the newest are shown.
 const PAGE_MAX: usize = 1000;
-/// Events asked for at a time.
+/// Maximum events per request to a broker.
 const ASKED_MAX: i32 = 1000;
-/// Brokers that lose sight of another within this time saw the same thing.
+/// Identical events reported within this window are duplicates.
 const SAME_WITHIN_MS: i64 = 5000;
-/// A page that is asked for once looks around itself if nobody did so for this long.
+/// A page request polls the brokers itself if the last poll is older than this.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// A broker is not connected any more, or again.
+/// The states of a broker that disconnected or reconnected.
 const DOWN: &str = "down";
 const UP: &str = "up";
 
-/// What was heard so far.
+/// The events collected so far.
 #[derive(Default)]
 pub(super) struct Timeline {
-    /// Of each broker: its start, and the last event heard of.
+    /// Each broker's start ID and last received sequence number.
     heard: BTreeMap<i32, (String, u64)>,
-    /// By time.
+    /// Sorted by time.
     events: VecDeque<Shown>,
     looked_at: Option<Instant>,
 }
 
-/// An event as pages get it.
+/// An event as sent to pages.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Shown {
     at_ms: i64,
-    /// Who saw it; of what several saw, who did so first.
+    /// The broker that first observed the event.
     by: i32,
     #[serde(flatten)]
     what: What,
@@ -50,7 +50,7 @@ pub(super) struct Shown {
 #[serde(tag = "kind", rename_all = "snake_case")]
 enum What {
     Elected {
-        /// Empty: the metadata.
+        /// Empty for the metadata log.
         topic: String,
         partition: i32,
         leader: i32,
@@ -96,7 +96,7 @@ impl What {
         })
     }
 
-    /// What several brokers see, each for itself.
+    /// Whether several brokers may report this event independently.
     fn is_shared(&self) -> bool {
         !matches!(self, What::Elected { .. })
     }
@@ -146,7 +146,7 @@ fn operation_state(state: OperationState) -> &'static str {
 }
 
 impl Timeline {
-    /// What to ask a broker next.
+    /// Builds the next request for a broker's events.
     pub(super) fn request(&self, broker: i32) -> v1::ListEventsRequest {
         let (start_id, after_seq) = self.heard.get(&broker).cloned().unwrap_or_default();
         v1::ListEventsRequest {
@@ -156,7 +156,7 @@ impl Timeline {
         }
     }
 
-    /// Takes a broker's answer in.
+    /// Merges a broker's response into the timeline.
     pub(super) fn add(&mut self, answer: v1::ListEventsResponse) {
         let by = answer.broker_id;
         let heard = self.heard.entry(by).or_default();
@@ -193,7 +193,8 @@ impl Timeline {
         }
     }
 
-    /// The newest, newest first. That a broker which started sees the others is left out: they were there.
+    /// The latest events, newest first. Omits `up` events without a preceding `down`, which a
+    /// starting broker reports for all its peers.
     pub(super) fn latest(&self, count: usize) -> Vec<Shown> {
         let mut down = BTreeSet::new();
         let news = self.events.iter().filter(|event| match event.what {
@@ -239,7 +240,7 @@ pub(super) async fn page(console: &Console, cluster: &Overview) -> Page {
 }
 
 impl Console {
-    /// Notes that every broker was asked.
+    /// Records that every broker has just been polled.
     pub(super) fn looked(&self) {
         self.timeline.lock().looked_at = Some(Instant::now());
     }
@@ -291,7 +292,7 @@ mod tests {
             latest.iter().map(|one| (one.at_ms, one.by)).collect()
         };
         assert_eq!(times(&timeline), [(1080, 2), (1070, 3), (995, 3)]);
-        // The same again is nothing new; the next loss is.
+        // A repeated event is ignored; a later failure is not.
         timeline.add(answer(2, "x", vec![down(1, 1000, 1), elected(2, 1080, 0)]));
         timeline.add(answer(2, "x", vec![down(3, 60_000, 1)]));
         assert_eq!(timeline.events.len(), 4);

@@ -1,4 +1,4 @@
-//! Topics: how fast they grow, who is worst behind; and one topic's partitions against the brokers.
+//! Topic pages: produce rates, consumer lag, and a matrix of partitions by broker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use timberline_state::topic::name::is_internal;
 
 /// How long a broker may take to describe its replicas.
 const REPLICAS_WAIT: Duration = Duration::from_secs(1);
-/// Topics of one list.
+/// Maximum number of topics listed.
 const LISTED_MAX: usize = 500;
-/// Partitions of one page of a topic.
+/// Maximum partitions per page.
 const PARTITIONS_MAX: usize = 100;
 
 #[derive(Serialize)]
@@ -30,7 +30,7 @@ pub(super) struct List {
     me: i32,
     sample_ms: u64,
     topics: Vec<Row>,
-    /// Topics that the filter lets through, and all there are.
+    /// Number of topics that match the filter; `count` is the total.
     found: usize,
     count: usize,
 }
@@ -50,7 +50,7 @@ struct Row {
     worst: Option<Worst>,
 }
 
-/// The group that is furthest behind, by time, then by records.
+/// The group with the highest lag, by time and then by records.
 #[derive(Clone, Serialize)]
 struct Worst {
     group: String,
@@ -58,7 +58,7 @@ struct Worst {
     lag_ms: i64,
 }
 
-/// A group's lag in one topic; `None` if it has nothing to do with it or its lag is not known.
+/// A group's lag in one topic; `None` if the group does not consume it or the lag is unknown.
 fn lag_in(group: &GroupHistory, topic: &str) -> Option<(i64, i64)> {
     let own = group
         .last
@@ -69,7 +69,7 @@ fn lag_in(group: &GroupHistory, topic: &str) -> Option<(i64, i64)> {
     known.reduce(|(lag, ms), (more, also)| (lag + more, ms.max(also)))
 }
 
-/// Groups of each topic, and the worst of them.
+/// For each topic, the number of groups and the one with the highest lag.
 fn worst_by_topic(history: &History) -> HashMap<&str, (usize, Option<Worst>)> {
     let mut all: HashMap<&str, (usize, Option<Worst>)> = HashMap::new();
     for (id, group) in &history.groups {
@@ -141,7 +141,7 @@ pub(super) struct TopicPage {
     internal: bool,
     partitions_count: usize,
     from: i32,
-    /// Brokers that have a replica of what is shown, by rack.
+    /// Brokers that host the displayed partitions, sorted by rack.
     brokers: Vec<Column>,
     partitions: Vec<PartitionRow>,
     rate: Option<f64>,
@@ -167,7 +167,7 @@ struct PartitionRow {
     end: Option<i64>,
     bytes: Option<u64>,
     segments: Option<i32>,
-    /// Of a topic that is compacted.
+    /// Set only for compacted topics.
     dirty_bytes: Option<i64>,
     saved_bytes: Option<i64>,
     replicas: Vec<ReplicaCell>,
@@ -178,9 +178,9 @@ struct ReplicaCell {
     broker: i32,
     role: Role,
     state: ReplicaHealth,
-    /// The end of what it has.
+    /// The replica's end offset.
     end: Option<i64>,
-    /// Records that its leader has committed and it has not.
+    /// Number of committed records that the replica lacks.
     behind: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     damaged: Option<i32>,
@@ -277,7 +277,7 @@ pub(super) async fn one(
 
 type Reported = BTreeMap<(i32, i32), pb::ConsoleReplica>;
 
-/// What the hosts that live say of their replicas, by partition and broker.
+/// Replica details reported by live brokers, keyed by partition and broker.
 async fn reported(
     cluster: &Overview,
     topic: &Topic,
@@ -301,7 +301,7 @@ async fn reported(
     });
     let mut all = Reported::new();
     for (broker, answer) in join_all(asked).await {
-        // Who does not answer has cells without figures.
+        // The cells of an unresponsive broker stay empty.
         for replica in answer.unwrap_or_default().replicas {
             all.insert((replica.partition, broker), replica);
         }
@@ -356,7 +356,7 @@ async fn config(cluster: &Overview, name: &str) -> Result<Vec<Setting>, ApiError
     Ok(settings.collect())
 }
 
-/// A topic as calls name it.
+/// Builds a topic reference for a request.
 pub(super) fn by_name(name: &str) -> v1::TopicRef {
     v1::TopicRef {
         r#ref: Some(v1::topic_ref::Ref::Name(name.to_owned())),

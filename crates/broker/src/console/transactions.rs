@@ -1,4 +1,4 @@
-//! Transactions that are open or ending: readers of committed records wait for them.
+//! Lists open and completing transactions, which block `read_committed` consumers.
 
 use serde::Serialize;
 use timberline_proto::error::ApiError;
@@ -6,16 +6,16 @@ use timberline_proto::v1::{ListTransactionsRequest, Transaction, TransactionPhas
 
 use timberline_node::Overview;
 
-/// Transactions of one list; the oldest come first.
+/// Maximum transactions listed, oldest first.
 const LISTED_MAX: i32 = 500;
 
 #[derive(Serialize)]
 pub(super) struct List {
     me: i32,
     transactions: Vec<Row>,
-    /// Those that the filter lets through.
+    /// Number of transactions that match the filter.
     found: i64,
-    /// Coordinators that do not answer.
+    /// Errors from coordinators that did not respond.
     errors: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ impl Row {
     }
 }
 
-/// Those whose id begins with `prefix`.
+/// Lists transactions whose ID starts with `prefix`.
 pub(super) async fn list(cluster: &Overview, prefix: &str) -> Result<List, ApiError> {
     let request = ListTransactionsRequest {
         prefix: prefix.to_owned(),

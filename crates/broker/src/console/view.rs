@@ -1,4 +1,4 @@
-//! Which page is asked for, and its data.
+//! Maps a request to a page and builds the page's data.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub(super) enum View {
 
 impl View {
     /// # Errors
-    /// `NOT_FOUND` for a page that there is not, `INVALID_ARGUMENT` for its parameters.
+    /// `NOT_FOUND` for an unknown page, `INVALID_ARGUMENT` for invalid parameters.
     pub(super) fn parse(page: &[&str], query: &Query) -> Result<View, ApiError> {
         let filter = || query.text("q").unwrap_or_default().to_owned();
         let (view, known): (View, &[&str]) = match page {
@@ -60,7 +60,7 @@ impl View {
         Ok(view)
     }
 
-    /// How often it is looked at again when nothing says that it changed. What asks other brokers is looked at less often.
+    /// The refresh interval when no change is signalled. Longer for pages that query other brokers.
     pub(super) fn pace(&self) -> Duration {
         match self {
             View::Topic { .. }
@@ -72,7 +72,8 @@ impl View {
     }
 
     /// # Errors
-    /// Those of the page; `UNKNOWN_TOPIC`, `UNKNOWN_GROUP`, `UNKNOWN_BROKER`.
+    /// Any error from building the page, such as `UNKNOWN_TOPIC`, `UNKNOWN_GROUP` or
+    /// `UNKNOWN_BROKER`.
     pub(super) async fn json(
         &self,
         console: &Arc<Console>,
@@ -99,14 +100,16 @@ impl View {
     }
 }
 
-/// Pages of everything that this broker knows, made just now. All who watch one wake at the same time: one of them makes it.
+/// A short-lived cache of pages built from local state. All viewers of a page wake together, and
+/// only one builds it.
 #[derive(Default)]
 pub(super) struct Made(Mutex<Vec<(View, Instant, Vec<u8>)>>);
 
-/// Less than what streams wait after a change, so that nobody takes a page for new that was made before it.
+/// Shorter than a stream's delay after a change, so that the stream never gets a page that predates
+/// the change.
 const MADE_FOR: Duration = Duration::from_millis(50);
 
-/// Pages kept at a time.
+/// Maximum number of cached pages.
 const MADE_MAX: usize = 8;
 
 impl Made {

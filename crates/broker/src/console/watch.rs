@@ -1,4 +1,4 @@
-//! Who watches, and the one task that samples while somebody does.
+//! Tracks viewers and runs the sampling task while there are any.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,19 +16,19 @@ use super::brokers::status;
 use super::history::{GROUPS_MAX, LOOK_EVERY, LOOKS_PER_SAMPLE, TOPICS_MAX};
 use timberline_node::{Overview, Question};
 
-/// How long a broker may take to say what it saw: those who watch wait for it.
+/// Timeout for fetching a broker's events. Short, because viewers wait for it.
 const EVENTS_WAIT: Duration = Duration::from_millis(400);
-/// After a look that an event brought on.
+/// Delay after a poll triggered by an event.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// How long sampling goes on when nobody watches any more.
+/// How long sampling continues after the last viewer leaves.
 const KEPT_FOR: Duration = Duration::from_secs(600);
-/// How long a single question counts as watching.
+/// How long a single request counts as an active viewer.
 const TOUCH_FOR: Duration = Duration::from_secs(10);
-/// A stream whose client took nothing for this long is given up.
+/// A stream is closed if its client reads nothing for this long.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// Partitions asked for in one sample.
+/// Maximum partitions queried per sample.
 const PARTITIONS_MAX: usize = 10_000;
-/// Groups described in one sample; the others have their turn in the next ones.
+/// Maximum groups described per sample; later samples cover the rest.
 const DESCRIBED_MAX: usize = 50;
 
 /// The streams that are open.
@@ -36,14 +36,14 @@ const DESCRIBED_MAX: usize = 50;
 pub(super) struct Watchers {
     running: AtomicBool,
     next: AtomicU64,
-    /// Since when each has waited for its client to take something; `None`: it has nothing to give.
+    /// When each stream began waiting for its client to read; `None` if it has nothing to send.
     streams: Mutex<HashMap<u64, Option<Instant>>>,
-    /// When somebody asked last.
+    /// Time of the last request.
     touched: Mutex<Option<Instant>>,
 }
 
 impl Watchers {
-    /// Forgets streams whose clients read nothing.
+    /// Evicts stalled streams.
     fn sweep(&self) {
         let stalled = |since: Instant| since.elapsed() > STALLED_AFTER;
         self.streams
@@ -61,14 +61,14 @@ impl Watchers {
     }
 }
 
-/// A stream's place among those that are open.
+/// The registration of an open stream.
 pub(super) struct OpenStream {
     console: Arc<Console>,
     number: u64,
 }
 
 impl OpenStream {
-    /// Notes that the client has to take something now, or that it took it. False: the stream was given up.
+    /// Records whether an event is waiting to be read. Returns false if the stream was evicted.
     pub(super) fn note(&self, gives: bool) -> bool {
         let mut streams = self.console.watchers.streams.lock();
         match streams.get_mut(&self.number) {
@@ -88,10 +88,10 @@ impl Drop for OpenStream {
 }
 
 impl Console {
-    /// A place for one more stream.
+    /// Registers a new stream.
     ///
     /// # Errors
-    /// `OVERLOADED` when there are `max`.
+    /// `OVERLOADED` if `max` streams are open.
     pub(super) fn watch(self: &Arc<Self>, max: usize) -> Result<OpenStream, ApiError> {
         let watchers = &self.watchers;
         watchers.sweep();
@@ -117,7 +117,7 @@ impl Console {
         })
     }
 
-    /// Somebody asked: samples are taken for a while.
+    /// Records viewer activity and starts sampling if necessary.
     pub(super) fn touch(self: &Arc<Self>) {
         *self.watchers.touched.lock() = Some(Instant::now());
         if !self.watchers.running.swap(true, Ordering::SeqCst) {
@@ -129,12 +129,12 @@ impl Console {
         let mut looks = 0;
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // The broker is not held meanwhile: it may stop.
+        // Hold no reference to the node while waiting, so that it can stop.
         let newest = || Some(self.cluster().ok()?.events());
         while let Some(mut newest) = newest() {
             let due = tokio::select! {
                 _ = tick.tick() => true,
-                // Something happened here, and others are likely to have seen something, too.
+                // After a local event, other brokers probably have new events too.
                 _ = newest.changed() => false,
             };
             self.watchers.sweep();
@@ -149,7 +149,7 @@ impl Console {
                 self.look(&cluster).await;
             }
             if !due {
-                // One look for all that happens together.
+                // Coalesce a burst of events into one poll.
                 tokio::time::sleep(LOOK_PAUSE).await;
                 continue;
             }
@@ -160,13 +160,13 @@ impl Console {
         }
         *self.history.lock() = super::History::default();
         self.watchers.running.store(false, Ordering::SeqCst);
-        // Somebody may have come just now and found it running.
+        // A viewer may have arrived just before `running` was cleared.
         if self.watchers.idle_for() < TOUCH_FOR && self.slot.load().is_some() {
             self.touch();
         }
     }
 
-    /// Asks every broker what it saw.
+    /// Fetches new events from every live broker.
     pub(super) async fn look(&self, cluster: &Overview) {
         let live = cluster.live_brokers();
         let asked = live.into_iter().map(|broker| {
@@ -247,12 +247,13 @@ impl Console {
         let count = listed.groups.len();
         let ids = listed.groups.into_iter().map(|one| one.group_id);
         let ids: Vec<String> = ids.take(GROUPS_MAX).collect();
-        // Those that were described longest ago.
+        // Select the least recently described groups.
         let due = {
             let mut history = self.history.lock();
             history.groups_count = count;
             history.group_errors = listed.errors.into_iter().map(|one| one.message).collect();
-            // A coordinator that does not answer leaves its groups out of the list: they are kept, while there is room.
+            // The list omits the groups of unresponsive coordinators. Keep their history while
+            // within the limit.
             if history.group_errors.is_empty() || history.groups.len() > GROUPS_MAX {
                 history.groups.retain(|id, _| ids.binary_search(id).is_ok());
             }

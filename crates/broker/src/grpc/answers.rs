@@ -1,4 +1,5 @@
-//! What the gRPC library answers by itself, told as every other failure is: with a reason, and the code that gRPC has for it.
+//! Gives errors raised by the gRPC library a reason and matching status code, like all other
+//! errors.
 
 use std::time::Duration;
 
@@ -9,10 +10,10 @@ use http::HeaderMap;
 use timberline_proto::error::{ApiError, Reason};
 use tonic::{Code, Status};
 
-/// So much before the library's own timer, whose answer is CANCELLED.
+/// Deadlines fire this long before the library's own timer, which would return CANCELLED.
 const EARLIER: Duration = Duration::from_millis(2);
 
-/// Around every call.
+/// Middleware that enforces the deadline and translates library errors.
 pub(super) async fn answer(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
     let answered = next.run(request);
@@ -34,7 +35,7 @@ pub(super) async fn answer(request: Request, next: Next) -> Response {
     }
 }
 
-/// A status that the library made, with the reason for it.
+/// Adds a reason to a status created by the library.
 fn explained(status: &Status) -> Option<ApiError> {
     let (reason, what) = match status.code() {
         Code::OutOfRange => (
@@ -52,7 +53,7 @@ fn explained(status: &Status) -> Option<ApiError> {
     Some(ApiError::new(reason, message))
 }
 
-/// How long the caller waits: up to eight digits and a unit.
+/// Parses `grpc-timeout`: up to eight digits and a unit.
 fn deadline(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

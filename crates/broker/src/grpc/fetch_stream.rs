@@ -1,8 +1,8 @@
-//! One fetch stream: assignments in, batches out, as far as the client's credit goes.
+//! A fetch stream: receives assignments and sends batches up to the client's flow-control credit.
 //!
-//! The stream is polled when the peer can take data, and whenever an assigned partition moves, a cold read ends or a
-//! request arrives; otherwise it costs nothing. Assignments are served in turn, a message each. Batches are slices of the
-//! mapped segments.
+//! The stream is polled only when the peer can accept data, an assigned partition advances, a cold
+//! read completes or a request arrives. Assignments are served round-robin, one message each.
+//! Batches are slices of the mapped segments.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -28,33 +28,34 @@ use uuid::Uuid;
 
 use super::{Requests, inbound_error};
 
-/// Requests taken in one go before data is sent again.
+/// Maximum requests processed before data is sent again.
 const REQUESTS_PER_POLL: usize = 64;
-/// Largest message that a client may ask for.
+/// The largest message size that a client may request.
 const MESSAGE_BYTES_MAX: i64 = 64 << 20;
-/// Cold reads that one stream has under way.
+/// Maximum concurrent cold reads per stream.
 const COLD_READS_MAX: usize = 4;
-/// Looks in one go that have to be repeated at once, before other streams of the thread get their turn.
+/// Maximum immediate read retries before yielding to other tasks.
 const AGAIN_PER_POLL: usize = 64;
-/// Between two looks at whether readers may stay with replicas that do not lead.
+/// Interval between checks that readers may keep reading from followers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Names an assignment within the stream; never used again, so that a late wake can't mean its successor.
+/// Identifies an assignment within the stream. Never reused, so a late wakeup cannot affect a newer
+/// assignment.
 type Key = u64;
 
 struct Assigned {
     topic_id: Bytes,
     id: u64,
     reader: Reader,
-    /// The ends as the client was told last.
+    /// The offsets last reported to the client.
     told: Option<Ends>,
 }
 
-/// What would be refused for good, if this broker knows all.
+/// The result of confirming possibly stale state before returning a permanent error.
 enum Doubted {
-    /// The topic or partition is not known here.
+    /// The topic or partition is not in the local metadata.
     Assign(FetchAssign, Result<(), ApiError>),
-    /// The offset lies behind the end here; whether the lead is confirmed.
+    /// The offset is past the local log end. Holds the result of confirming leadership.
     End(Key, Result<(), ApiError>),
 }
 
@@ -63,7 +64,7 @@ type Doubts = FuturesUnordered<Pin<Box<dyn Future<Output = Doubted> + Send>>>;
 type ColdDone = (Key, Result<(), ApiError>);
 type ColdFuture = Pin<Box<dyn Future<Output = ColdDone> + Send>>;
 
-/// The responses of a stream; see the module.
+/// The response side of a fetch stream; see the module documentation.
 pub(super) struct FetchStream<I> {
     session: Session,
     inbound: I,
@@ -75,24 +76,25 @@ pub(super) struct FetchStream<I> {
     next_key: Key,
     assigned: HashMap<Key, Assigned>,
     by_partition: HashMap<(Uuid, i32), Key>,
-    /// Assignments that may have something, each at most once.
+    /// Assignments that may have data, each queued at most once.
     line: VecDeque<Key>,
-    /// Assignments that have something and wait for credit.
+    /// Assignments that have data and are waiting for credit.
     parked: Vec<Key>,
-    /// Assignments whose cold read waits for one under way to end.
+    /// Assignments waiting for a cold read slot.
     cold_line: VecDeque<(Key, Cold)>,
     cold: FuturesUnordered<ColdFuture>,
-    /// Bounded: one for each assignment, and for each of `asked`.
+    /// At most one per assignment and one per entry of `unconfirmed`.
     doubts: Doubts,
-    /// Assignments to partitions that may be there, by topic and partition; at most as many as a stream may have.
+    /// Assignments awaiting metadata confirmation, by topic and partition. Bounded by the
+    /// assignment limit.
     asked: HashMap<(Bytes, i32), u64>,
     signal: Arc<Signal>,
     moved: Vec<Key>,
-    /// Bounded: one for each request taken.
+    /// At most one per processed request.
     ready: VecDeque<FetchResponse>,
-    /// When it is looked again whether readers may stay; `None` while all are the leader's.
+    /// Timer for the next follower check; `None` while all readers use the leader.
     look: Option<Pin<Box<tokio::time::Sleep>>>,
-    /// Nothing is sent before this is over: the caller received more than its limit.
+    /// Throttles the stream while the caller is over its quota.
     paused: Option<Pin<Box<tokio::time::Sleep>>>,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -204,12 +206,12 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             })));
     }
 
-    /// `certain` says whether the metadata here could be confirmed since it came.
+    /// On a retry, `confirmed` is the result of confirming that the local metadata is current.
     fn assign(&mut self, assign: FetchAssign, certain: Option<Result<(), ApiError>>) {
         let place = (assign.topic_id.clone(), assign.partition);
         let asked = self.asked.remove(&place);
         if certain.is_some() && asked != Some(assign.assignment_id) {
-            // Removed or replaced meanwhile.
+            // The assignment was removed or replaced in the meantime.
             self.asked.extend(asked.map(|newer| (place, newer)));
             return;
         }
@@ -287,8 +289,8 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         }
     }
 
-    /// Drops an assignment. Keys of it may still stand in line; they then mean nothing. They are swept out when they
-    /// are most of it.
+    /// Drops an assignment. Its stale keys in the queue are ignored, and purged once they form the
+    /// majority.
     fn forget(&mut self, key: Key) {
         if let Some(mut old) = self.assigned.remove(&key) {
             old.reader.leave(&self.signal, key);
@@ -318,13 +320,13 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         })))
     }
 
-    /// Serves assignments in turn until there is a message; `None` when nobody has anything now.
+    /// Serves assignments round-robin until one yields a message; `None` if none has data.
     fn serve(&mut self, context: &mut Context<'_>) -> Option<FetchResponse> {
         while let Some(pause) = &mut self.paused {
             if pause.as_mut().poll(context).is_pending() {
                 return None;
             }
-            // Others of the same user may have gone on.
+            // The user's other streams may have consumed more quota meanwhile.
             let owed = self.session.pace(Flow::Consume, "", 0);
             self.paused = (!owed.is_zero()).then(|| Box::pin(tokio::time::sleep(owed)));
         }
@@ -354,7 +356,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 Ok(Next::CaughtUp) => {
                     if self.look.is_none() && assigned.reader.needs_looks() {
                         self.look = Some(Box::pin(tokio::time::sleep(LOOK_EVERY)));
-                        // So that the timer is polled.
+                        // Wake the task so that the timer is polled.
                         context.waker().wake_by_ref();
                     }
                     if let Some(response) = assigned.progress() {
@@ -380,7 +382,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         }
     }
 
-    /// Looks whether readers may stay with replicas that do not lead. True if it did.
+    /// Checks whether readers may keep reading from followers. Returns true if the check was due.
     fn poll_look(&mut self, context: &mut Context<'_>) -> bool {
         let due = |look: &mut Pin<Box<tokio::time::Sleep>>| look.as_mut().poll(context).is_ready();
         if !self.look.as_mut().is_some_and(due) {
@@ -413,12 +415,12 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         }
         let work = tokio::task::spawn_blocking(move || read.run());
         self.cold.push(Box::pin(async move {
-            // A thread that is gone: only while the runtime stops, and then nobody reads.
+            // The task is lost only during runtime shutdown, when the result is unused.
             (key, work.await.unwrap_or(Ok(())))
         }));
     }
 
-    /// Takes up again what was in doubt; true if anything was.
+    /// Resumes assignments whose recheck has completed. Returns true if there were any.
     fn poll_doubts(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
         while let Poll::Ready(Some(doubted)) = self.doubts.poll_next_unpin(context) {
@@ -440,7 +442,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         any
     }
 
-    /// Takes the results of cold reads; true if any ended.
+    /// Collects the results of disk reads. Returns true if any completed.
     fn poll_cold(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
         while let Poll::Ready(Some((key, result))) = self.cold.poll_next_unpin(context) {
@@ -474,7 +476,7 @@ impl Assigned {
         }))
     }
 
-    /// That the client has caught up, unless it knows.
+    /// Builds a caught-up notification, unless the client already has it.
     fn progress(&mut self) -> Option<FetchResponse> {
         let ends = self.reader.ends();
         if self.told == Some(ends) || self.reader.offset() > ends.high_watermark {
@@ -537,7 +539,7 @@ impl<I: Requests<FetchRequest>> Stream for FetchStream<I> {
             }
             if this.signal.poll(context, &mut this.moved).is_ready() {
                 for key in this.moved.drain(..) {
-                    // A late bell of a registration that was taken back means nothing.
+                    // Ignore a late signal for a cancelled registration.
                     let assigned = this.assigned.get_mut(&key);
                     if assigned.is_some_and(|assigned| assigned.reader.rang()) {
                         this.line.push_back(key);
@@ -557,7 +559,7 @@ impl<I: Requests<FetchRequest>> Stream for FetchStream<I> {
                 continue;
             }
             if !idle {
-                // More requests may be there than one go takes.
+                // More requests may be pending than one poll processes.
                 context.waker().wake_by_ref();
             }
             return Poll::Pending;

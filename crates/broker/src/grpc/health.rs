@@ -1,4 +1,5 @@
-//! `grpc.health.v1`: a name for each service, and "" for the broker. It says what `/readyz` says.
+//! `grpc.health.v1`: reports the `/readyz` status for each service and, under the empty name, for
+//! the broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +19,15 @@ const SERVICES: &[&str] = &[
     "timberline.v1.AdminService",
     "timberline.v1.GroupService",
 ];
-/// Between two looks at whether the broker is ready: so late may a watcher hear of it, but for a drain.
+/// Interval between readiness checks. A drain is reported immediately.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Sets what health checks are told.
+/// Publishes the health status.
 #[derive(Clone)]
 pub(crate) struct Health {
     node: Arc<Node>,
     reporter: HealthReporter,
-    /// What they are told now. Held while it is looked and told, so that the last who looks has the last word.
+    /// The published status. Locked across checking and publishing, so that the latest check wins.
     told: Arc<Mutex<Option<bool>>>,
 }
 
@@ -39,7 +40,7 @@ impl Health {
         }
     }
 
-    /// Looks whether the broker is ready, and says so if it was not said.
+    /// Checks readiness and publishes any change.
     pub(crate) async fn update(&self) {
         let mut told = self.told.lock().await;
         let ready = self.node.not_ready().is_none();
@@ -55,7 +56,7 @@ impl Health {
         }
     }
 
-    /// Goes on doing so until it is dropped.
+    /// Updates the status periodically until dropped.
     pub(crate) async fn follow(self) {
         loop {
             self.update().await;

@@ -1,4 +1,4 @@
-//! Who makes a call. Nothing but health is answered to who has to log in and has not.
+//! Authenticates calls. When authentication is required, only health checks are exempt.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use timberline_node::{Caller, Flow, Node, Origin, Session};
 use crate::busy::BusyTime;
 use crate::login;
 
-/// What probes ask.
+/// Path prefix of health checks.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
-/// Around every call: gives it its session.
+/// Middleware that attaches a session to each call.
 pub(super) async fn identify(
     State(node): State<Arc<Node>>,
     mut request: Request,

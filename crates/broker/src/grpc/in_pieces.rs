@@ -1,4 +1,4 @@
-//! Services whose streams of records are not copied: batches come in and leave as they lie in memory. All other calls are tonic's.
+//! Serves record streams without copying batches. All other calls go to tonic.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -20,12 +20,12 @@ use super::{Answers, Services};
 
 type Answered = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
-/// A service of tonic's that has one stream of records.
+/// A tonic service with one record stream.
 pub(super) trait HasRecords {
-    /// The path of that stream.
+    /// The gRPC path of the streaming method.
     const PATH: &'static str;
 
-    /// Opens it.
+    /// Opens the stream.
     fn open(services: Services, request: Request<Body>, bytes_max: usize) -> Response<Body>;
 }
 
@@ -63,7 +63,7 @@ fn answer<M: Pieces + 'static>(answers: Result<Answers<M>, Status>) -> Response<
     response
 }
 
-/// Such a service, with its stream of records in pieces.
+/// Wraps a service to serve its record stream without copying.
 #[derive(Clone)]
 pub(super) struct InPieces<S> {
     services: Services,
@@ -72,7 +72,7 @@ pub(super) struct InPieces<S> {
 }
 
 impl<S> InPieces<S> {
-    /// `others` takes all other calls. A message has `bytes_max` at most.
+    /// `others` handles all other calls. `bytes_max` limits the message size.
     pub(super) fn new(services: &Services, others: S, bytes_max: usize) -> InPieces<S> {
         InPieces {
             services: services.clone(),

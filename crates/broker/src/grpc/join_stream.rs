@@ -1,6 +1,8 @@
-//! One member's stream. Whatever ends a membership is said in band; the stream itself ends OK.
+//! A group member's stream. Membership errors are sent in band; the stream itself ends with status
+//! OK.
 //!
-//! The transport polls the stream when it can send: who does not read is not read either, and its session runs out.
+//! The transport polls the stream only when it can send. If a client stops reading, the broker
+//! stops reading its heartbeats and its session expires.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use tonic::{Status, Streaming};
 
 use super::inbound_error;
 
-/// How long the first message may take.
+/// Timeout for receiving the first message.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 
 /// Serves a stream until either side ends it.
@@ -42,21 +44,21 @@ struct JoinStream {
 }
 
 enum Phase {
-    /// Nothing was heard yet.
+    /// Waiting for the first message.
     Hello,
-    /// A member; whether its client may still say something.
+    /// The member, and whether the client's half of the stream is still open.
     Member(Member, bool),
     Ended,
 }
 
 impl JoinStream {
-    /// The next message, and the stream after it.
+    /// Returns the next message and the rest of the stream.
     async fn next(mut self) -> Option<(Result<JoinResponse, Status>, JoinStream)> {
         loop {
             let said = match &mut self.phase {
                 Phase::Ended => return None,
                 Phase::Hello => {
-                    // Apart, so that what it takes is given back when it is over.
+                    // Boxed, so that the future's memory is freed when it completes.
                     match Box::pin(begin(&self.session, &mut self.inbound)).await {
                         Ok(Some(member)) => {
                             self.phase = Phase::Member(member, true);
@@ -85,7 +87,7 @@ impl JoinStream {
     }
 }
 
-/// Hears the hello, and begins the membership.
+/// Receives the hello and joins the group.
 async fn begin(
     session: &Session,
     inbound: &mut Streaming<JoinRequest>,
@@ -115,7 +117,7 @@ async fn hello(inbound: &mut Streaming<JoinRequest>) -> Result<Option<JoinHello>
     }
 }
 
-/// Until there is something to say.
+/// Processes requests until there is a response to send.
 async fn step(
     member: &mut Member,
     open: &mut bool,
@@ -131,7 +133,7 @@ async fn step(
                         return Said::failure(&error);
                     }
                 }
-                // Half closed: it hears what comes until its session is over.
+                // Half-closed: the client still receives messages until its session expires.
                 Ok(None) => *open = false,
                 Err(_) => return Said::End,
             },

@@ -1,5 +1,5 @@
-//! Batches of transactions on a produce stream. The first of each partition waits until the transaction has the partition; those behind it wait
-//! with it, in their order.
+//! Holds a produce stream's transactional batches, in order, until their partition has been added
+//! to the transaction.
 
 use std::collections::{HashMap, VecDeque};
 use std::task::{Context, Poll};
@@ -13,28 +13,28 @@ use timberline_proto::v1::ProduceBatch;
 use timberline_record::BatchHeader;
 use uuid::Uuid;
 
-/// A topic's id, and a partition.
+/// A topic ID and partition number.
 type Key = (Uuid, i32);
-/// A producer's id and epoch: each of its transactions has another one.
+/// A producer ID and epoch. The epoch differs for each transaction.
 type Producer = (i64, i16);
 
-/// The answer of a coordinator.
+/// A coordinator's response.
 type Answer = (Key, Producer, Result<i32, ApiError>);
 
-/// Batches that wait for one answer.
+/// Batches waiting for a coordinator's response.
 #[derive(Default)]
 struct Held {
     batches: VecDeque<(BatchHeader, ProduceBatch)>,
-    /// The answer, which counts for the batches of this producer only.
+    /// The response, valid only for this producer's batches.
     answer: Option<(Producer, Result<i32, ApiError>)>,
 }
 
-/// See the module. What is in it counts as in flight on the stream.
+/// The held batches. They count towards the stream's in-flight limits.
 #[derive(Default)]
 pub(super) struct Joining {
     asked: FuturesUnordered<BoxFuture<'static, Answer>>,
     held: HashMap<Key, Held>,
-    /// Partitions whose answer has come.
+    /// Partitions whose response has arrived.
     answered: VecDeque<Key>,
     /// The transaction that each partition was added to last.
     joined: HashMap<Key, (Producer, i32)>,
@@ -60,10 +60,10 @@ fn ask(
 }
 
 impl Joining {
-    /// The number of a batch's transaction, and the batch. `None`: it waits here.
+    /// Returns the batch and its transaction number, or `None` if the batch is held.
     ///
     /// # Errors
-    /// The batch, and why it is refused.
+    /// The rejected batch and the error.
     #[allow(
         clippy::result_large_err,
         reason = "the caller needs the batch to reject it"
@@ -103,7 +103,7 @@ impl Joining {
         Ok(None)
     }
 
-    /// The next batch that has waited, and its transaction's number or why it is refused.
+    /// Returns the next released batch with its transaction number or error.
     pub(super) fn poll(
         &mut self,
         session: &Session,
@@ -144,7 +144,7 @@ impl Joining {
                 self.answered.push_front(key);
                 return Some((batch, number.clone()));
             }
-            // Another producer's, or the same one's next transaction.
+            // The batch belongs to another producer, or to this producer's next transaction.
             self.asked.push(ask(session, key, header, &batch));
             held.batches.push_front((header, batch));
         }

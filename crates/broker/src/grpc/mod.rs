@@ -1,7 +1,10 @@
-//! The gRPC services: they translate between streams and calls of gRPC and a [`Session`], and decide nothing.
+//! The gRPC services, which translate calls and streams to a [`Session`].
 //!
-//! - here: the services. `produce_stream`, `fetch_stream`, `join_stream`: one stream each; `joining`: batches of transactions; `in_pieces` has those of records go without copies. `server`: the listener and HTTP/2's settings.
-//!   `waiting`: the listener before there is a cluster. `health`: `grpc.health.v1`. `answers`: what the gRPC library says by itself. `identify`: who calls.
+//! - `produce_stream`, `fetch_stream`, `join_stream`: the streaming calls.
+//! - `joining`: adds partitions to transactions. `zero_copy`: transfers batches without copying.
+//! - `server`: the listener and HTTP/2 settings. `waiting`: responses during startup.
+//! - `health`: `grpc.health.v1`. `library_errors`: errors raised by tonic. `identify`:
+//!   authentication.
 
 mod answers;
 mod fetch_stream;
@@ -38,7 +41,7 @@ pub(crate) use waiting::refuse;
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What a client sends on a stream.
+/// A client's stream of requests.
 trait Requests<T>: Stream<Item = Result<T, Status>> + Send + Unpin + 'static {}
 
 impl<T, S: Stream<Item = Result<T, Status>> + Send + Unpin + 'static> Requests<T> for S {}
@@ -82,7 +85,7 @@ impl Services {
     }
 }
 
-/// A service: first its unary calls, which are all answered alike, then the rest.
+/// Implements a service from a list of unary calls and a block of other items.
 macro_rules! service {
     ($service:ident: $($name:ident($request:ident) -> $answer:ident;)* $({ $($rest:tt)* })?) => {
         #[tonic::async_trait]
@@ -236,7 +239,7 @@ service! {
     explain_access(ExplainAccessRequest) -> ExplainAccessResponse;
 }
 
-/// What a broken inbound stream is answered with. tonic says OUT_OF_RANGE to a message beyond the receive limit.
+/// Maps an inbound stream error to a status. tonic reports an oversized message as OUT_OF_RANGE.
 fn inbound_error(status: Status) -> Status {
     if status.code() == Code::OutOfRange {
         let message = format!(

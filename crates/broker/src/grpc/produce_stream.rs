@@ -1,8 +1,8 @@
-//! One produce stream: batches in, answers out, in one task and without a channel between.
+//! A produce stream: reads batches and sends acknowledgements in a single task.
 //!
-//! Polling the answers is what reads the batches: as long as the peer does not take its answers, or has as much in
-//! flight as it may, nothing more is read, and HTTP/2's window holds it back. A batch is parsed and checked on this
-//! network thread, by [`Session::produce`], so that shards only ever see good ones.
+//! Polling for responses drives reading. If the client stops reading responses or reaches its
+//! in-flight limit, the stream stops reading and HTTP/2 flow control applies backpressure.
+//! [`Session::produce`] validates batches on the network thread, so shards see only valid ones.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,43 +25,45 @@ use tonic::Status;
 use super::joining::Joining;
 use super::{Requests, inbound_error};
 
-/// Batches of one partition that a client should have under way: what a restarted broker can still tell from duplicates.
+/// Maximum in-flight batches per partition: the number that a restarted broker can still
+/// deduplicate.
 const IN_FLIGHT_PER_PARTITION: i32 = 5;
-/// Messages taken in one go before other streams of the thread get their turn.
+/// Maximum messages processed before yielding to other tasks.
 const MESSAGES_PER_POLL: usize = 32;
 
 enum Phase {
-    /// Nothing but a hello is understood.
+    /// Only a hello is accepted.
     Handshake,
     Open,
-    /// Nothing more is read; pending answers go out, then the stream ends so.
+    /// Reading has stopped. The stream sends its pending responses and ends with this status.
     Ending(Option<Box<Status>>),
     Ended,
 }
 
-/// A batch, and when the metadata are confirmed or can't be.
+/// A batch waiting for the local metadata to be confirmed.
 struct Doubted {
     message: ProduceBatch,
     sending: Sending,
     certain: Doubt,
 }
 
-/// The answers of a stream; see the module.
+/// The response stream; see the module documentation.
 pub(super) struct ProduceStream<I> {
     session: Session,
     inbound: I,
     sink: Arc<AckSink>,
     phase: Phase,
-    /// Bounded: refusals by `MESSAGES_PER_POLL`, answers by what is in flight.
+    /// Rejections are bounded by `MESSAGES_PER_POLL`, acknowledgements by the in-flight limit.
     ready: VecDeque<ProduceResponse>,
     answers: Vec<Answer>,
     in_flight: usize,
     in_flight_bytes: u64,
-    /// Since when nothing is read, because as much is in flight as may be.
+    /// When reading was paused by the in-flight limit or a quota.
     held_since: Option<Instant>,
-    /// Nothing is read before this is over: the caller sent more than its limit.
+    /// Throttles reading while the caller is over its quota.
     paused: Option<Pin<Box<Sleep>>>,
-    /// A batch that would be refused for good, if the metadata here are current. Nothing is read before that is known.
+    /// A batch that fails permanently unless the local metadata is stale. Reading pauses until that
+    /// is known.
     doubted: Option<Doubted>,
     joining: Joining,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -96,7 +98,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             && self.in_flight_bytes < limits.stream_in_flight_bytes.0
     }
 
-    /// Turns what the shards answered into messages.
+    /// Converts the shards' results to responses.
     fn collect_answers(&mut self, context: &mut Context<'_>) -> bool {
         if self.sink.poll(context, &mut self.answers).is_pending() {
             return false;
@@ -175,7 +177,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    /// Goes on with a batch that has waited for its transaction.
+    /// Resumes a batch that waited for its partition to join the transaction.
     fn joined(&mut self, message: ProduceBatch, number: Result<i32, ApiError>) {
         self.in_flight -= 1;
         self.in_flight_bytes -= message.batch.len() as u64;
@@ -185,7 +187,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    /// `certain`: the metadata here were confirmed since it came.
+    /// Submits a batch. The flag is true if the metadata was confirmed after the batch arrived.
     fn hand_over(&mut self, message: ProduceBatch, sending: Sending, certain: bool) {
         let bytes = message.batch.len() as u64;
         let answer = AnswerTo::Stream(&self.sink, message.correlation_id);
@@ -222,7 +224,8 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             })));
     }
 
-    /// Takes the batch up again that was in doubt; false while it still is.
+    /// Retries the batch that awaits metadata confirmation. Returns false while it is still
+    /// waiting.
     fn settle_doubt(&mut self, context: &mut Context<'_>) -> bool {
         let Some(doubted) = &mut self.doubted else {
             return true;
@@ -319,7 +322,7 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                     this.held_since.get_or_insert_with(Instant::now);
                     return Poll::Pending;
                 }
-                // Others of the same user may have gone on.
+                // The user's other streams may have consumed more quota meanwhile.
                 let owed = this.session.pace(Flow::Produce, "", 0);
                 this.paused = (!owed.is_zero()).then(|| Box::pin(tokio::time::sleep(owed)));
                 continue;

@@ -19,21 +19,21 @@ use super::in_pieces::InPieces;
 use super::{Health, Services, answers, identify};
 use timberline_node::{Error, Listener, Node, Phase};
 
-/// HTTP/2 frames of the size that batches come in (RFC 9113 allows up to 16 MiB).
+/// HTTP/2 frame size, chosen to fit a batch (RFC 9113 allows up to 16 MiB).
 const FRAME_BYTES: u32 = 1 << 20;
-/// Room beside a batch in its message.
+/// Allowance for a message's fields other than the batch.
 const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
-/// Headers of one request.
+/// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// A silent peer is asked whether it is there, and hung up if it does not say.
+/// Idle time after which a peer is pinged. A peer that does not respond is disconnected.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Its answer lies behind what it sends: a few megabytes, over a link that may be slow.
+/// Generous, because the ping response may be queued after megabytes of data on a slow link.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Serves until the broker drains, then until the last stream has ended.
+/// Serves until the broker drains and the last stream has ended.
 ///
 /// # Errors
-/// [`Error::System`] if reflection can't be set up.
+/// [`Error::System`] if reflection cannot be set up.
 pub(crate) fn serve(
     node: &Arc<Node>,
     listener: Listener,

@@ -1,4 +1,4 @@
-//! The listener while a start waits for other brokers: every call is refused at once, with what is waited for.
+//! Rejects all gRPC calls, with the reason, while a starting broker waits for other brokers.
 
 use std::convert::Infallible;
 
@@ -9,7 +9,8 @@ use tonic::transport::Server;
 
 use crate::waiting::WaitingStart;
 
-/// Answers whenever the start waits. Dropped when it is over: connections are closed then, and clients open others.
+/// Rejects calls whenever startup is waiting. Dropped when startup ends, which closes the
+/// connections so that clients reconnect.
 pub(crate) async fn refuse(start: WaitingStart, listener: &Listener) -> Infallible {
     loop {
         start.lifecycle.waits().await;

@@ -1,37 +1,38 @@
-//! What comes of a request.
+//! Request outcomes.
 
 use std::pin::Pin;
 
 use bytes::Bytes;
 use timberline_proto::error::ApiError;
 
-/// An answer, or a refusal of the whole request that its answer has no place for.
+/// A response, or a request-level error that the response format cannot express.
 pub(super) type Answered<R> = Result<R, ApiError>;
 
-/// An answer on its way.
+/// A pending response.
 pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome> + Send>>;
 
-/// A request that waits until the answers before it are out.
+/// A request waiting for earlier responses to be sent.
 pub(super) enum Pending {
     Answer(Answer),
-    /// Commits that follow each other are begun together, and share a write.
+    /// Consecutive offset commits start together and share a write.
     Commit(Pin<Box<dyn Future<Output = Begun> + Send>>),
 }
 
-/// A commit whose turn has come.
+/// An offset commit that has reached the front of the queue.
 pub(super) struct Begun {
     pub(super) answer: Answer,
-    /// Its place among the group's commits is fixed, so the next one may begin. Otherwise nothing is done yet.
+    /// Whether the commit is queued at its coordinator, so that the next may start. If false,
+    /// nothing has been done yet.
     pub(super) is_queued: bool,
 }
 
-/// What is sent.
+/// What the connection does when a request completes.
 pub(super) enum Outcome {
     Send(Vec<Bytes>),
-    /// Nothing comes after it.
+    /// Send the response, then close the connection.
     Last(Vec<Bytes>),
-    /// Nothing is said.
+    /// Send no response.
     Silence,
-    /// Nothing sensible can be said: the client finds out by the end of the connection.
+    /// Close the connection, because no response can express the error.
     Close,
 }

@@ -1,4 +1,4 @@
-//! Which calls there are, in one table: what clients are told of them, and what answers each.
+//! The table of supported APIs, with their advertised versions and handlers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,17 +12,18 @@ use timberline_node::{ConnectedClient, CountedConnection};
 use super::answer::{Begun, Outcome, Pending};
 use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, transactions};
 
-/// Lowest version of `Produce` that is told: old clients look there whether they may compress. Those below 3 are refused.
+/// Lowest advertised `Produce` version. Old clients use it to detect compression support. Versions
+/// below 3 are rejected.
 const PRODUCE_TOLD_FROM: i16 = 0;
-/// The feature that tells clients how transactions work here, and the version in which each has an epoch of its own.
+/// The transaction protocol feature, and the version in which each transaction has its own epoch.
 const TRANSACTIONS: &str = "transaction.version";
 const TRANSACTIONS_WITH_EPOCHS: i16 = 2;
-/// Between two lines of the log about calls that are not served: such clients connect again at once.
+/// Rate limit for logging unsupported requests, because such clients reconnect immediately.
 const UNSERVED_EVERY: Duration = Duration::from_secs(5);
 
 macro_rules! calls {
     ($($module:ident $from:literal to $to:literal $answer:path;)*) => {
-        /// Each call with the versions that are served.
+        /// Each API with its supported versions.
         const SERVED: &[(Api, i16, i16)] = &[$((messages::$module::API, $from, $to),)*];
 
         async fn answer(client: Arc<Client>, head: Head, message: Bytes) -> Outcome {
@@ -36,7 +37,7 @@ macro_rules! calls {
                             return Outcome::Close;
                         }
                     };
-                    // Each apart: they are large, and one of them runs.
+                    // Boxed, because the handler futures are large and only one runs.
                     match Box::pin($answer(&client, request, head.version)).await {
                         Ok(response) => {
                             let (version, id) = (head.version, head.correlation_id);
@@ -112,17 +113,17 @@ calls! {
     describe_topic_partitions 0 to 0 cluster::topic_partitions;
 }
 
-/// The call with this number.
+/// The API with this key.
 pub(super) fn known(key: i16) -> Option<Api> {
     let special = [messages::produce::API, api_versions::API];
     let served = SERVED.iter().map(|(api, ..)| *api);
     served.chain(special).find(|api| api.key == key)
 }
 
-/// Takes a request in. What it ends in is its answer, when its turn has come.
+/// Accepts a request and returns its pending response.
 ///
 /// # Errors
-/// Why the connection ends: no answer could say it.
+/// The reason to close the connection, if no response can express the error.
 pub(super) async fn begin(
     client: &Arc<Client>,
     head: Head,
@@ -149,7 +150,7 @@ pub(super) async fn begin(
             client.session.note_no_login();
             return Err("the client has not authenticated");
         }
-        // It connects anew and logs in again, or finds out that it can't.
+        // The client must reconnect and authenticate again.
         if client.session.login_is_over() {
             client
                 .session
@@ -188,7 +189,7 @@ pub(super) async fn begin(
     }
 }
 
-/// Queues a commit at its coordinator, if that is here.
+/// Queues an offset commit if this broker is the coordinator.
 async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> Begun {
     let queued = match frame::read_request(message.clone(), head.version) {
         Ok(request) => groups::commit::queue(&client, request, &head).await,
@@ -201,7 +202,8 @@ async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> Begun 
 }
 
 impl Client {
-    /// Nothing that the client could read says why its connection ends: whoever looks after the broker finds it in the log.
+    /// Logs an unsupported request for the operator, since the client only sees its connection
+    /// close.
     fn note_unserved(&self, head: &Head) {
         let now = Instant::now();
         let mut told = self.server.unserved_at.lock();
@@ -221,7 +223,8 @@ impl Client {
     }
 }
 
-/// Counts a connection by what its first request says: libraries name themselves when they ask for versions.
+/// Counts a connection by client software, which libraries report in their initial ApiVersions
+/// request.
 fn count(client: &Client, head: &Head, message: &Bytes) -> CountedConnection {
     client.session.note_caller();
     let asks = head.key == api_versions::API.key && (0..=4).contains(&head.version);
@@ -235,14 +238,14 @@ fn count(client: &Client, head: &Head, message: &Bytes) -> CountedConnection {
     })
 }
 
-/// Whether a call is served in its version, beside `Produce` and `ApiVersions`.
+/// Whether the API version is supported. Does not cover `Produce` and `ApiVersions`.
 pub(super) fn is_served(head: &Head) -> bool {
     let served = SERVED.iter().find(|(api, ..)| api.key == head.key);
     served.is_some_and(|(_, from, to)| (*from..=*to).contains(&head.version))
 }
 
-/// What is served. Who asks in a version that is too new is told so in the oldest form, and asks again. `epochs`: transactions may have
-/// epochs of their own, in the whole cluster.
+/// Builds the ApiVersions response. A request that is too new gets a version 0 error, and the
+/// client retries. `epochs` is whether the whole cluster supports per-transaction epochs.
 pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
     let told = |(api, from, to): &(Api, i16, i16)| api_versions::ApiVersion {
         api_key: api.key,
@@ -265,7 +268,7 @@ pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
             min_version: 0,
             max_version: TRANSACTIONS_WITH_EPOCHS,
         }],
-        // Clients look again when it has risen.
+        // Clients reload the features when this epoch increases.
         finalized_features_epoch: i64::from(epochs),
         finalized_features: match epochs {
             true => vec![api_versions::FinalizedFeatureKey {

@@ -1,4 +1,4 @@
-//! Brokers, topics, and who leads what.
+//! Metadata, DescribeCluster, DescribeTopicPartitions and FindCoordinator.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -19,19 +19,20 @@ use uuid::Uuid;
 use super::answer::Answered;
 use super::{Client, Endpoint, error};
 
-/// Topics that one request may have created.
+/// Maximum topics auto-created per request.
 const CREATED_MAX: usize = 100;
-/// How long an answer waits for leaders, and for more of them after one. Nothing else is answered on the connection meanwhile.
+/// How long a response waits for elections, and the pause after each change. The wait blocks the
+/// connection's other responses.
 const ELECTIONS_WAIT: Duration = Duration::from_millis(300);
 const ELECTIONS_PAUSE: Duration = Duration::from_millis(10);
-/// Kinds of coordinators.
+/// Coordinator key types.
 const OF_GROUPS: i8 = 0;
 const OF_TRANSACTIONS: i8 = 1;
-/// The kind of endpoint that clients ask for.
+/// The endpoint type that clients request.
 const BROKERS: i8 = 1;
-/// How long a list waits for confirmed metadata.
+/// Timeout for confirming that the metadata is current.
 const CERTAIN_WITHIN: Duration = Duration::from_secs(1);
-/// What can be done with each kind of thing.
+/// The operations that apply to each resource type.
 const OF_CLUSTER: [Operation; 7] = [
     Operation::Create,
     Operation::Alter,
@@ -52,7 +53,7 @@ const OF_TOPIC: [Operation; 8] = [
     Operation::AlterConfigs,
 ];
 const OF_GROUP: [Operation; 3] = [Operation::Read, Operation::Delete, Operation::Describe];
-/// Partitions in one answer that comes in parts.
+/// Maximum partitions per page of a paginated response.
 const PARTITIONS_MAX: usize = 2_000;
 
 pub(super) fn named(name: &str) -> TopicRef {
@@ -72,8 +73,8 @@ pub(super) fn uuid(bytes: &[u8]) -> Uuid {
 }
 
 impl Client {
-    /// The metadata, and whether they are certain. While nobody can confirm them the client gets what is here, as from Kafka: those behind it on the
-    /// connection wait for the answer.
+    /// Returns the metadata and whether it is confirmed. Falls back to the local copy, as Kafka
+    /// does, to avoid blocking later requests on the connection.
     async fn known(
         &self,
         asked: &GetMetadataRequest,
@@ -82,13 +83,13 @@ impl Client {
         match tokio::time::timeout(CERTAIN_WITHIN, call).await {
             Ok(Ok(known)) => Ok((known, true)),
             Ok(Err(why)) if why.reason != Some(Reason::NoLeader) => Err(why),
-            // Clients ask the same broker again for as long as their connection to it lasts.
+            // Close the connection, or the client would keep querying this broker.
             Ok(Err(why)) if !self.session.follows_metadata() => Err(why),
             Ok(Err(_)) | Err(_) => Ok((self.session.metadata_here(asked)?, false)),
         }
     }
 
-    /// What the client may do, as Kafka tells it: a bit for each operation.
+    /// The client's authorized operations, as Kafka's bit set.
     pub(super) fn operations(&self, resource: Resource<'_>) -> i32 {
         let all: &[Operation] = match resource {
             Resource::Cluster => &OF_CLUSTER,
@@ -100,7 +101,7 @@ impl Client {
         may.fold(0, |bits, one| bits | 1 << (*one as i32))
     }
 
-    /// Brokers that live, as this client reaches them.
+    /// The endpoints of the live brokers.
     fn live(&self, known: &GetMetadataResponse) -> Vec<Endpoint> {
         let brokers = self.session.brokers();
         let told = known.cluster.iter().flat_map(|cluster| &cluster.brokers);
@@ -109,7 +110,8 @@ impl Client {
             .collect()
     }
 
-    /// Whom to send changes to. Every broker hands them on, so that one that can't be reached is not named.
+    /// The controller to advertise. Every broker forwards changes, so this broker stands in for an
+    /// unreachable controller.
     fn controller(&self, known: &GetMetadataResponse, live: &[Endpoint]) -> i32 {
         let controller = known.cluster.as_ref().and_then(|one| one.controller_id);
         let there = controller.filter(|id| live.iter().any(|one| one.id == *id));
@@ -127,7 +129,7 @@ pub(super) async fn metadata(
         Some(topics) => version == 0 && topics.is_empty(),
     };
     let wanted = request.topics.unwrap_or_default();
-    // Some clients send an empty name beside the id.
+    // Some clients send an empty name along with the ID.
     let reference = |topic: &metadata::MetadataRequestTopic| match &topic.name {
         Some(name) if topic.topic_id.is_nil() => named(name),
         _ => by_id(topic.topic_id),
@@ -152,7 +154,8 @@ pub(super) async fn metadata(
     }
     let mut listed = client.live(&known);
     let controller_id = client.controller(&known, &listed);
-    // The others may do well without this broker. Clients forget those that are not listed, and ask here while their connection lasts.
+    // This broker may be isolated from a healthy cluster. List all brokers: clients drop unlisted
+    // ones, and keep using this connection while it is open.
     if client.session.lacks_controller() {
         let all = client.session.brokers();
         let all = all.iter().map(|(id, one)| client.endpoint(*id, one));
@@ -174,7 +177,7 @@ pub(super) async fn metadata(
         if known.denied.contains(missing) {
             told.error_code = Code::TopicAuthorizationFailed.number();
         } else if !is_sure {
-            // It may be there: the client asks again.
+            // The topic may exist, so return a retriable error.
             told.error_code = Code::LeaderNotAvailable.number();
         }
         topics.push(told);
@@ -200,13 +203,14 @@ pub(super) async fn metadata(
     })
 }
 
-/// Whether a partition is without a leader that has a majority to elect one.
+/// Whether any partition is leaderless but has a majority to elect a leader.
 fn elects(topic: &TopicInfo) -> bool {
     let mut partitions = topic.partitions.iter();
     partitions.any(|one| one.leader_id.is_none() && one.offline.len() * 2 < one.replicas.len())
 }
 
-/// The same when elections are over, or have taken too long: clients that are told of no leader ask again only after a second.
+/// Returns the metadata after elections finish or time out. Clients that see no leader wait a
+/// second before retrying.
 async fn led(
     client: &Client,
     asked: &GetMetadataRequest,
@@ -219,7 +223,7 @@ async fn led(
         if !matches!(changed.await, Ok(Ok(()))) {
             break;
         }
-        // Leaders come together.
+        // Elections tend to finish together.
         tokio::time::sleep(ELECTIONS_PAUSE).await;
         changes.mark_unchanged();
         known = client.session.call(asked.clone()).await?;
@@ -227,7 +231,7 @@ async fn led(
     Ok(known)
 }
 
-/// Creates topics that were asked for by name; what refused them.
+/// Auto-creates topics requested by name, and returns the error codes of those that failed.
 async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code> {
     let mut refused = BTreeMap::new();
     for reference in unknown.iter().take(CREATED_MAX) {
@@ -241,7 +245,7 @@ async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code>
         };
         match client.session.call(new).await {
             Ok(_) => tracing::info!(topic = name, "auto-created a topic"),
-            // Another client was faster.
+            // Another client created the topic first.
             Err(why) if why.reason == Some(Reason::TopicExists) => {}
             Err(why) => {
                 refused.insert(name.clone(), error::code_or(&why, Code::LeaderNotAvailable));
@@ -344,7 +348,7 @@ pub(super) async fn describe(
     Ok(response)
 }
 
-/// Topics in order of their names, as many partitions at a time as the client takes.
+/// Describes topics in name order, paginated by the client's partition limit.
 pub(super) async fn topic_partitions(
     client: &Client,
     request: describe_topic_partitions::Request,
@@ -388,7 +392,7 @@ pub(super) async fn topic_partitions(
                 replica_nodes: one.replicas.clone(),
                 isr_nodes: one.in_sync.clone(),
                 offline_replicas: one.offline.clone(),
-                // Whoever may lead is in sync; there is no second list.
+                // Only in-sync replicas can lead, so there is no separate list of eligible leaders.
                 eligible_leader_replicas: Some(Vec::new()),
                 last_known_elr: Some(Vec::new()),
             }

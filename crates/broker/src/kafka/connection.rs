@@ -1,7 +1,8 @@
-//! One connection: frames in, answers out in the same order.
+//! A client connection: reads requests and writes responses in the same order.
 //!
-//! Batches are handed over as they come in, while earlier ones wait for their majority; everything else begins when the answers before it are
-//! out, and commits of offsets that follow each other begin together. Both halves run in one task. An idle connection holds a kilobyte.
+//! Produce requests are pipelined: batches are submitted while earlier ones await commit. Other
+//! requests start after the preceding responses are sent, except that consecutive offset commits
+//! start together. Reading and writing share one task. An idle connection holds a 1 KiB buffer.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -20,24 +21,24 @@ use super::answer::{Answer, Outcome, Pending};
 use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
-/// Bytes by which a client has shown that it means this protocol: the length of a request.
+/// Size of a request's length prefix. Receiving it completes the listener's handshake.
 pub(super) const FIRST_BYTES: usize = 4;
-/// Requests whose answers are awaited at a time.
+/// Maximum pending responses per connection.
 const PENDING_MAX: usize = 64;
-/// Bytes that are read ahead of a frame's length: most requests come in one go.
+/// Size of the read-ahead buffer. Most requests fit in one read.
 const AHEAD: usize = 1024;
-/// Larger requests take part in the bound on what is received at a time.
+/// Larger requests count against the shared receive budget.
 const SMALL: usize = 64 << 10;
-/// Room that is made for a request before it has come.
+/// Upper bound on the buffer allocated before a request's body arrives.
 const ROOM_FIRST: usize = 1 << 20;
 
-/// What a large request holds of the bound on those that are received at a time.
+/// A large request's share of the receive budget.
 type Room = Option<OwnedSemaphorePermit>;
 
-/// Why nothing more is read.
+/// The reason reading stopped.
 enum End {
     Gone(&'static str),
-    /// It speaks something else, and is told so in its own way.
+    /// The client uses another protocol, such as HTTP, and gets an error in that protocol.
     OtherProtocol(&'static str, &'static [u8]),
 }
 
@@ -47,7 +48,7 @@ impl From<&'static str> for End {
     }
 }
 
-/// Serves a client until it goes, sends what is no request, or the broker stops.
+/// Serves a client until it disconnects or sends an invalid request, or the broker stops.
 pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connection: Connection) {
     let peer = connection.peer();
     let session = Session::new(&server.node, Caller::client(Some(&connection.origin())));
@@ -78,7 +79,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         };
         drop(answers);
         match ended {
-            // What is under way is still answered.
+            // Let the writer send the pending responses.
             Ok(()) => std::future::pending().await,
             Err(End::Gone(why) | End::OtherProtocol(why, _)) => why,
         }
@@ -92,7 +93,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
     client.busy.measure(both).await;
 }
 
-/// Reads requests; ends with why no more are read.
+/// Reads requests until the connection ends.
 async fn read(
     client: &Arc<Client>,
     frames: &mut Frames,
@@ -143,15 +144,16 @@ async fn read(
     }
 }
 
-/// Requests that were read, in their order.
+/// Pending responses in request order.
 struct Turns {
     pending: mpsc::Receiver<(Pending, Room)>,
-    /// Taken from there, [`PENDING_MAX`] at most.
+    /// Requests taken from `pending`, at most [`PENDING_MAX`].
     begun: VecDeque<(Answer, Room)>,
 }
 
 impl Turns {
-    /// The answer to wait for next. With a commit, those that are right behind it are begun, too.
+    /// Returns the next response to await. An offset commit also starts the commits directly after
+    /// it.
     async fn next(&mut self) -> Option<(Answer, Room)> {
         let mut next = match self.begun.is_empty() {
             true => Some(self.pending.recv().await?),
@@ -191,7 +193,7 @@ async fn write(pending: mpsc::Receiver<(Pending, Room)>, mut output: WriteHalf<C
         drop(permit);
         let sent = async {
             output.write_all_buf(&mut Pieces(pieces.into())).await?;
-            // What is encrypted may still wait.
+            // TLS may have buffered data.
             output.flush().await
         };
         if sent.await.is_err() {
@@ -200,7 +202,7 @@ async fn write(pending: mpsc::Receiver<(Pending, Room)>, mut output: WriteHalf<C
     }
 }
 
-/// Pieces of an answer, to be written together.
+/// A response's buffers, for a vectored write.
 struct Pieces(VecDeque<Bytes>);
 
 impl Buf for Pieces {
@@ -230,7 +232,7 @@ impl Buf for Pieces {
     }
 }
 
-/// What a client sends.
+/// Reads a client's request frames.
 struct Frames {
     server: Arc<Server>,
     input: ReadHalf<Connection>,
@@ -255,7 +257,8 @@ impl Frames {
         }
     }
 
-    /// The next request, without its length, and what it holds of the bound on requests. `bare`: it may be shorter than a head.
+    /// Reads the next frame, without its length prefix, and reserves its memory. `bare` allows a
+    /// raw SASL token, which may be shorter than a header.
     async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, Room), End> {
         while self.have < FIRST_BYTES {
             let patience = match self.have {
@@ -272,7 +275,7 @@ impl Frames {
             return Err(other_protocol(first));
         }
         let permit = match length > SMALL {
-            // One that is larger than all room has it alone.
+            // A request larger than the whole budget reserves all of it.
             true => {
                 let bytes = length.min(self.server.receive_max);
                 Some(room(Arc::clone(&self.server.receive), bytes).await?)
@@ -304,7 +307,7 @@ async fn room(
     room.map_err(|_| "the broker is stopping")
 }
 
-/// Bytes that a read gave.
+/// The number of bytes read, or the reason to close the connection.
 fn got(
     read: Result<io::Result<usize>, tokio::time::error::Elapsed>,
 ) -> Result<usize, &'static str> {
@@ -316,7 +319,7 @@ fn got(
     }
 }
 
-/// Of bytes that are no length of a request.
+/// Identifies the protocol from an invalid length prefix.
 fn other_protocol(first: [u8; 4]) -> End {
     match &first {
         b"GET " | b"POST" | b"HEAD" | b"PUT " | b"PRI " => {
@@ -329,8 +332,8 @@ fn other_protocol(first: [u8; 4]) -> End {
     }
 }
 
-/// What a browser is told.
+/// The response to an HTTP request.
 const HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
     This port speaks Kafka's protocol. Timberline's console and metrics are on the port of listen.http.\n";
-/// An alert: the version of the protocol is not supported (RFC 8446, section 6).
+/// The TLS `protocol_version` alert (RFC 8446, section 6).
 const TLS: &[u8] = &[21, 3, 1, 0, 2, 2, 70];

@@ -7,7 +7,8 @@ use timberline_kafka::Code;
 use timberline_node::MALFORMED;
 use timberline_proto::error::{ApiError, Reason};
 
-/// What a client is told. Where the broker's reason has no counterpart, the code is one that clients treat alike: asked again, or not.
+/// The Kafka code for an error. A reason without an equivalent maps to a code with the same retry
+/// behaviour.
 pub(super) fn code(error: &ApiError) -> Code {
     let Some(reason) = error.reason else {
         return Code::UnknownServerError;
@@ -41,7 +42,7 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::UnknownBroker => Code::InvalidReplicaAssignment,
         Reason::BrokerState | Reason::ReassignmentInProgress => Code::PolicyViolation,
         Reason::RecordTooLarge | Reason::MessageTooLarge => Code::MessageTooLarge,
-        // Clients send a batch again for minutes that may have been damaged on its way.
+        // Clients retry CORRUPT_MESSAGE for minutes, which is pointless for a malformed batch.
         Reason::CorruptBatch | Reason::InvalidArgument
             if error.metadata.contains_key(MALFORMED) =>
         {
@@ -52,7 +53,7 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::OutOfOrderSequence | Reason::DuplicateSequence => Code::OutOfOrderSequenceNumber,
         Reason::ProducerFenced => Code::InvalidProducerEpoch,
         Reason::UnknownProducer => Code::OutOfOrderSequenceNumber,
-        // The transaction ended a moment ago: who sends the batch again hears how.
+        // The transaction has just ended. A retry reveals its outcome.
         Reason::NotInTransaction => Code::NotEnoughReplicas,
         Reason::InvalidTransactionState => Code::InvalidTxnState,
         Reason::ConcurrentTransactions => Code::ConcurrentTransactions,
@@ -140,7 +141,7 @@ pub(super) fn both(error: &ApiError) -> (i16, Option<String>) {
     (number(error), Some(error.message.clone()))
 }
 
-/// The leader that a refusal names, and its epoch.
+/// The leader ID and epoch carried by an error.
 pub(super) fn leader_in(why: &ApiError) -> Option<(i32, i32)> {
     let number = |key: &str| why.metadata.get(key)?.parse().ok();
     Some((number("leader_id")?, number("leader_epoch")?))

@@ -1,4 +1,5 @@
-//! Partitions that a transaction writes to for the first time. Its coordinator is asked once for all of a request: each question may cost a write.
+//! Adds partitions to a transaction on first write. Each Produce request makes one coordinator
+//! request for all its partitions, because each may cost a log write.
 
 use std::collections::BTreeSet;
 
@@ -12,25 +13,25 @@ use uuid::Uuid;
 
 use super::error;
 
-/// The first version whose clients know that a transaction is to be aborted.
+/// The first version whose clients know `TRANSACTION_ABORTABLE`.
 const KNOWS_ABORTABLE: i16 = 11;
-/// The first version whose batches begin transactions: their clients add no partitions.
+/// The first version that adds partitions to a transaction implicitly.
 const BEGINS_TRANSACTIONS: i16 = 12;
 
-/// The number of no transaction. The partition rejects such a batch with a retriable error and
-/// remembers it, so that the producer's later batches cannot overtake the retry.
+/// A number that matches no transaction. The partition rejects such a batch with a retriable error
+/// and remembers it, so that the producer's later batches cannot overtake the retry.
 const UNVERIFIED: i32 = 0;
 
-/// A question to a coordinator.
+/// A request to the transaction coordinator.
 pub(super) struct Joining {
     producer: ProducerIdentity,
     partitions: BTreeSet<(Uuid, i32)>,
 }
 
-/// The question with its answer.
+/// The request and its result.
 pub(super) struct Joined {
     asked: Joining,
-    /// That of the transaction.
+    /// The transaction number.
     pub(super) number: Result<i32, Code>,
 }
 
@@ -49,7 +50,7 @@ impl Joining {
         }
     }
 
-    /// What has to be asked for a request, as far as its batches are of one producer.
+    /// Collects the partitions that must be added, for the first producer that has any.
     pub(super) fn all(session: &Session, id: &str, request: &produce::Request) -> Option<Joining> {
         let mut all: Option<Joining> = None;
         for topic in &request.topic_data {
@@ -78,7 +79,7 @@ impl Joining {
         all
     }
 
-    /// `version` is that of the request.
+    /// Sends the request. `version` is the Produce version.
     pub(super) async fn ask(
         self,
         session: &Session,
@@ -101,7 +102,7 @@ impl Joining {
 }
 
 impl Joined {
-    /// The answer, if the question was about this batch.
+    /// The result, if the request covered this batch.
     pub(super) fn answer(
         &self,
         header: &BatchHeader,

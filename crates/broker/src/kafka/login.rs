@@ -1,4 +1,4 @@
-//! Logging in (SASL): first the mechanism is agreed on, then its messages go back and forth.
+//! SASL authentication: mechanism negotiation, then the token exchange.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use super::answer::{Answered, Outcome};
 const PLAIN: &str = "PLAIN";
 const TOKEN: &str = "OAUTHBEARER";
 
-/// How far a client is.
+/// The state of a SASL exchange.
 #[derive(Default)]
 pub(super) enum Login {
     #[default]
@@ -81,8 +81,8 @@ pub(super) async fn authenticate(
     })
 }
 
-/// As [`authenticate`], for clients that agreed on the mechanism in the first version: their messages have no heads, and a refusal is the end of
-/// the connection.
+/// Like [`authenticate`], after SaslHandshake version 0: tokens have no request header, and a
+/// failure closes the connection.
 pub(super) async fn bare(client: Arc<Client>, message: Bytes) -> Outcome {
     let Ok((told, _)) = take(&client, &message).await else {
         return Outcome::Close;
@@ -93,7 +93,8 @@ pub(super) async fn bare(client: Arc<Client>, message: Bytes) -> Outcome {
     Outcome::Send(vec![Bytes::copy_from_slice(&length), told.into()])
 }
 
-/// Takes a message of a login: what is said to it, and for how long the login holds, ms; 0: for as long as the connection.
+/// Processes a SASL token. Returns the reply and the session lifetime in milliseconds, or 0 for
+/// unlimited.
 async fn take(client: &Client, said: &[u8]) -> Result<(String, i64), (Code, String)> {
     let mut login = client.login.lock().await;
     let session = &client.session;
@@ -103,7 +104,7 @@ async fn take(client: &Client, said: &[u8]) -> Result<(String, i64), (Code, Stri
             return Err((Code::IllegalSaslState, why.to_owned()));
         }
         Login::Plain => plain(client, said).await.map(|message| (message, 0)),
-        // It comes again before its time is over.
+        // The client reauthenticates before the token expires.
         Login::Token => token(client, said)
             .await
             .map(|lifetime_ms| (String::new(), lifetime_ms)),
@@ -123,7 +124,7 @@ async fn take(client: &Client, said: &[u8]) -> Result<(String, i64), (Code, Stri
     told.map_err(|why| (Code::SaslAuthenticationFailed, why.message))
 }
 
-/// `ON BEHALF OF \0 USER \0 PASSWORD` (RFC 4616).
+/// `authzid \0 user \0 password` (RFC 4616).
 async fn plain(client: &Client, said: &[u8]) -> Result<String, ApiError> {
     let malformed = || {
         client

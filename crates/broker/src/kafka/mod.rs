@@ -1,18 +1,19 @@
-//! Kafka's protocol: its clients, consoles and engines find here what they know.
+//! Serves the Kafka protocol.
 //!
 //! ```text
 //!  connection ── frames in order ──► calls ──► produce, fetch, cluster, groups, admin ──► Session
 //! ```
 //!
-//! - `connection`: bytes to requests, answers in the order of the requests. `answer`: what comes of one.
-//! - `calls`: which calls there are, in one table; what clients are told of them is made of it. `error`: refusals as Kafka's codes.
-//! - `produce`, `fetch`: records, without a copy. `joining`: partitions that come to a transaction.
-//!   `offsets`: where records are. `cluster`: brokers, topics and leaders. `groups`: both
-//!   protocols of consumer groups. `admin`: topics, configurations, placement, rights. `login`: who a client is. `reach`: whether clients are told addresses
-//!   that lead here. `waiting`: the listeners before there is a cluster.
+//! - `connection`: framing and response ordering. `response`: request outcomes.
+//! - `calls`: the table of supported APIs. `error`: Kafka error codes.
+//! - `produce`, `fetch`: zero-copy record transfer. `offsets`: offset lookups.
+//! - `joining`: adds partitions to transactions. `cluster`: metadata.
+//! - `groups`: both consumer group protocols. `admin`: the admin APIs. `login`: SASL.
+//! - `reach`: checks advertised addresses. `waiting`: responses during startup.
 //!
-//! **Invariants.** What is advertised works. Answers leave in the order of the requests; batches of a partition are appended in the order in which
-//! they came. A request's memory is bounded before it is received.
+//! **Invariants.** Every advertised API works. Responses are sent in request order, and a
+//! partition's batches are appended in arrival order. A request's memory is bounded before it is
+//! received.
 
 mod admin;
 mod answer;
@@ -48,7 +49,7 @@ use crate::busy::BusyTime;
 use crate::config::BrokerConfig;
 use timberline_node::{Descriptors, Error, Lifecycle, OwnHost, Unaware, takes};
 
-/// Which listener a client came to: it is told addresses that it can reach from there.
+/// The listener a client connected to, which determines the addresses advertised to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListenerName {
     Main,
@@ -56,7 +57,7 @@ pub(crate) enum ListenerName {
 }
 
 impl ListenerName {
-    /// What clients of this listener are told of a broker.
+    /// A broker's advertised address for this listener.
     fn address(self, of: &KafkaAddresses) -> &str {
         match self {
             ListenerName::External if !of.external.is_empty() => &of.external,
@@ -65,7 +66,7 @@ impl ListenerName {
     }
 }
 
-/// Listeners that are open, and what clients are told of them.
+/// The open listeners and their advertised addresses.
 pub(crate) struct OpenListeners {
     pub(crate) open: Vec<(ListenerName, Listener, SocketAddr)>,
     pub(crate) told: KafkaAddresses,
@@ -74,7 +75,8 @@ pub(crate) struct OpenListeners {
 /// Opens the listeners.
 ///
 /// # Errors
-/// [`Error::Listen`], but for the default address: a second broker on a host that says nothing of Kafka starts without it.
+/// [`Error::Listen`]. Failing to bind the default address only logs a warning, so that a second
+/// broker on a host can start without configuring Kafka.
 pub(crate) async fn open(
     config: &BrokerConfig,
     tls: &Option<Arc<BrokerTls>>,
@@ -136,14 +138,14 @@ pub(crate) async fn open(
     Ok(listeners)
 }
 
-/// What all connections share.
+/// State shared by all connections.
 struct Server {
     node: Arc<Node>,
-    /// Bytes of large requests that may still be received, and all.
+    /// Remaining memory budget for large requests, out of `receive_max` bytes.
     receive: Arc<Semaphore>,
     receive_max: usize,
     members: groups::consumer::Members,
-    /// When the log told last of a call that is not served.
+    /// When an unsupported request was last logged.
     unserved_at: parking_lot::Mutex<Option<Instant>>,
 }
 
@@ -185,34 +187,34 @@ async fn accept(server: Arc<Server>, name: ListenerName, listener: Listener) {
     }
 }
 
-/// One client, as the calls see it.
+/// Per-connection state available to request handlers.
 struct Client {
     server: Arc<Server>,
     session: Session,
     listener: ListenerName,
-    /// As long as it is connected.
+    /// Dropped when the client disconnects.
     life: Arc<()>,
-    /// Host that it calls from.
+    /// The client's IP address.
     host: String,
-    /// What it calls itself.
+    /// The client ID.
     name: OnceLock<String>,
-    /// Since it said what it is.
+    /// The connection's entry in the client statistics, set by the first request.
     counted: OnceLock<CountedConnection>,
     fetches: tokio::sync::Mutex<fetch::Fetches>,
     login: tokio::sync::Mutex<login::Login>,
-    /// What comes next are messages of a login without heads.
+    /// Whether the next frames are SASL tokens without request headers.
     says_bare: AtomicBool,
-    /// It sent more than its limit: nothing more is read before that is settled.
+    /// Whether reading must pause because the client exceeded its produce quota.
     owes: AtomicBool,
-    /// The connection ends after the answer that is being made.
+    /// Whether to close the connection after the current response.
     is_sent_away: AtomicBool,
-    /// By this connection.
+    /// Request processing time used by this connection.
     busy: BusyTime,
-    /// While it writes here.
+    /// Set while the client produces to this broker.
     unaware: parking_lot::Mutex<Option<Unaware>>,
 }
 
-/// A broker as a client is told to reach it.
+/// A broker's advertised endpoint.
 struct Endpoint {
     id: i32,
     host: String,
@@ -221,7 +223,7 @@ struct Endpoint {
 }
 
 impl Endpoint {
-    /// `None`: there is no such address.
+    /// Returns `None` if the address is empty or malformed.
     fn new(id: i32, address: &str, rack: Option<String>) -> Option<Endpoint> {
         let (host, port) = address.rsplit_once(':')?;
         Some(Endpoint {
@@ -249,7 +251,7 @@ impl Client {
         prefixes.find_map(|end| name.get(..end)).unwrap_or_default()
     }
 
-    /// Where this client reaches a broker; `None`: nowhere by this protocol.
+    /// The broker's endpoint for this client; `None` if it has no Kafka listener.
     fn endpoint(&self, id: i32, broker: &Broker) -> Option<Endpoint> {
         let (me, mine) = self.session.here();
         let address = match id == me {

@@ -1,4 +1,4 @@
-//! Where records are: by time, at the ends, by the epoch of their leader. Deleting records moves the beginning.
+//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
 use futures::future::join_all;
 use timberline_kafka::Code;
@@ -12,19 +12,19 @@ use super::answer::Answered;
 use super::cluster::named;
 use super::{Client, error};
 
-/// The isolation of clients that read committed transactions only.
+/// The `read_committed` isolation level.
 const COMMITTED: i8 = 1;
 /// The first version of ListOffsets whose clients know `OFFSET_NOT_AVAILABLE`.
 const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
-/// Times that mean a place.
+/// Sentinel timestamps.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const NEWEST_TIME: i64 = -3;
-/// The first record on a disk of the broker: there is no other storage.
+/// The earliest local offset. Equal to the earliest offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
-/// The last record elsewhere, and the first that is to go there.
+/// The latest tiered offset, and the earliest offset pending upload.
 const ELSEWHERE: [i64; 2] = [-5, -6];
-/// Times that mean a place, with the first version that knows each.
+/// Each sentinel timestamp with the first version that supports it.
 const PLACES: [(i64, i16); 6] = [
     (LATEST, 1),
     (EARLIEST, 1),
@@ -39,7 +39,7 @@ fn is_known(time: i64, version: i16) -> bool {
     time >= 0 || places.any(|(place, from)| *place == time && version >= *from)
 }
 
-/// Of a client that knows another epoch of the leader's than the one that is now.
+/// The error for a client whose leader epoch is not the current one.
 fn other_epoch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
     let epoch = client.session.leader_epoch(topic, partition)?;
     error::of_leader_epoch(known, epoch)
@@ -139,7 +139,7 @@ fn list_code(why: &ApiError, version: i16) -> Code {
     }
 }
 
-/// Where the records of an epoch end: who has read further has read what was never committed.
+/// Returns the end offset of a leader epoch, which clients use to detect log truncation.
 pub(super) async fn for_epoch(
     client: &Client,
     request: offset_for_leader_epoch::Request,
@@ -197,7 +197,7 @@ pub(super) async fn delete_records(
     for topic in request.topics {
         let partitions = topic.partitions.iter().map(|one| TrimPartition {
             partition: one.partition_index,
-            // -1: all that there is.
+            // -1 deletes all records.
             before_offset: (one.offset != -1).then_some(one.offset),
         });
         // As in Kafka, a topic that is only compacted is protected. Other errors take precedence.

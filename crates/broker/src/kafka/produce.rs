@@ -1,4 +1,4 @@
-//! Batches: handed to their partitions as they come, answered when a majority has them.
+//! The Produce API. Batches are submitted on arrival and acknowledged once a majority has them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,22 +19,23 @@ use super::fetch::throttle;
 use super::joining::{Joined, Joining, epochs};
 use super::{Client, error};
 
-/// Before a batch is offered again that did not fit into the bounds on unacknowledged bytes.
+/// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
 const RETRY_OVERLOADED: Duration = Duration::from_millis(5);
-/// From a batch's arrival until it is refused because another broker leads. Some clients (sarama) then ask any broker who leads, and give up when
-/// three answers in a row are wrong: by then all brokers have heard of a leadership that was just handed over.
+/// Minimum delay before a not-leader error, so that all brokers learn of a leadership transfer
+/// first. Some clients (sarama) ask any broker for the leader and fail after three stale responses.
 const LEADERS_KNOWN_AFTER: Duration = Duration::from_millis(30);
-/// Kafka's answer has no room for when to come again, and some clients come at once: a refusal waits here for as long as it asks for, up to this.
+/// Produce responses have no retry delay and some clients retry immediately, so the broker delays
+/// the error itself, up to this limit.
 const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(100);
 /// The first version whose clients know `KAFKA_STORAGE_ERROR`.
 const STORAGE_ERROR_VERSION: i16 = 4;
-/// How long a request may ask to wait.
+/// Upper bound on a request's timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// A partition's part: on its way, or refused.
+/// A partition's pending write or error.
 type Part = Result<oneshot::Receiver<Written>, Code>;
 
-/// Hands a request's batches over, in order. Returns when the next request may be read.
+/// Submits a request's batches in order. Returns when the next request may be read.
 pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head: &Head) -> Answer {
     let (version, correlation_id) = (head.version, head.correlation_id);
     let Ok(active) = client.session.begin() else {
@@ -141,7 +142,7 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
         }
         client.note_writing(written_here, led_elsewhere);
         match (is_silent, failed) {
-            // Who wants no answers finds out by this.
+            // With acks=0, closing the connection is the only way to report an error.
             (true, true) => Outcome::Close,
             (true, false) => Outcome::Silence,
             (false, _) => Outcome::Send(frame::response::<produce::Request>(
@@ -160,9 +161,9 @@ fn code(why: &ApiError, version: i16) -> Code {
     }
 }
 
-/// How long after a batch came its refusal is sent.
+/// The delay between a batch's arrival and its error response.
 fn refusal_wait(why: &ApiError) -> Duration {
-    // A broker that stops is not waited for.
+    // Ignore the retry delay of a stopping broker.
     let asked = why
         .retry_after
         .filter(|_| why.reason == Some(Reason::NoLeader));
@@ -189,7 +190,8 @@ fn refusal(index: i32, code: Code, why: Option<&ApiError>) -> produce::Partition
 }
 
 impl Client {
-    /// A broker that stops goes on until those who write here know that others lead.
+    /// Tracks whether the client produces to this broker. Shutdown waits until such clients learn
+    /// of the new leaders.
     fn note_writing(&self, written_here: bool, led_elsewhere: bool) {
         let mut unaware = self.unaware.lock();
         if written_here {
@@ -199,7 +201,7 @@ impl Client {
         }
     }
 
-    /// Adds how to reach the leader that a refusal names.
+    /// Adds the endpoint of the leader named in an error.
     fn hint(&self, why: &ApiError, endpoints: &mut Vec<produce::NodeEndpoint>) {
         let leader = error::leader_in(why).map(|(leader, _)| leader);
         let new = leader.filter(|id| endpoints.iter().all(|one| one.node_id != *id));
@@ -214,14 +216,14 @@ impl Client {
     }
 }
 
-/// Where a batch goes.
+/// The destination of a batch.
 struct BatchTarget<'a> {
     name: &'a str,
     id: Uuid,
     partition: i32,
-    /// The transactional id of whoever sends it.
+    /// The producer's transactional ID.
     transaction: Option<&'a str>,
-    /// What its coordinator said of the request's partitions.
+    /// The coordinator's result for the request's partitions.
     joined: Option<&'a Joined>,
     version: i16,
 }
@@ -229,7 +231,7 @@ struct BatchTarget<'a> {
 impl BatchTarget<'_> {
     async fn hand_over(&self, client: &Client, batch: bytes::Bytes, deadline: Instant) -> Part {
         let session = &client.session;
-        // By name: what is there and what is not are refused alike.
+        // Authorize by name, so that errors do not reveal whether a topic exists.
         if self.id.is_nil()
             && let Err(why) = session.allow(Operation::Write, Resource::Topic(self.name))
         {
@@ -255,7 +257,7 @@ impl BatchTarget<'_> {
                 return Ok(written);
             };
             match (session.doubt(&why).filter(|_| !certain), why.reason) {
-                // Final only on metadata that are confirmed.
+                // The error is final only once the metadata is confirmed.
                 (Some(doubt), _) => {
                     if let Err(unsure) = doubt.await {
                         return refuse(session, unsure);
@@ -274,7 +276,8 @@ impl BatchTarget<'_> {
         }
     }
 
-    /// What a batch is part of. Of a transaction its coordinator is asked, and nothing more is read from this client meanwhile.
+    /// Determines a batch's transaction, if any. Reading from the client pauses while the
+    /// coordinator is queried.
     async fn sending(
         &self,
         client: &Client,
@@ -310,7 +313,7 @@ impl BatchTarget<'_> {
     }
 }
 
-/// A refusal that comes with its turn, with all that it says.
+/// Returns an error through the result channel, preserving its details and order.
 fn refuse(session: &timberline_node::Session, why: ApiError) -> Part {
     session.count_refusal(&why);
     let (sender, written) = oneshot::channel();
@@ -318,8 +321,8 @@ fn refuse(session: &timberline_node::Session, why: ApiError) -> Part {
     Ok(written)
 }
 
-/// A new id for a producer that wants each batch written once. What it says of an older id counts for transactions only: without them a
-/// client raises its epoch itself, and some send zeros.
+/// Allocates an ID for an idempotent producer. The previous ID in the request matters only for
+/// transactions: other producers bump their own epoch, and some send zeros.
 pub(super) async fn init(
     client: &Client,
     request: init_producer_id::Request,

@@ -1,5 +1,5 @@
-//! Whether the addresses that clients are told lead here. With a wrong one a client connects once, is told where the brokers are, and then reaches
-//! nobody.
+//! Checks that the advertised Kafka addresses reach this broker. With a wrong address, clients
+//! bootstrap successfully and then cannot connect.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::ListenerName;
 
 const WITHIN: Duration = Duration::from_secs(3);
 const VERSION: i16 = 3;
-/// How it is said that an address leads nowhere.
+/// Prefix of the problem text for an unreachable address.
 const NOBODY: &str = "no response at that address";
 
-/// Looks once, and logs what is wrong.
+/// Checks the address once and logs any problem.
 pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
     let session = Session::new(&node, Caller::client(None));
     let told = listener.address(session.here().1).to_owned();
@@ -46,7 +46,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     }
 }
 
-/// What is wrong with an address, as far as it can be known from here.
+/// Describes any problem with the address that this broker can detect.
 async fn problem(
     session: &Session,
     listener: ListenerName,
@@ -61,26 +61,26 @@ async fn problem(
     if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == told) {
         return Some(format!("broker {id} advertises the same address"));
     }
-    // The connection is found among those that came to this broker by its name.
+    // A unique client ID identifies this connection among the broker's clients.
     let name = format!("address check {}", Uuid::new_v4());
     match tokio::time::timeout(WITHIN, ask(session, told, &name, tls)).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("another server responds at that address".to_owned()),
-        // Somebody is there, and who it is can't be told.
+        // A server is listening but cannot be identified.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
             tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the advertised address");
             None
         }
-        // This host has no port left to call from.
+        // This host has run out of ephemeral ports.
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
-        // Those outside have their own ways.
+        // The external address need not be reachable from inside.
         _ if listener == ListenerName::External => None,
         Ok(Err(error)) => Some(format!("{NOBODY}: {error}")),
         Err(_) => Some(format!("{NOBODY} within {WITHIN:?}")),
     }
 }
 
-/// Whether it is this broker that answers.
+/// Whether the address leads to this broker.
 async fn ask(
     session: &Session,
     address: &str,

@@ -1,4 +1,4 @@
-//! Transactions: a producer takes a transactional id, names partitions before it writes to them, and ends what it wrote.
+//! The producer's transaction APIs: InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
@@ -10,11 +10,11 @@ use timberline_proto::error::{ApiError, Reason};
 use super::answer::Answered;
 use super::{Client, error};
 
-/// The first version of these calls whose clients tell a producer that was replaced from one that is too old.
+/// The first version of these APIs whose clients know `PRODUCER_FENCED`.
 const KNOWS_FENCED: i16 = 2;
-/// The same, of `InitProducerId`.
+/// The first `InitProducerId` version whose clients know `PRODUCER_FENCED`.
 const INIT_KNOWS_FENCED: i16 = 4;
-/// The first version of `EndTxn` whose clients go on under a newer epoch.
+/// The first `EndTxn` version that bumps the producer epoch.
 const RAISES_EPOCH: i16 = 5;
 
 /// The code for a request to the transaction coordinator. A timeout fences the producer.
@@ -28,7 +28,7 @@ pub(super) fn code(why: &ApiError, knows_fenced: bool) -> Code {
     }
 }
 
-/// Makes the client the producer of a transactional id.
+/// Initializes the client as the producer for a transactional ID.
 pub(super) async fn init(
     client: &Client,
     id: &str,

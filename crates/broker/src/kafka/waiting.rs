@@ -1,5 +1,6 @@
-//! The listeners while a start waits for other brokers. A client finds this broker alone, without leaders, and goes on asking; who wants
-//! a topic made is told at once what is waited for. Other calls end the connection, as at a broker that is going.
+//! Serves the Kafka listeners while a starting broker waits for other brokers. Metadata lists only
+//! this broker and no leaders, so clients retry. CreateTopics and DescribeCluster fail with the
+//! reason for the wait. Other requests, except ApiVersions, close the connection.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,10 +15,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{Endpoint, ListenerName, OpenListeners, calls};
 use crate::waiting::WaitingStart;
 
-/// Bytes of a request; those that are answered are small.
+/// Maximum request size. The requests served during startup are small.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Answers whenever the start of broker `me` waits. Dropped when it is over.
+/// Responds whenever the startup of broker `me` is waiting. Dropped when startup ends.
 pub(crate) async fn refuse(start: WaitingStart, listeners: &OpenListeners, me: i32) -> Infallible {
     let mut open = Vec::new();
     for (name, listener, _) in &listeners.open {
@@ -58,7 +59,7 @@ async fn accept(
     }
 }
 
-/// Answers one client until it goes, or asks for something that needs a cluster.
+/// Serves a client until it disconnects or sends a request that needs a cluster.
 async fn serve(
     start: &WaitingStart,
     me: Option<&Endpoint>,

@@ -1,4 +1,4 @@
-//! Real brokers on loopback ports, in one program because most of it is the same code.
+//! Tests of real brokers on loopback ports, in one binary because they share most of their code.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -1,4 +1,4 @@
-//! Rules of access, as Kafka's tools read and write them.
+//! DescribeAcls, CreateAcls and DeleteAcls.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{create_acls, delete_acls, describe_acls};
@@ -9,16 +9,16 @@ use crate::config::AccessMode;
 use crate::kafka::answer::Answered;
 use crate::kafka::{Client, error};
 
-/// Kafka knows kinds of principals; here there are users.
+/// The only supported principal type.
 const USER: &str = "User:";
-/// In filters.
+/// The filter value that matches anything.
 const ANY: i8 = 1;
-/// Patterns that fit a name.
+/// The filter type that selects all patterns matching a name.
 const MATCH: i8 = 2;
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
 
-/// As Kafka's broker that has no authorizer.
+/// Fails like a Kafka broker without an authorizer if access control is off.
 fn check_on(client: &Client) -> Result<(), (i16, Option<String>)> {
     match client.session.config().access.mode {
         AccessMode::Off => Err((
@@ -29,7 +29,7 @@ fn check_on(client: &Client) -> Result<(), (i16, Option<String>)> {
     }
 }
 
-/// Which rules a tool means.
+/// A request's ACL filter.
 struct Filter<'a> {
     resource: i8,
     name: Option<&'a str>,
@@ -107,7 +107,7 @@ pub(in crate::kafka) async fn describe(
             return Ok(response);
         }
     };
-    // They come in the order of what they are about.
+    // The ACLs are sorted by resource.
     for acl in acls.into_iter().filter(|acl| filter.fits(acl)) {
         let about = (small(acl.resource), acl.name.as_str(), small(acl.pattern));
         let is_about = |one: &describe_acls::DescribeAclsResource| {
@@ -139,7 +139,7 @@ pub(in crate::kafka) async fn describe(
     Ok(response)
 }
 
-/// Numbers are those of Kafka.
+/// The gRPC enums use Kafka's numbers.
 fn small(number: i32) -> i8 {
     i8::try_from(number).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Configurations: those of topics are read and changed, a broker's are shown as far as Kafka has names for them.
+//! The configuration APIs. Topic settings can be read and changed; broker settings that have a
+//! Kafka equivalent can be read.
 
 use std::collections::BTreeSet;
 
@@ -20,23 +21,23 @@ use crate::kafka::answer::Answered;
 use crate::kafka::cluster::named;
 use crate::kafka::{Client, error};
 
-/// What a configuration is of.
+/// Resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-/// What is done to a value.
+/// IncrementalAlterConfigs operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
-/// Replicas of topics whose creator leaves their number to the cluster, where there are as many brokers.
+/// The default replication factor, given enough brokers.
 const REPLICAS: usize = 3;
-/// Kinds of values, for tools that show them.
+/// Configuration value types.
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
 const LONG: i8 = 5;
 const LIST: i8 = 7;
 
-/// Where a value comes from, by Kafka's number.
+/// Kafka's number for a configuration source.
 pub(super) fn source(source: ConfigSource) -> i8 {
     match source {
         ConfigSource::Topic => 1,
@@ -56,7 +57,7 @@ fn kind(key: &str) -> i8 {
     }
 }
 
-/// The name under which Kafka's brokers have the default of a topic's key; `None`: they have none.
+/// The Kafka broker key that holds the default for a topic key, if any.
 fn of_broker(key: &str) -> Option<String> {
     Some(match key {
         "compression.gzip.level"
@@ -85,7 +86,7 @@ fn of_broker(key: &str) -> Option<String> {
     })
 }
 
-/// What a caller wants to see beside names and values.
+/// Optional details that the caller requested.
 #[derive(Clone, Copy)]
 struct Shown {
     synonyms: bool,
@@ -120,7 +121,7 @@ pub(in crate::kafka) async fn describe(
         };
         match found {
             Ok(entries) => {
-                // Some clients name none where they want all.
+                // Some clients send an empty list to request all keys.
                 let keys = resource.configuration_keys.unwrap_or_default();
                 let wanted = |name: &String| keys.is_empty() || keys.contains(name);
                 let entries = entries.into_iter();
@@ -140,7 +141,8 @@ fn not_here() -> ApiError {
     )
 }
 
-/// All keys of a topic. Kafka's tools rely on some that say nothing here unless somebody has set them.
+/// All of a topic's keys, including those normally hidden unless set, because Kafka's tools rely on
+/// them.
 async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiError> {
     let asked = DescribeConfigRequest {
         topic: Some(named(topic)),
@@ -199,7 +201,7 @@ async fn of_topic(
     Ok(entries.collect())
 }
 
-/// This broker's, by Kafka's names: what tools look up there.
+/// This broker's configuration under Kafka's key names.
 fn own(
     client: &Client,
     broker: &str,
@@ -231,7 +233,7 @@ fn own(
     Ok(values.collect())
 }
 
-/// Kafka's names with the keys that they stand for here, where one does, and the values.
+/// Kafka's key, the corresponding Timberline key (or an empty string), and the value.
 fn known(client: &Client) -> Vec<(&'static str, &'static str, String)> {
     let bound = |bound: Option<u64>| bound.map_or_else(|| "-1".to_owned(), |one| one.to_string());
     let config = client.session.config();
@@ -298,14 +300,14 @@ fn known(client: &Client) -> Vec<(&'static str, &'static str, String)> {
     ]
 }
 
-/// What has a configuration that can be asked for.
+/// Lists the resources that have a configuration.
 pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_config_resources::Request,
     version: i16,
 ) -> Answered<list_config_resources::Response> {
     let mut response = list_config_resources::Response::default();
-    // At first it was about the metrics of clients, which have none here.
+    // Version 0 lists only client metrics resources, which are not supported.
     if version == 0 {
         return Ok(response);
     }
@@ -338,7 +340,7 @@ pub(in crate::kafka) async fn list(
     Ok(response)
 }
 
-/// A list with other values, or without them.
+/// Adds values to or removes them from a comma-separated list.
 fn edited(now: &str, named: &str, adds: bool) -> String {
     let named: Vec<&str> = named.split(',').map(str::trim).collect();
     let now = now.split(',').filter(|one| !one.is_empty());
@@ -349,14 +351,14 @@ fn edited(now: &str, named: &str, adds: bool) -> String {
     values.join(",")
 }
 
-/// Changes a topic.
+/// Changes a topic's configuration.
 async fn change(
     client: &Client,
     (kind, name): (i8, &str),
     changes: Vec<ConfigChange>,
     validate_only: bool,
 ) -> (i16, Option<String>) {
-    // Tools take limits back that they may have set.
+    // Tools delete broker throttles that they may have set; accept that.
     let takes_back = kind == BROKER && changes.iter().all(|one| one.value.is_none());
     if changes.is_empty() || takes_back {
         return (0, None);
@@ -382,7 +384,7 @@ async fn change(
     }
 }
 
-/// Gives a topic exactly these values: all others go back to their defaults.
+/// Replaces a topic's configuration. Omitted keys revert to their defaults.
 pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_configs::Request,
@@ -426,7 +428,7 @@ pub(in crate::kafka) async fn alter(
     Ok(response)
 }
 
-/// Changes some values and leaves the others.
+/// Changes only the specified configuration keys.
 pub(in crate::kafka) async fn alter_some(
     client: &Client,
     request: incremental_alter_configs::Request,

@@ -1,4 +1,4 @@
-//! What administrators do: `topics`, `configs`, `placement`, `quorum`, `users` and their rights, `acls` and `quotas`.
+//! Kafka's admin APIs.
 
 pub(super) mod acls;
 pub(super) mod configs;

@@ -1,4 +1,4 @@
-//! Where replicas and leaderships are, and moving them.
+//! Log directories, partition reassignments and leader elections.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,13 +22,13 @@ use crate::kafka::answer::Answered;
 use crate::kafka::cluster::named;
 use crate::kafka::{Client, error};
 
-/// The kind of election that makes the first replica lead. The other one would lose records.
+/// The preferred leader election type. The other type, unclean election, would lose records.
 const PREFERRED: i8 = 0;
-/// How long a move that another one replaces may take to turn back, and between two looks.
+/// Timeout and polling interval for cancelling a reassignment that a new one replaces.
 const REPLACED_WITHIN: Duration = Duration::from_secs(10);
 const REPLACED_PAUSE: Duration = Duration::from_millis(50);
 
-/// What this broker's disk holds.
+/// Describes this broker's log directory.
 pub(in crate::kafka) async fn log_dirs(
     client: &Client,
     request: describe_log_dirs::Request,
@@ -65,7 +65,7 @@ async fn directories(
         let asked = DescribeTopicRequest {
             topic: Some(named(&name)),
         };
-        // One that was deleted meanwhile, or never was, has nothing here.
+        // Skip topics that are unknown or were deleted meanwhile.
         let Ok(found) = client.session.call(asked).await else {
             continue;
         };
@@ -195,10 +195,10 @@ pub(in crate::kafka) async fn alter(
     Ok(response)
 }
 
-/// Whether a partition keeps its number of replicas.
+/// Checks that a reassignment preserves the replication factor.
 ///
 /// # Errors
-/// `INVALID_REPLICATION_FACTOR`: it does not.
+/// `INVALID_REPLICATION_FACTOR` if it does not.
 async fn same_factor(client: &Client, wish: &MovePartitionRequest) -> Result<(), ApiError> {
     let asked = GetMetadataRequest {
         topics: wish.topic.iter().cloned().collect(),
@@ -215,12 +215,12 @@ async fn same_factor(client: &Client, wish: &MovePartitionRequest) -> Result<(),
             );
             Err(ApiError::new(Reason::InvalidReplicationFactor, why))
         }
-        // What is not there is refused by who looks for it.
+        // The reassignment itself rejects an unknown partition.
         _ => Ok(()),
     }
 }
 
-/// Begins to move a partition. A move that is under way is turned back first, unless it leads to the same place.
+/// Starts a reassignment, first cancelling any ongoing one that has a different target.
 async fn reassign(
     client: &Client,
     wish: MovePartitionRequest,
@@ -229,7 +229,7 @@ async fn reassign(
     loop {
         let refused = match client.session.call(wish.clone()).await {
             Ok(_) => return Ok(()),
-            // Plans name partitions that stay where they are, too.
+            // Reassignment plans also list partitions that do not move.
             Err(why) if why.metadata.contains_key(UNCHANGED) => return Ok(()),
             Err(why) if why.reason == Some(Reason::ReassignmentInProgress) => why,
             Err(why) => return Err(why),
@@ -246,7 +246,7 @@ async fn reassign(
                     operation_id: one.operation_id,
                     ..CancelOperationRequest::default()
                 };
-                // It may have ended, or be turned back already.
+                // The operation may already have completed or been cancelled.
                 let _ = client.session.call(cancel).await;
             }
             _ => {}
@@ -258,7 +258,7 @@ async fn reassign(
     }
 }
 
-/// Moves replicas between the directories of a broker, of which there is one.
+/// AlterReplicaLogDirs. Moves nothing, because a broker has only one directory.
 pub(in crate::kafka) async fn alter_dirs(
     client: &Client,
     request: alter_replica_log_dirs::Request,
@@ -348,7 +348,7 @@ pub(in crate::kafka) async fn elect(
                 continue;
             }
         };
-        // Who led rightly all the while is told so, if it was asked for.
+        // Report requested partitions that already had their preferred leader.
         for id in &partitions {
             if moves.iter().all(|one| one.partition != *id) {
                 let name = topic.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Who keeps the metadata, as Kafka's tools show its quorum.
+//! DescribeQuorum: the replicas of the metadata log.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::describe_quorum;
@@ -7,7 +7,7 @@ use timberline_proto::internal::{QuorumReplica, QuorumRequest, QuorumResponse};
 use crate::kafka::answer::Answered;
 use crate::kafka::{Client, error};
 
-/// The log of the metadata in Kafka.
+/// Kafka's name for the metadata log.
 const TOPIC: &str = "__cluster_metadata";
 const LISTENER: &str = "KAFKA";
 
@@ -48,7 +48,7 @@ pub(in crate::kafka) async fn describe(
     })
 }
 
-/// Other topics are no business of the quorum.
+/// The error response for any other topic.
 fn no_quorum(request: describe_quorum::Request) -> describe_quorum::Response {
     let unknown = |one: describe_quorum::PartitionData| describe_quorum::QuorumPartition {
         partition_index: one.partition_index,
@@ -78,7 +78,7 @@ fn listeners(client: &Client, broker: i32) -> Vec<describe_quorum::Listener> {
 
 fn partition(client: &Client, found: QuorumResponse) -> describe_quorum::QuorumPartition {
     let brokers = client.session.brokers();
-    // In Kafka an end is behind the last entry.
+    // Kafka's end offsets are one past the last entry.
     let end = |index: u64| i64::try_from(index).map_or(i64::MAX, |index| index + 1);
     let shown = |one: QuorumReplica| describe_quorum::ReplicaState {
         replica_id: one.broker_id,

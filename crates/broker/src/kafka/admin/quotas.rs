@@ -1,4 +1,4 @@
-//! How much users and clients may take of a broker, as `kafka-configs` sets it.
+//! User and client quotas, as managed by `kafka-configs`.
 
 use timberline_kafka::messages::{alter_client_quotas, describe_client_quotas};
 use timberline_proto::error::{ApiError, Reason};
@@ -11,13 +11,13 @@ const USER: &str = "user";
 const CLIENT: &str = "client-id";
 const PRODUCE: &str = "producer_byte_rate";
 const CONSUME: &str = "consumer_byte_rate";
-/// In percent of a thread.
+/// The request quota, as a percentage of one thread's time.
 const REQUESTS: &str = "request_percentage";
 const MICROS_PER_PERCENT: f64 = 10_000.0;
-/// How an entity is looked for: by name, as the default, or whichever is set.
+/// Entity match types: exact name or default. Any other value matches all entities.
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
-/// Each that has no limit of its own; in Kafka it has no name.
+/// The default entity, which Kafka represents by a null name.
 const EACH: &str = "*";
 
 fn name(told: Option<&String>) -> Option<String> {
@@ -127,7 +127,7 @@ async fn change(
         };
         *place = match op.remove {
             true => None,
-            // What is no number is refused as 0.
+            // NaN becomes 0, which is rejected.
             false => Some((op.value * unit).max(0.0) as u64),
         };
     }

@@ -1,4 +1,4 @@
-//! Topics are created, grown and deleted.
+//! CreateTopics, CreatePartitions and DeleteTopics.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,7 +17,7 @@ use crate::kafka::answer::Answered;
 use crate::kafka::cluster::{by_id, named, uuid};
 use crate::kafka::{Client, error};
 
-/// As [`error::both`], for calls that have a code of their own for a wrong number of partitions.
+/// Like [`error::both`], with specific codes for invalid partition counts and assignments.
 fn refusal(why: &ApiError) -> (i16, Option<String>) {
     let (code, message) = error::both(why);
     let code = match (why.reason, why.field.as_deref()) {
@@ -32,7 +32,7 @@ fn refusal(why: &ApiError) -> (i16, Option<String>) {
     (code, message)
 }
 
-/// Names that come more than once.
+/// Returns the duplicate names.
 fn named_twice<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
     let mut seen = HashSet::new();
     let twice = names.filter(|name| !seen.insert(*name));
@@ -54,7 +54,7 @@ pub(in crate::kafka) async fn create(
     for topic in request.topics {
         let mut told = create_topics::CreatableTopicResult {
             name: topic.name.clone(),
-            // Clients expect a list, also where there is nothing to say.
+            // Clients expect an empty list rather than null.
             configs: Some(Vec::new()),
             ..create_topics::CreatableTopicResult::default()
         };
@@ -68,7 +68,8 @@ pub(in crate::kafka) async fn create(
         let name = topic.name.clone();
         match create_one(client, topic, request.validate_only, &mut told).await {
             Ok(()) => {}
-            // One whose name collides with that of another is not there: clients must not take it for made.
+            // The name collides with a different topic. Clients must not conclude that their topic
+            // exists.
             Err(why)
                 if why.reason == Some(Reason::TopicExists)
                     && why
@@ -86,10 +87,11 @@ pub(in crate::kafka) async fn create(
     Ok(response)
 }
 
-/// Where a client wants the replicas of a new topic, in the order of its partitions.
+/// The requested replica assignments, in partition order.
 ///
 /// # Errors
-/// Numbers that do not run from 0, or that are given beside places.
+/// Fails if partitions are not numbered consecutively from 0, or a partition count or replication
+/// factor is also given.
 fn assigned(topic: &create_topics::CreatableTopic) -> Result<Vec<ReplicaAssignment>, ApiError> {
     let mut wanted: Vec<_> = topic.assignments.iter().collect();
     wanted.sort_by_key(|one| one.partition_index);
@@ -141,7 +143,7 @@ async fn create_one(
         partitions,
         replication_factor: match topic.replication_factor {
             -1 => 0,
-            // What is no number of replicas must not mean the default.
+            // 0 is invalid in Kafka, but would select the default in the gRPC API.
             0 => i32::MAX,
             factor => factor.into(),
         },
@@ -211,7 +213,7 @@ pub(in crate::kafka) async fn delete(
             Some(name) => named(name),
             None => by_id(topic.topic_id),
         };
-        // What the caller may not see has neither.
+        // Do not reveal the name or ID of a topic that the caller may not describe.
         let sees = |name: &String| client.session.sees(name);
         let (name, id) = match &topic.name {
             Some(name) => {

@@ -1,4 +1,4 @@
-//! Transactional ids, as administrators see them.
+//! Admin APIs for transactions and producers.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
@@ -13,7 +13,7 @@ use crate::kafka::answer::Answered;
 use crate::kafka::transactions::code;
 use crate::kafka::{Client, error};
 
-/// All that a client may ask for. Some are never answered.
+/// All states accepted in filters. Some never occur in responses.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -38,7 +38,7 @@ fn state(one: &TransactionView) -> &'static str {
     }
 }
 
-/// Those that this broker coordinates: clients ask all brokers.
+/// Lists the transactions that this broker coordinates. Clients query every broker.
 pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_transactions::Request,
@@ -120,7 +120,7 @@ pub(in crate::kafka) async fn describe(
     Ok(response)
 }
 
-/// Producers that a partition knows, asked of its leader.
+/// Describes the producers of partitions that this broker leads.
 pub(in crate::kafka) async fn producers(
     client: &Client,
     request: describe_producers::Request,
@@ -163,8 +163,8 @@ pub(in crate::kafka) async fn producers(
     })
 }
 
-/// Aborts a transaction that hangs in a partition: the whole of it, where a coordinator knows of it. Between Kafka's brokers this call ends
-/// transactions; here administrators alone make it, and can't commit.
+/// WriteTxnMarkers: aborts a hanging transaction, in all its partitions if a coordinator knows it.
+/// Unlike in Kafka, only administrators use this API, and it cannot commit.
 pub(in crate::kafka) async fn abort(
     client: &Client,
     request: write_txn_markers::Request,

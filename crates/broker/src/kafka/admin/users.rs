@@ -11,7 +11,7 @@ use timberline_proto::v1::{
 use crate::kafka::answer::Answered;
 use crate::kafka::{Client, error};
 
-/// Numbers of mechanisms are those of Kafka.
+/// The gRPC enum uses Kafka's mechanism numbers.
 fn mechanism(number: i8) -> Result<(Mechanism, ScramMechanism), ApiError> {
     match ScramMechanism::try_from(i32::from(number)) {
         Ok(ScramMechanism::Sha256) => Ok((Mechanism::Sha256, ScramMechanism::Sha256)),

@@ -162,12 +162,12 @@ async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Par
     budget.used
 }
 
-/// What a client is told of a pause.
+/// Converts a pause to `throttle_time_ms`.
 pub(super) fn throttle(pause: Duration) -> i32 {
     i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)
 }
 
-/// An id for a session: sessions belong to their connection, so that it need not be a secret.
+/// A new session ID. It need not be secret, because sessions are tied to their connection.
 fn fresh_id() -> i32 {
     (uuid::Uuid::new_v4().as_u128() as i32 & i32::MAX).max(1)
 }

@@ -1,7 +1,7 @@
 //! One partition of a fetch: its reader, and its part of the response that is being built.
 //!
-//! **Invariant.** A response lists each aborted transaction at most once. franz-go removes one entry
-//! for each abort marker, so a duplicate makes it drop the producer's committed records.
+//! **Invariant.** A response lists each aborted transaction at most once. franz-go removes one
+//! entry for each abort marker, so a duplicate makes it drop the producer's committed records.
 
 use std::collections::HashSet;
 use std::sync::Arc;

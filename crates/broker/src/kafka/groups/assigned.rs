@@ -1,8 +1,8 @@
-//! Members that speak the classic protocol in a group whose partitions the broker assigns: a group changes its protocol member by member
-//! (KIP-848), and back.
+//! Classic members in a group with broker-side assignment, so that a group can migrate between
+//! protocols one member at a time (KIP-848).
 //!
-//! Behind each stands a membership as behind any other. Whenever there is a new assignment, the member is told to come again. It comes on a new
-//! membership and names what it still reads: all else is free by that.
+//! Each is backed by an ordinary membership. A new assignment makes the member rejoin. It then gets
+//! a new membership and lists the partitions it still owns, which releases all others.
 
 use timberline_kafka::consumer;
 use timberline_kafka::messages::{consumer_group_heartbeat as beat, join_group, sync_group};
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::consumer::{Consumer, Name, begin};
 use crate::kafka::Client;
 
-/// What a classic member wants and reads, if it shares partitions of topics.
+/// A classic member's subscription and owned partitions, if it is a consumer.
 pub(super) fn subscription(request: &join_group::Request) -> Option<consumer::Subscription> {
     let first = request.protocols.first();
     let first = first.filter(|_| request.protocol_type == consumer::TYPE)?;
@@ -43,7 +43,7 @@ pub(super) async fn join(
         let why = "this group uses broker-side assignment, which is incompatible with the member's assignor";
         ApiError::new(Reason::InconsistentAssignor, why)
     })?;
-    // Who has an id is a member already, or not any more.
+    // A request with a member ID comes from a current or former member.
     let returning = (!request.member_id.is_empty()).then_some(0);
     let id = match returning {
         Some(_) => request.member_id.clone(),
@@ -85,14 +85,14 @@ pub(super) async fn join(
     })
 }
 
-/// The membership behind a member of that generation, with all that its coordinator said until now.
+/// Sends a heartbeat and returns the member's assignment if its generation is current.
 async fn current(
     client: &Client,
     name: &Name,
     generation: i32,
     applied: impl Fn(&Consumer) -> bool,
 ) -> Result<beat::Assignment, ApiError> {
-    // It may have been a member at another broker, or before the group changed.
+    // The member may have joined through another broker, or before the group changed protocol.
     let one = client.members().get(name).ok_or_else(rebalancing)?;
     let mut consumer = one.lock().await;
     let mut said = consumer.beat(None).await;
@@ -115,7 +115,8 @@ pub(super) async fn sync(
     name: Name,
     generation: i32,
 ) -> Result<sync_group::Response, ApiError> {
-    // Where nothing is taken from it, it reads what it is told from now on. Else it comes again when it has let go.
+    // The assignment applies at once if it revokes nothing. Otherwise the member rejoins after
+    // revoking.
     let told = current(client, &name, generation, Consumer::keeps_all).await?;
     let parts = told.topic_partitions.into_iter().filter_map(|one| {
         Some(consumer::TopicPartitions {

@@ -1,4 +1,4 @@
-//! Members that share partitions out among themselves.
+//! The classic group protocol, in which members compute the assignment.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use super::{assigned, code};
 use crate::kafka::Client;
 use crate::kafka::answer::Answered;
 
-/// The first version whose new members are told an id, and come again with it.
+/// The first version in which a new member receives an ID and must rejoin with it.
 const COMES_TWICE: i16 = 4;
-/// The first version whose leaders can be told that nothing is to be shared out.
+/// The first version with `skip_assignment`.
 const MAY_SKIP: i16 = 9;
-/// The first version with many members in one request to leave.
+/// The first LeaveGroup version with several members per request.
 const LEAVES_TOGETHER: i16 = 3;
-/// The first version in which an answer's names may be missing.
+/// The first version in which a response's protocol name may be null.
 const KNOWS_NULL: i16 = 7;
 
-/// Longer names of clients are left out of the ids of their members.
+/// Longer client IDs are omitted from member IDs.
 const NAME_LEN_SHOWN: usize = 200;
 
 fn named(id: &str, instance: Option<&String>, generation: i32) -> Named {
@@ -38,14 +38,14 @@ pub(in crate::kafka) async fn join(
 ) -> Answered<join_group::Response> {
     let id = Uuid::new_v4();
     let wanted = assigned::subscription(&request);
-    // Before they had a timeout of their own, members had the session's.
+    // Old versions use the session timeout as the rebalance timeout.
     let rebalance_ms = match request.rebalance_timeout_ms {
         -1 => request.session_timeout_ms,
         rebalance_ms => rebalance_ms,
     };
     let new_id = match request.group_instance_id.as_deref() {
         Some(instance) => format!("{instance}-{id}"),
-        // As in Kafka, whose tools show it.
+        // The same format as in Kafka, whose tools display member IDs.
         None if client.name().len() <= NAME_LEN_SHOWN => format!("{}-{id}", client.name()),
         None => id.to_string(),
     };
@@ -121,7 +121,7 @@ pub(in crate::kafka) async fn sync(
     _: i16,
 ) -> Answered<sync_group::Response> {
     let shares = request.assignments.into_iter().map(|one| {
-        // Members of other kinds have forms of their own, which say nothing here.
+        // Assignments of other protocol types are opaque to the broker.
         let told = consumer::read::<consumer::Assignment>(one.assignment.clone());
         let held = told.unwrap_or_default().assigned_partitions.into_iter();
         let held = held.map(|of| {

@@ -1,4 +1,4 @@
-//! Commits of offsets, in a transaction or not.
+//! OffsetCommit and TxnOffsetCommit.
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use crate::kafka::{Client, error};
 
 /// The first version of TxnOffsetCommit whose clients know `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 4;
-/// The first version of a commit that begins a transaction: its clients add no groups.
+/// The first TxnOffsetCommit version that adds the group to the transaction implicitly.
 const OFFSETS_BEGIN_TRANSACTIONS: i16 = 5;
 
-/// What is told of one partition of a commit.
+/// The error code for one partition of a commit.
 fn of_commit(why: &ApiError, by_id: bool) -> Code {
     match why.reason {
-        // A member that is none may commit while the group has no other.
+        // A non-member may commit only while the group is empty.
         Some(Reason::GroupNotEmpty) => Code::UnknownMemberId,
         Some(Reason::UnknownTopic) if by_id => Code::UnknownTopicId,
         Some(Reason::InvalidArgument) if why.field.as_deref() == Some("metadata") => {
@@ -33,8 +33,8 @@ fn of_commit(why: &ApiError, by_id: bool) -> Code {
     }
 }
 
-/// Whether another member has come with the instance id of this one. It is told so and ends; as a member that is not known it would come again, and
-/// the other one with it, for ever.
+/// Whether another member has taken over this member's instance ID. The member must then be fenced:
+/// after UNKNOWN_MEMBER_ID it would rejoin, and the two would replace each other forever.
 async fn is_replaced(client: &Client, group: &str, member: Named) -> bool {
     if member.instance.is_none() {
         return false;
@@ -58,7 +58,7 @@ async fn stale_epoch_code(client: &Client, group: &str, member: &Named) -> Code 
     }
 }
 
-/// A commit as it came, and as the coordinator is asked.
+/// A Kafka commit request and its translation for the coordinator.
 struct Commit {
     topics: Vec<offset_commit::OffsetCommitRequestTopic>,
     by_id: bool,
@@ -171,7 +171,8 @@ pub(in crate::kafka) async fn commit(
     Ok(commit.response(client, done).await)
 }
 
-/// Begins [`commit`] where the group is coordinated here, and does not wait for its write. `None`: nothing was done.
+/// Starts [`commit`] at the local coordinator without waiting for the write. Returns `None` if
+/// nothing was done.
 pub(in crate::kafka) async fn queue(
     client: &Arc<Client>,
     request: offset_commit::Request,
@@ -191,7 +192,7 @@ pub(in crate::kafka) async fn queue(
     }))
 }
 
-/// As [`commit`], of which the end of the producer's transaction decides.
+/// Like [`commit`], but the offsets take effect only if the transaction commits.
 pub(in crate::kafka) async fn commit_in_transaction(
     client: &Client,
     request: txn_offset_commit::Request,
@@ -245,9 +246,10 @@ pub(in crate::kafka) async fn commit_in_transaction(
         Err(why) => {
             let mut code = match why.reason {
                 Some(Reason::ProducerFenced) => Code::InvalidProducerEpoch,
-                // As Kafka, whose abort raises the epoch. Streams survives that, and no invalid state.
+                // As in Kafka, where the abort bumps the epoch. Kafka Streams recovers from this
+                // code but not from INVALID_TXN_STATE.
                 _ if why.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
-                // Not all clients expect here that the last transaction is still ending.
+                // Some clients do not expect CONCURRENT_TRANSACTIONS from this API.
                 Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
                 Some(Reason::NotInTransaction) if version >= ABORTABLE_VERSION => {
                     Code::TransactionAbortable

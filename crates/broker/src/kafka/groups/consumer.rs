@@ -1,5 +1,6 @@
-//! Members that the broker assigns partitions to (KIP-848). They ask again and again; behind each stands a membership as any other, which tells
-//! of changes when they happen. What was told since the last time is the next answer.
+//! The consumer group protocol (KIP-848). Each polling member is backed by an ordinary membership,
+//! which receives changes as they happen. A heartbeat response carries the changes since the
+//! previous one.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -20,22 +21,24 @@ use crate::kafka::Client;
 use crate::kafka::answer::Answered;
 use crate::kafka::cluster::uuid;
 
-/// Epochs that mean something else: the member is new, it goes, it goes and will be back.
+/// Special member epochs: join, leave, and leave temporarily.
 const JOINS: i32 = 0;
 const LEAVES: i32 = -1;
 const LEAVES_FOR_NOW: i32 = -2;
-/// How long a new member waits for its first assignment, which comes at once unless the coordinator is busy.
+/// How long a new member waits for its first assignment, which comes at once unless the coordinator
+/// is busy.
 const FIRST_WAIT: Duration = Duration::from_secs(5);
-/// Assignors by Kafka's names.
+/// Maps Kafka's assignor names to Timberline's.
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
 
-/// What a refusal carries by which the member that runs goes on, and not the one that comes.
+/// Error metadata key: the running member keeps the instance ID and the new member is rejected.
 const RUNS: &str = "runs";
 
-/// A group's id and a member's.
+/// A group ID and a member ID.
 pub(super) type Name = (String, String);
 
-/// Members whose coordinator is here, by group and id. Bounded as the coordinators' members are: those that are silent are forgotten.
+/// Members coordinated by this broker. Bounded by the coordinators' member limits; inactive members
+/// are evicted.
 #[derive(Default)]
 pub(in crate::kafka) struct Members(Mutex<HashMap<Name, Arc<tokio::sync::Mutex<Consumer>>>>);
 
@@ -45,15 +48,16 @@ pub(super) struct Consumer {
     heartbeat_ms: i64,
     session: Duration,
     heard: Instant,
-    /// The newest assignment, and whether the member was told.
+    /// The latest assignment.
     assignment: JoinAssignment,
     is_told: bool,
-    /// What it reads, as it said last. `None`: it said nothing to this coordinator.
+    /// The partitions the member last reported owning; `None` if it has not reported to this
+    /// coordinator.
     owned: Option<Vec<(bytes::Bytes, Vec<i32>)>>,
     instance: Option<String>,
     /// The member uses the classic protocol, in a group that the broker assigns.
     pub(super) is_classic: bool,
-    /// The one by which it was heard last.
+    /// The connection of the last heartbeat.
     connection: Weak<()>,
 }
 
@@ -72,8 +76,8 @@ impl Members {
         all.insert(name, Arc::new(tokio::sync::Mutex::new(consumer)));
     }
 
-    /// Whether a member of the group that has this instance id is connected and was heard within its session. One that has ended leaves no connection
-    /// behind: whoever comes next takes its place at once.
+    /// Whether a member with this instance ID is connected and within its session timeout. A
+    /// stopped member has no connection, so its successor takes over immediately.
     fn runs(&self, group: &str, instance: &str) -> bool {
         let all = self.0.lock();
         let of_group = all.iter().filter(|((of, _), _)| of == group);
@@ -89,7 +93,7 @@ impl Members {
         self.0.lock().remove(name);
     }
 
-    /// As [`Members::remove`], unless another membership took its place.
+    /// Like [`Members::remove`], but does nothing if another membership has replaced this one.
     pub(super) fn remove_one(&self, name: &Name, one: &Arc<tokio::sync::Mutex<Consumer>>) {
         let mut all = self.0.lock();
         if all.get(name).is_some_and(|known| Arc::ptr_eq(known, one)) {
@@ -98,7 +102,7 @@ impl Members {
     }
 }
 
-/// Partitions in an order that can be compared.
+/// Normalizes partition lists for comparison.
 fn sorted(parts: impl Iterator<Item = (bytes::Bytes, Vec<i32>)>) -> Vec<(bytes::Bytes, Vec<i32>)> {
     let mut parts: Vec<_> = parts.filter(|(_, numbers)| !numbers.is_empty()).collect();
     parts
@@ -125,7 +129,7 @@ fn named(parts: &[(bytes::Bytes, Vec<i32>)]) -> Vec<TopicPartitions> {
     parts.collect()
 }
 
-/// What a request says of a subscription; `None`: nothing.
+/// The request's subscription, if it carries one.
 fn subscription(request: &beat::Request) -> Option<Subscription> {
     if request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none() {
         return None;
@@ -148,7 +152,7 @@ pub(in crate::kafka) async fn heartbeat(
         id => id.to_owned(),
     };
     let name = (request.group_id.clone(), id.clone());
-    // Before it is looked for: the membership may be another user's.
+    // Authorize before the lookup: the membership may belong to another user.
     let group = Resource::Group(&request.group_id);
     let allowed = client.session.allow(Operation::Read, group);
     let answer = match (&allowed, request.member_epoch) {
@@ -205,7 +209,8 @@ fn unknown() -> ApiError {
     )
 }
 
-/// Begins a membership, or goes on with one that another connection or coordinator had. A session of 0 ms: as the broker has it.
+/// Starts a membership, or resumes one from another connection or coordinator. A session timeout of
+/// 0 selects the broker's default.
 pub(super) async fn begin(
     client: &Client,
     request: &beat::Request,
@@ -253,7 +258,7 @@ pub(super) async fn begin(
     Ok(())
 }
 
-/// Goes on with a member that another coordinator knew, and that says only what is new since then.
+/// Resumes a member from another coordinator, whose request contains only changes.
 async fn resume(client: &Client, request: &beat::Request, name: &Name) -> Result<(), ApiError> {
     let epoch = Some(request.member_epoch.into());
     let parts = request.topic_partitions.as_deref().map(owned);
@@ -265,7 +270,7 @@ async fn resume(client: &Client, request: &beat::Request, name: &Name) -> Result
     consumer.owned = parts;
     consumer.hear_first().await?;
     if epoch == Some(consumer.assignment.member_epoch) {
-        // Nothing was taken from it, nor given.
+        // The assignment is unchanged.
         consumer.owned.get_or_insert(consumer.parts_told());
     }
     client.members().insert(name.clone(), consumer);
@@ -329,7 +334,7 @@ async fn leave(
 }
 
 impl Consumer {
-    /// One that was told nothing yet.
+    /// Creates a member without an assignment.
     fn of(client: &Client, request: &beat::Request, member: Member) -> Consumer {
         Consumer {
             member,
@@ -358,7 +363,7 @@ impl Consumer {
         waited.map_err(|_| ApiError::new(Reason::NoCoordinator, "the coordinator is busy"))?
     }
 
-    /// Takes in what the coordinator says next; true for the answer to a heartbeat.
+    /// Processes the coordinator's next message. Returns true for a heartbeat response.
     async fn hear_next(&mut self) -> Result<bool, ApiError> {
         match self.member.next().await {
             Said::Next(join_response::Kind::Beat(_)) => return Ok(true),
@@ -383,7 +388,8 @@ impl Consumer {
         Ok(false)
     }
 
-    /// The member lives, and has applied an assignment if one is named. The answer comes behind all that was said before.
+    /// Sends a heartbeat, optionally acknowledging an assignment. Its response arrives after all
+    /// earlier messages.
     pub(super) async fn beat(&mut self, applied_epoch: Option<i64>) -> Result<(), ApiError> {
         self.heard = Instant::now();
         let kind = join_request::Kind::Heartbeat(JoinHeartbeat {
@@ -402,12 +408,12 @@ impl Consumer {
         Ok(())
     }
 
-    /// Of the newest assignment.
+    /// The epoch of the latest assignment.
     pub(super) fn epoch(&self) -> i32 {
         i32::try_from(self.assignment.member_epoch).unwrap_or(i32::MAX)
     }
 
-    /// Whether it may go on reading all that it read when it joined.
+    /// Whether the member keeps every partition that it owned when it joined.
     pub(super) fn keeps_all(&self) -> bool {
         let told = &self.assignment.partitions;
         self.owned.iter().flatten().all(|(topic, numbers)| {
@@ -428,7 +434,7 @@ impl Consumer {
         }
     }
 
-    /// The epoch of the newest assignment, once the member reads what it says and nothing else.
+    /// The latest assignment's epoch, once the member owns exactly those partitions.
     fn applied(&self, epoch: i32) -> Option<i64> {
         let newest = self.assignment.member_epoch;
         let is_newest = self.is_told && i64::from(epoch) == newest;

@@ -1,4 +1,4 @@
-//! How groups are shown, and deleted.
+//! Lists, describes and deletes groups.
 
 use timberline_kafka::messages::{
     consumer_group_describe, delete_groups, describe_groups, list_groups,
@@ -16,11 +16,11 @@ use crate::kafka::answer::Answered;
 use crate::kafka::cluster::uuid;
 use crate::kafka::error::list_code;
 
-/// The first version that can say of a group that it is not there.
+/// The first version that can return GROUP_ID_NOT_FOUND.
 const KNOWS_MISSING: i16 = 6;
 const DEAD: &str = "Dead";
 
-/// Kafka's name for how a group is.
+/// Kafka's name for a group state.
 fn state(state: i32, is_classic: bool) -> &'static str {
     match (GroupState::try_from(state), is_classic) {
         (Ok(GroupState::Empty), _) => "Empty",
@@ -33,7 +33,7 @@ fn state(state: i32, is_classic: bool) -> &'static str {
     }
 }
 
-/// Kafka's name for how a group's members get their partitions. One without members may have either.
+/// Kafka's name for the group type. An empty group may have either type.
 fn kind(classic: Option<&String>) -> &'static str {
     match classic {
         Some(_) => "Classic",
@@ -41,7 +41,7 @@ fn kind(classic: Option<&String>) -> &'static str {
     }
 }
 
-/// Where a member calls from, as Kafka writes it: without a port.
+/// A member's host in Kafka's format, without the port.
 fn host(address: &str) -> String {
     let host = address.parse::<std::net::SocketAddr>();
     host.map_or_else(|_| format!("/{address}"), |host| format!("/{}", host.ip()))
@@ -60,7 +60,7 @@ pub(in crate::kafka) async fn list(
             return Ok(response);
         }
     };
-    // Each broker is asked for the groups that it coordinates: what others miss is theirs to say.
+    // Clients query every broker, so report only failures of this broker's coordinators.
     if let Some(why) = found.errors.first()
         && !client
             .session
@@ -110,7 +110,7 @@ pub(in crate::kafka) async fn classic(
             Ok(found) => {
                 let is_classic = found.classic_kind.is_some();
                 if !is_classic && !found.members.is_empty() {
-                    // It has another call, which shows all of it.
+                    // Such a group is described by ConsumerGroupDescribe.
                     told.error_code = match version >= KNOWS_MISSING {
                         true => Code::GroupIdNotFound.number(),
                         false => 0,
@@ -184,7 +184,7 @@ fn assignment(parts: Vec<TopicPartitions>) -> consumer_group_describe::Assignmen
     }
 }
 
-/// Groups whose members the broker assigns partitions to.
+/// ConsumerGroupDescribe: describes groups with broker-side assignment.
 pub(in crate::kafka) async fn assigned(
     client: &Client,
     request: consumer_group_describe::Request,
@@ -205,7 +205,7 @@ pub(in crate::kafka) async fn assigned(
         }
         match client.session.call(asked).await {
             Ok(found) if found.classic_kind.is_some() => {
-                // It has another call, which clients ask then.
+                // This error makes clients fall back to DescribeGroups.
                 told.error_code = Code::GroupIdNotFound.number();
                 told.error_message = Some("the group uses the classic protocol".to_owned());
             }

@@ -1,6 +1,9 @@
-//! Consumer groups. `classic`: members that share partitions out among themselves. `consumer`: members that the broker assigns them to.
-//! `assigned`: members that speak the protocol of the first, in a group of the second.
-//! `commit`: commits, by either. `offsets`: what is committed. `describe`: how groups are shown.
+//! The consumer group APIs.
+//!
+//! - `classic`: the classic protocol, with client-side assignment.
+//! - `consumer`: the consumer protocol (KIP-848), with broker-side assignment.
+//! - `assigned`: classic members of a group that uses the consumer protocol.
+//! - `commit`, `offsets`: committed offsets. `describe`: listing, describing and deleting groups.
 
 mod assigned;
 pub(super) mod classic;
@@ -15,8 +18,8 @@ use timberline_state::groups::limits::REBALANCE_MS;
 
 use super::error;
 
-/// What a member is told. Where the coordinator could not answer, it is looked for again: that is the only refusal after which every client
-/// repeats each call.
+/// The error code for a group request. An unavailable coordinator maps to NOT_COORDINATOR, the only
+/// code that every client retries for every API.
 fn code(why: &ApiError) -> Code {
     match why.reason {
         Some(Reason::InvalidArgument) => match why.field.as_deref() {

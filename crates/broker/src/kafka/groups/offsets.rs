@@ -1,4 +1,4 @@
-//! Committed offsets, as they are fetched and deleted.
+//! OffsetFetch and OffsetDelete.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ use crate::kafka::answer::Answered;
 use crate::kafka::cluster::{by_id, named, uuid};
 use crate::kafka::{Client, error};
 
-/// The first version that names topics by their ids.
+/// The first version that identifies topics by ID.
 pub(super) const KNOWS_IDS: i16 = 10;
-/// How long a client that wants no offset of an open transaction waits for its end, and how often that is looked at.
+/// Timeout and polling interval for `require_stable` requests that wait for a transaction to end.
 const STABLE_WITHIN: Duration = Duration::from_millis(100);
 const STABLE_EVERY: Duration = Duration::from_millis(10);
 /// The first version with many groups in one request.
@@ -34,7 +34,7 @@ pub(super) fn reference(name: &str, id: Uuid) -> TopicRef {
     }
 }
 
-/// Partitions whose offset an open transaction may change, for clients that wait for its end. A moment is waited here.
+/// Partitions that still have offsets pending in a transaction after a short wait.
 async fn pending(client: &Client, group: &str) -> Result<HashSet<(Uuid, i32)>, Code> {
     let until = Instant::now() + STABLE_WITHIN;
     loop {
@@ -47,10 +47,10 @@ async fn pending(client: &Client, group: &str) -> Result<HashSet<(Uuid, i32)>, C
     }
 }
 
-/// Topics that a group is asked for, with their partitions; `None`: all.
+/// The requested topics and partitions; `None` for all.
 type Wanted = Option<Vec<(String, Uuid, Vec<i32>)>>;
 
-/// A topic, and each partition with what is committed or refused.
+/// Each topic's partitions with their committed offset or error.
 type TopicOffsets = Vec<(String, Uuid, Vec<(i32, Result<CommittedOffset, Code>)>)>;
 
 async fn read(
@@ -59,12 +59,12 @@ async fn read(
     wanted: Wanted,
     stable_only: bool,
 ) -> Result<TopicOffsets, Code> {
-    // Before what is committed: one that begins later does not matter.
+    // Check pending offsets first. A transaction that starts later does not matter.
     let pending = match stable_only {
         true => pending(client, group).await?,
         false => HashSet::new(),
     };
-    // All of the group's: a topic that is gone must not fail the others.
+    // Fetch all of the group's offsets, so that a deleted topic does not fail the request.
     let asked = FetchOffsetsRequest {
         settled: false,
         group_id: group.to_owned(),
@@ -221,7 +221,7 @@ pub(in crate::kafka) async fn delete(
     request: offset_delete::Request,
     _: i16,
 ) -> Answered<offset_delete::Response> {
-    // By name first: what is there and what is not are refused alike.
+    // Authorize by name first, so that errors do not reveal whether a topic exists.
     let refused = |name: &str| {
         let allowed = client.session.allow(Operation::Read, Resource::Topic(name));
         match allowed {

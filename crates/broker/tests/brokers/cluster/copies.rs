@@ -1,4 +1,4 @@
-//! Batches that are appended at the offsets that they name.
+//! Appending batches at explicit offsets.
 
 use bytes::Bytes;
 use timberline_proto::v1::AppendCopyRequest;

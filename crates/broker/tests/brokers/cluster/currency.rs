@@ -1,4 +1,4 @@
-//! Brokers that were away, or are cut off: what they may say and do before they know what happened meanwhile.
+//! Behaviour of restarted or isolated brokers while their metadata may be stale.
 
 use bytes::Bytes;
 use timberline_proto::v1::*;
@@ -39,7 +39,7 @@ async fn a_broker_that_was_away_serves_with_what_was_changed_meanwhile() {
     };
     cluster.at(other).admin().delete_topic(gone).await.unwrap();
     cluster.at_mut(away).start().await.unwrap();
-    // Asked once, as soon as it serves.
+    // Query once, as soon as the broker serves requests.
     let back = cluster.at(away);
     let named = GetMetadataRequest {
         topics: vec![by_name("new")],
@@ -84,7 +84,7 @@ async fn without_a_controller_nothing_is_denied_and_no_list_is_told() {
     let (one, all) = futures::join!(ask(vec![by_name("elsewhere")]), ask(Vec::new()));
     assert_eq!(reason(&one.unwrap_err()), "NO_LEADER");
     assert_eq!(reason(&all.unwrap_err()), "NO_LEADER");
-    // The same of a stream.
+    // Streams behave the same way.
     let mut producing = Producing::open(left.producer()).await;
     let topic = Bytes::from_static(&[7; 16]);
     let refused = producing.put(&topic, batch(&["x"], None)).await.error();

@@ -1,4 +1,4 @@
-//! A metadata log that is cut behind an image, and brokers that were away or come new.
+//! Metadata log truncation after a snapshot, with returning and new brokers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn rule(n: usize) -> Acl {
     }
 }
 
-/// Changes the metadata until the oldest file of everybody's log is gone.
+/// Changes the metadata until every broker has deleted its oldest metadata segment.
 async fn churn(cluster: &Cluster) {
     let before: Vec<(i32, String)> = cluster
         .up()
@@ -88,7 +88,7 @@ async fn who_was_away_and_who_comes_new_go_on_from_an_image() {
         ..Default::default()
     };
     admin.clone().delete_topic(delete).await.unwrap();
-    // The same name, and another topic.
+    // A different topic with the same name.
     let again = cluster.topic("gone", 1, 2).await;
     assert_ne!(again, gone);
     churn(&cluster).await;
@@ -106,7 +106,7 @@ async fn who_was_away_and_who_comes_new_go_on_from_an_image() {
     cluster.join(4).await;
     knows(cluster.at(4), &["gone", "kept"]).await;
     assert!(!metadata_files(cluster.at(4)).is_empty());
-    // All of them start from what is left.
+    // The brokers restart from the truncated log.
     for id in [away, 4] {
         cluster.at_mut(id).crash(true).await;
         cluster.start_all().await;
@@ -129,7 +129,7 @@ async fn a_log_that_lost_its_end_and_whose_beginning_was_trimmed_since_is_replac
     write(&cluster, &large).await;
     cluster.in_sync("t", 3).await;
     cluster.at_mut(hit).crash(false).await;
-    // Its end is lost: the table says more than the file has.
+    // The log's tail is lost: the checkpoint table records more than the segment holds.
     let disk = Arc::new(cluster.at(hit).disk.clone());
     let hex: String = topic.iter().map(|byte| format!("{byte:02x}")).collect();
     let mut files = disk.files().into_iter().map(|(path, _)| path);
@@ -157,7 +157,7 @@ async fn a_log_that_lost_its_end_and_whose_beginning_was_trimmed_since_is_replac
     cluster.start_all().await;
     is_whole(cluster.at(hit)).await;
     cluster.in_sync("t", 3).await;
-    // Nothing is acknowledged without it now.
+    // Acknowledgements now depend on the repaired replica.
     let other = hit % 3 + 1;
     let other = if other == leader {
         other % 3 + 1

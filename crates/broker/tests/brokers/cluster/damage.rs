@@ -1,4 +1,4 @@
-//! Damage on one broker's disk: it costs nobody anything, and the others make up for it.
+//! Damage on one broker's disk is repaired from its peers without data loss.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ fn segments(disk: &FaultDisk, topic: &[u8], number: i32) -> Vec<PathBuf> {
     files.into_iter().map(|(path, _)| path).collect()
 }
 
-/// Waits until nothing that a broker has is damaged, and all of it takes part.
+/// Waits until all of a broker's replicas are undamaged and active.
 pub(super) async fn is_whole(member: &Member) {
     until("the broker is whole", async || {
         let (_, page) = member.http("/metrics").await;
@@ -86,7 +86,7 @@ async fn a_damaged_replica_gets_what_it_lacks_and_readers_notice_nothing() {
     cluster.in_sync("t", 3).await;
 }
 
-/// As by a cleanup job. With few open files the leader has closed most of its sealed segments.
+/// Simulates a cleanup job. With a low open file limit, the leader has closed most sealed segments.
 #[tokio::test]
 async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs() {
     let cluster = Cluster::start_with(3, |config| {
@@ -104,7 +104,7 @@ async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs
     }
     let mut oldest = segments(&hit.disk, &topic, 0);
     oldest.sort();
-    // A seal gives back the space that was reserved in whole pages.
+    // Sealing a segment releases its page-aligned preallocation.
     let is_sealed = |path: &PathBuf| !hit.disk.raw(path).unwrap().len().is_multiple_of(4096);
     until("most are sealed", async || {
         oldest[..22].iter().all(is_sealed).then_some(())
@@ -151,7 +151,7 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let leader = cluster.settled_leader("t", 0).await;
-    // The journal has a copy of what is small, but none of this.
+    // The journal holds copies of small batches, but not of this one.
     let large = "x".repeat(600_000);
     for value in ["small", large.as_str()] {
         let request = once("t", 0, value, None);
@@ -165,7 +165,7 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
     disk.overwrite_outside(&file, 0, &[0; 8192]).unwrap();
     cluster.start_all().await;
     is_whole(cluster.at(hit)).await;
-    // Nothing is acknowledged without it now.
+    // Acknowledgements now depend on the repaired replica.
     cluster.in_sync("t", 3).await;
     let other = hit % 3 + 1;
     cluster.at_mut(other).crash(false).await;
@@ -179,7 +179,8 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
     assert_eq!(read[..2], [(0, "small".to_owned()), (1, large)]);
 }
 
-/// The copy was made of a crashed broker, and may not even know that it is registered; a majority of the others tells it that.
+/// The copy is from a crashed broker and may predate its registration, which it learns from a
+/// majority.
 #[tokio::test]
 async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     let mut cluster = Cluster::start(5).await;
@@ -212,14 +213,14 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     cluster.at_mut(copied).disk = copy;
     cluster.at_mut(behind).start().await.unwrap();
     cluster.at_mut(copied).start().await.unwrap();
-    // Time for an election that must not be.
+    // Allow time for an election, which must not happen.
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.at_mut(whole).start().await.unwrap();
     let all: Vec<(i64, String)> = (0..10).map(|n| (n as i64, value(n))).collect();
     assert_eq!(cluster.read("t", 0).await, all);
 }
 
-/// Nobody else can tell what the copy lacks.
+/// No other replica can determine what the copy lacks.
 #[tokio::test]
 async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     let mut cluster = Cluster::start(3).await;
@@ -269,7 +270,7 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     let request = once("t", 0, &value(0), None);
     put(cluster.at(leader).channel(), request).await.unwrap();
     assert_eq!(cluster.settled_leader("t", 0).await, leader);
-    // Where the original is gone the copy takes its place, and has to get what it lacks.
+    // Once the original stops, the copy replaces it and must catch up.
     cluster.at_mut(leader).crash(false).await;
     cluster.at_mut(leader).disk = disk;
     cluster.at_mut(leader).start().await.unwrap();
@@ -285,7 +286,8 @@ async fn put_some(cluster: &Cluster, range: std::ops::Range<usize>) {
     }
 }
 
-/// Two of three make a majority, and neither has the newest records: one was away, the other's disk went back to an older copy.
+/// Two of three brokers form a majority without the newest records: one was offline, and the other
+/// was restored from an older copy.
 #[tokio::test]
 async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledged() {
     let mut cluster = Cluster::start(3).await;
@@ -312,7 +314,7 @@ async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledge
     cluster.at_mut(1).crash(false).await;
     cluster.at_mut(3).crash(false).await;
     cluster.at_mut(1).disk = copy;
-    // They would have seconds for an election.
+    // Allow the two brokers several seconds to hold an election.
     let two = cluster.members.values_mut().filter(|one| one.id < 3);
     for started in futures::future::join_all(two.map(Member::start)).await {
         started.unwrap();
@@ -324,7 +326,7 @@ async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledge
     cluster.in_sync("t", 3).await;
 }
 
-/// The copy knows the latest start: only its journal tells that it is older.
+/// The copy has the latest boot number, so only its journal reveals that it is older.
 #[tokio::test]
 async fn a_snapshot_of_a_running_broker_does_not_vote_away_what_it_had_acknowledged() {
     let mut cluster = Cluster::start(5).await;
@@ -338,7 +340,7 @@ async fn a_snapshot_of_a_running_broker_does_not_vote_away_what_it_had_acknowled
     let copy = cluster.at(restored).disk.fork(7);
     cluster.at_mut(away).crash(false).await;
     put_some(&cluster, 10..20).await;
-    // Heartbeats go to the two that stay.
+    // Let heartbeats reach the two remaining brokers.
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.at_mut(leader).crash(false).await;
     cluster.at_mut(restored).crash(false).await;

@@ -1,4 +1,5 @@
-//! Leaders that go: what was acknowledged stays, clients are told where to go, nothing is written twice.
+//! Leader failover: acknowledged records survive, clients are redirected, and nothing is
+//! duplicated.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +48,7 @@ async fn who_does_not_lead_says_who_does_on_a_stream_and_hands_a_single_call_on(
         assert_eq!(fact("leader_id"), leader.to_string());
         assert_eq!(fact("leader_address"), cluster.at(leader).address());
         assert_eq!(fact("leader_epoch"), leads.leader_epoch.to_string());
-        // A single call need not follow that.
+        // Unary calls are forwarded instead.
         let count = count as i64;
         let offset = put(member.channel(), once("t", 0, &count.to_string(), None)).await;
         assert_eq!(offset.unwrap(), count);
@@ -121,7 +122,7 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
     for id in &others {
         cluster.at_mut(*id).crash(false).await;
     }
-    // Whatever it says until it notices: it is no acknowledgement. Then it says that nobody leads.
+    // The isolated leader never acknowledges, and eventually reports that there is no leader.
     until("it has stepped down", async || {
         let sent = put(cluster.at(leader).channel(), once("t", 0, "lost?", None)).await;
         let refused = sent.expect_err("acknowledged without a majority");
@@ -132,7 +133,7 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
         (refused.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
-    // The other two go on without it; what it has and they have not is not theirs.
+    // The other two continue without the old leader's uncommitted records.
     cluster.at_mut(leader).crash(false).await;
     let (first, second) = {
         let mut down = cluster.members.values_mut().filter(|one| one.id != leader);
@@ -151,12 +152,12 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
     cluster.in_sync("t", 3).await;
     let read = cluster.read("t", 0).await;
     assert_eq!(read, [(0, "kept".to_owned()), (1, "new".to_owned())]);
-    // Also by the one that had led, when it leads again.
+    // The old leader serves the same records when it leads again.
     transfer(&cluster, "t", leader).await;
     assert_eq!(cluster.read("t", 0).await, read);
 }
 
-/// The answer of whoever leads `t`: the preferred leader may take over at any moment.
+/// Produces to the current leader of `t`, which may change to the preferred leader at any time.
 async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> Answer {
     until("a leader's answer", async || {
         let leader = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -190,7 +191,7 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
             let ack = put_at_leader(&cluster, &topic, one).await.ack();
             assert!(!ack.duplicate);
         }
-        // Its answers are as if they had been lost: the same bytes go to the next leader.
+        // Simulate lost responses by resending the same bytes to the next leader.
         let leader = cluster.leader("t", 0).await.leader_id.unwrap();
         cluster.at_mut(leader).crash(false).await;
         let next = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -201,7 +202,7 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
             assert_eq!((ack.duplicate, ack.base_offset), (true, base_offset));
         }
         sequence += 10;
-        // What the producer may send next is known there, too: neither a gap nor an older epoch.
+        // The new leader also rejects sequence gaps and older epochs.
         let gap = batch(&["gap"], Some((id, 0, sequence + 1)));
         let refused = put_at_leader(&cluster, &topic, &gap).await.error();
         assert_eq!(refused.reason, "OUT_OF_ORDER_SEQUENCE");
@@ -232,7 +233,7 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
 async fn streams_are_told_in_band_where_their_partition_went() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
-    // The one that is preferred, so that it is given the leadership back in the end.
+    // Start with the preferred leader, which regains leadership at the end.
     let first = cluster.settled_leader("t", 0).await;
     let mut producing = Producing::open(cluster.at(first).producer()).await;
     producing.put(&topic, batch(&["a"], None)).await.ack();
@@ -240,7 +241,7 @@ async fn streams_are_told_in_band_where_their_partition_went() {
     fetching.grant(1 << 20).await;
     fetching.assign(&topic, 0, 0, 1).await;
     assert_eq!(fetching.values(1).await, ["a"]);
-    // While it drains nobody hands the leadership back.
+    // A draining broker does not regain leadership.
     let drain = DrainBrokerRequest {
         broker_id: first,
         ..Default::default()
@@ -269,7 +270,7 @@ async fn streams_are_told_in_band_where_their_partition_went() {
         }
     })
     .await;
-    // Both streams go on, and of other partitions nothing is said.
+    // Both streams stay open and report nothing about other partitions.
     until("the produce stream names the next leader", async || {
         producing.send(&topic, 0, batch(&["b"], None)).await;
         loop {

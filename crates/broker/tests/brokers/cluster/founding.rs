@@ -1,4 +1,4 @@
-//! How a cluster begins, who is let in, and what survives a restart of everybody.
+//! Cluster bootstrap, joining brokers and full restarts.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ async fn nobody_founds_while_a_seed_does_not_answer() {
         other.unwrap();
         (first, second)
     });
-    // Each asks the seeds ten times a second; both answer, and neither has founded anything.
+    // Each broker polls the seeds ten times a second. Both respond, and neither has bootstrapped.
     for round in 0..20 {
         for seed in &seeds[..2] {
             let answer = until("the seed answers", async || status(seed).await.ok()).await;
@@ -107,7 +107,7 @@ async fn who_calls_a_broker_that_waits_for_another_is_told_at_once() {
     let made = client.ask(&request, 7).await;
     let why = made.topics[0].error_message.clone().unwrap_or_default();
     assert!(why.contains(&missing), "{made:?}");
-    // Nothing of that is left once the other one is there.
+    // The errors stop once the other seed starts.
     cluster.at_mut(2).start().await.unwrap();
     let waits = waiting.await.unwrap();
     cluster.members.insert(1, waits);
@@ -150,9 +150,9 @@ async fn a_fourth_broker_joins_through_one_seed_and_does_not_vote() {
         topics.iter().any(|one| one.name == "before").then_some(())
     })
     .await;
-    // It takes part: it is told of changes and given replicas.
+    // The new broker receives metadata changes and replicas.
     cluster.topic("wide", 4, 4).await;
-    // Three of four voters would be a majority, two of four would not: two founders alone still make changes.
+    // Two initial brokers can still commit changes, which would be impossible with four voters.
     let controller = cluster.controller().await;
     let gone = (1..=3).find(|id| *id != controller).unwrap();
     cluster.at_mut(4).crash(false).await;
@@ -168,7 +168,8 @@ async fn a_fourth_broker_joins_through_one_seed_and_does_not_vote() {
 #[tokio::test]
 async fn brokers_that_moved_are_found_again_although_no_seed_leads_to_them() {
     let mut cluster = Cluster::start(3).await;
-    // The one that stays is no majority: nobody can write a new address into the metadata before they meet.
+    // The remaining broker is not a majority, so the new addresses cannot be committed until the
+    // brokers reconnect.
     for id in [2, 3] {
         cluster.at_mut(id).crash(false).await;
         cluster.at_mut(id).config.listen.peer = free_peer().parse().unwrap();

@@ -1,4 +1,4 @@
-//! Majorities that are lost for good: what one replica has goes on, and what comes back of the others harms nobody.
+//! Unclean recovery after a permanent loss of the majority. Old replicas that return cause no harm.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +10,7 @@ use timberline_storage::disk::Disk;
 
 use crate::cluster::support::*;
 
-/// Epochs of a new incarnation are above those of before, whatever anybody was in.
+/// Epochs after a recovery exceed every earlier epoch.
 const EPOCHS_BETWEEN: i32 = 1 << 20;
 
 fn forced(topic: &str, number: i32, lost: &[i32]) -> ForceRecoverPartitionRequest {
@@ -33,7 +33,7 @@ async fn recover(
     }
 }
 
-/// Writes records and gives their values back once they are acknowledged.
+/// Writes records and returns their values once they are acknowledged.
 async fn write(cluster: &Cluster, topic: &str, values: std::ops::Range<usize>) -> Vec<String> {
     let mut written = Vec::new();
     for n in values {
@@ -74,7 +74,7 @@ async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in
     let survivor = *on.iter().find(|id| Some(**id) != leader.leader_id).unwrap();
     let lost: Vec<i32> = on.iter().copied().filter(|id| *id != survivor).collect();
     let asked = cluster.at(survivor);
-    // While all is well there is nothing to force.
+    // A healthy partition cannot be force-recovered.
     assert_eq!(
         recover(asked, forced("t", 0, &[])).await,
         Err("MAJORITY_ALIVE".into())
@@ -103,7 +103,7 @@ async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in
         (!lost.contains(&any)).then_some(())
     })
     .await;
-    // Who is silent must be named, who is there must not.
+    // Every offline broker must be listed as lost, and no live one may be.
     assert_eq!(
         recover(asked, forced("t", 0, &lost[..1])).await,
         Err("INVALID_ARGUMENT".into())
@@ -138,11 +138,11 @@ async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in
     assert_eq!(leader.leader_id, Some(survivor));
     assert!(leader.leader_epoch >= done.leader_epoch);
     written.extend(write(&cluster, "t", 40..60).await);
-    // It heals to three replicas by itself, on the brokers that are left.
+    // The partition automatically returns to three replicas on the remaining brokers.
     cluster.in_sync("t", 3).await;
     let healed: BTreeSet<i32> = hosts(&cluster, "t").await.into_iter().collect();
     assert!(lost.iter().all(|id| !healed.contains(id)), "{healed:?}");
-    // A majority of the old replicas comes back, with all that they had. The disks are not wiped.
+    // A majority of the old replicas returns with its data intact.
     for id in &lost {
         cluster.at_mut(*id).start().await.unwrap();
     }
@@ -159,7 +159,7 @@ async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in
         let hosts: BTreeSet<i32> = seen.replicas.into_iter().collect();
         assert_eq!(hosts, healed);
     }
-    // Also after a restart, and with the survivor restarted from what it wrote.
+    // The result persists across restarts, including that of the surviving replica.
     for id in on {
         cluster.at_mut(id).crash(true).await;
         cluster.at_mut(id).start().await.unwrap();
@@ -199,7 +199,7 @@ async fn a_recovery_that_is_cut_short_is_made_good_at_the_next_start() {
     recover(cluster.at(survivor), forced("t", 0, &lost))
         .await
         .unwrap();
-    // Whatever of the local step was on the disk by now.
+    // Crash at an arbitrary point of the local recovery step.
     cluster.at_mut(survivor).crash(true).await;
     cluster.at_mut(survivor).start().await.unwrap();
     written.extend(write(&cluster, "t", 10..20).await);
@@ -231,7 +231,7 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
         (seen == survivor).then_some(())
     })
     .await;
-    // What is lost need not be named again.
+    // Brokers already marked as lost need not be listed again.
     until("the partition is recovered", async || {
         let asked = recover(cluster.at(survivor), forced("t", 0, &[]));
         asked.await.ok()
@@ -239,7 +239,7 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     .await;
     assert_eq!(read(&cluster, "t").await, written);
     written.extend(write(&cluster, "t", 30..40).await);
-    // An old directory is refused at its start, because somebody answers that knows.
+    // An old directory is rejected at startup by a broker that knows of the recovery.
     let refused = cluster.at_mut(2).start().await.unwrap_err();
     assert!(refused.to_string().contains("abandoned"), "{refused}");
     // Broker 3 gets a new disk, two more join, and all is replicated again.
@@ -249,7 +249,7 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     cluster.join(5).await;
     cluster.in_sync("t", 3).await;
     written.extend(write(&cluster, "t", 40..50).await);
-    // The metadata are replicated, too: they do without the one that went on.
+    // The metadata is replicated again and no longer depends on the survivor.
     until("others vote on the metadata", async || {
         let stop = CanStopRequest {
             broker_id: survivor,
@@ -273,6 +273,6 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     written.extend(write(&cluster, "t", 50..60).await);
     cluster.at_mut(survivor).start().await.unwrap();
     assert_eq!(read(&cluster, "t").await, written);
-    // The old one tries again, and is refused again.
+    // The old broker retries and is rejected again.
     assert!(cluster.at_mut(2).start().await.is_err());
 }

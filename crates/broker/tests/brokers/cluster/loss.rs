@@ -1,4 +1,4 @@
-//! Disks, brokers and racks that are lost, and what goes on without them.
+//! Loss of disks, brokers and racks.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -36,12 +36,12 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
             "{seen:?}"
         );
     }
-    // It has everything: what it lacks nobody else has to make up for.
+    // The broker has all records again.
     load.brokers.lock().clone_from(&cluster.addresses());
     load.goes_on(20).await;
     transfer(&cluster, "t", lost).await;
     load.check(&cluster).await;
-    // And it counts in the metadata's majority again, as another member.
+    // The broker also rejoins the metadata quorum, as a new member.
     let other = cluster.up().find(|one| one.id != lost).unwrap().id;
     until("it votes on metadata", async || {
         let request = create("probe", 1, 3);
@@ -56,7 +56,7 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     .await;
 }
 
-/// It knows a cluster in which it was the broker's, and has replicas that others have taken the place of.
+/// The old disk belongs to this cluster and broker, but its replicas have been replaced.
 #[tokio::test]
 async fn an_old_disk_that_is_put_back_is_as_good_as_an_empty_one() {
     let mut cluster = Cluster::start(3).await;
@@ -89,7 +89,7 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
     cluster.topic("t", 3, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     load.goes_on(20).await;
-    // One that leads, then one that follows.
+    // Fail a leader first, then a follower.
     for leads in [true, false] {
         let leader = cluster.leader("t", 0).await.leader_id.unwrap();
         let broken = match leads {
@@ -114,17 +114,17 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
             .iter()
             .find(|one| one.broker.as_ref().unwrap().broker_id == broken);
         assert!(!own.unwrap().writable);
-        // It does not wait for metadata that it will never have.
+        // The broker fails the request instead of waiting for metadata that it cannot apply.
         let listed = admin.list_topics(ListTopicsRequest::default()).await;
         let refused = listed.unwrap_err();
         assert!(
             refused.message().contains("does not follow the metadata"),
             "{refused}"
         );
-        // It hands a call on to who leads.
+        // The broker forwards calls to the leader.
         let handed_on = put(cluster.at(broken).channel(), once("t", 1, "x", None)).await;
         handed_on.unwrap();
-        // A restart mends it.
+        // A restart repairs the broker.
         cluster.at_mut(broken).crash(true).await;
         cluster.start_all().await;
         load.brokers.lock().clone_from(&cluster.addresses());
@@ -136,7 +136,7 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
 #[tokio::test]
 async fn a_lost_rack_of_three_leaves_every_partition_serving() {
     let mut cluster = Cluster::of(3);
-    // Two brokers in each of two racks, one in the third, is for placement to deal with.
+    // Placement must handle uneven racks of two, two and one brokers.
     let seeds = cluster.seeds.clone();
     for (id, rack) in [(4, 1), (5, 2)] {
         let name = format!("rack-{rack}");
@@ -156,7 +156,7 @@ async fn a_lost_rack_of_three_leaves_every_partition_serving() {
         for number in 0..10 {
             let led = until("a partition serves", async || {
                 let leader = cluster.leader("t", number).await.leader_id?;
-                // The load has partition 0 for itself.
+                // Partition 0 is reserved for the background producer.
                 let to = cluster.at(leader).channel();
                 match number {
                     0 => Some(()),
@@ -198,7 +198,7 @@ async fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
     })
     .await;
     let stopped_at = load.acked();
-    // Changes of the metadata stop as cleanly, with an answer.
+    // Metadata changes also fail with an explicit error.
     let refused = cluster
         .at(left)
         .admin()
@@ -247,7 +247,7 @@ async fn a_follower_that_is_left_alone_sends_nobody_to_a_dead_leader() {
         (refused.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
-    // Nor itself, if it led for a moment.
+    // The broker does not name itself either, even if it led briefly.
     until("its metadata name none", async || {
         let leader = alone.sees_partition("t", 0).await?.leader_id;
         let controller = alone.sees_cluster().await?.controller_id;
@@ -279,7 +279,7 @@ async fn replicas_of_a_broker_that_stays_away_are_rebuilt_elsewhere() {
     })
     .await;
     load.goes_on(20).await;
-    // What it has when it comes back is of no use to anybody.
+    // The returning broker's replicas are obsolete.
     cluster.start_all().await;
     load.check(&cluster).await;
     until("its old replicas are gone", async || {
@@ -313,7 +313,7 @@ async fn a_leader_whose_disk_is_full_leaves_the_lead_to_one_with_space() {
         .await;
     };
     fill().await;
-    // It gets the lead back, as from a controller that knows nothing of its disk.
+    // Return leadership, as a controller unaware of the full disk would.
     disk.set_capacity(None);
     transfer(&cluster, "t", full).await;
     let again = tokio::time::timeout(PATIENCE / 2, fill()).await;
@@ -374,7 +374,7 @@ async fn a_controller_whose_syncs_hang_makes_the_changes_that_others_hand_on() {
     well.admin().create_topic(create("u", 1, 3)).await.unwrap();
 }
 
-/// As on a full copy-on-write file system, where a reservation promises nothing.
+/// Simulates a full copy-on-write file system, where preallocation does not guarantee space.
 #[tokio::test]
 async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
     for fault in [Fault::WriteFull, Fault::WriteError] {
@@ -392,7 +392,7 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
         cluster.at(first).disk.inject(fault, &directory, 0);
         let refused = producing.put(&topic, batch(&["b"], None)).await.error();
         assert_eq!(refused.reason, Reason::StoragePoisoned.as_str());
-        // The reader was woken before the election, and might stay then.
+        // The reader was woken before the election, when it could still use this replica.
         let failure = loop {
             match fetching.next().await {
                 fetch_response::Kind::Failure(failure) => break failure.error.unwrap(),
@@ -404,7 +404,8 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
     }
 }
 
-/// Without maps it copies. After any other error it can't send its entries, and must not keep the lead with its beats.
+/// If mmap is unsupported, the broker copies. After any other error it cannot send entries, and its
+/// heartbeats must not keep it leader.
 #[tokio::test]
 async fn all_partitions_take_records_while_one_broker_can_map_no_segment() {
     for (kind, leads_on) in [(ErrorKind::Unsupported, true), (ErrorKind::Other, false)] {

@@ -1,4 +1,4 @@
-//! Changes of the metadata: asked of anybody, made once, seen everywhere.
+//! Metadata changes can be sent to any broker, are applied once, and become visible everywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ async fn changes_asked_of_anybody_show_there_at_once() {
         };
         let seen = find().await.expect("a new topic");
         assert_eq!(seen.topic_id, made.topic_id);
-        // Who leads it is told beside the metadata, and may come a moment later.
+        // Leaders are announced separately from the metadata and may arrive later.
         until("it hears of the leaders", async || {
             let partitions = find().await?.partitions;
             let led = partitions.iter().all(|one| one.leader_id.is_some());
@@ -63,14 +63,14 @@ async fn changes_asked_of_anybody_show_there_at_once() {
         };
         admin.delete_topic(drop).await.unwrap();
         assert!(find().await.is_none(), "a deleted topic");
-        // What is refused there is refused here, with the same reason.
+        // A forwarded rejection keeps its reason.
         let refused = admin.create_topic(create("no/name", 1, 1)).await;
         assert_eq!(reason(&refused.unwrap_err()), "INVALID_TOPIC_NAME");
     }
     assert_eq!(cluster.controller().await, controller);
 }
 
-/// Whether a change may be asked for again: nothing is known of its outcome, or nothing was done.
+/// Whether to retry a change, because its outcome is unknown or it had no effect.
 fn again(error: &ApiError) -> bool {
     match error.reason {
         Some(reason) => {
@@ -115,7 +115,7 @@ async fn a_change_whose_controller_died_is_made_once() {
                 });
                 let topic = made.await;
                 assert_eq!(topic.name, name);
-                // And again, as if the answer had been lost.
+                // Retry as if the response had been lost.
                 let once_more = until("it is made still", async || {
                     let made = admin.create_topic(request.clone()).await.ok()?;
                     made.into_inner().topic
@@ -125,7 +125,7 @@ async fn a_change_whose_controller_died_is_made_once() {
             });
         }
         let struck = async {
-            // Some have been made by now, some are on their way, some are not.
+            // Some topics have been created, some are in flight, and some have not started.
             until("some are made", async || {
                 let topics = cluster.at(asked).sees().await.topics;
                 (topics.len() > round * 20).then_some(())
@@ -173,7 +173,7 @@ async fn producer_ids_are_given_once_whoever_controls() {
         }
         cluster.start_all().await;
     }
-    // An epoch is granted to one caller, and the older one is told.
+    // An epoch is granted to one caller, and the previous holder is fenced.
     let id = cluster.at(1).new_producer().await;
     let raise = InitProducerRequest {
         producer_id: Some(id),
@@ -211,7 +211,7 @@ async fn a_deleted_topic_leaves_nothing_behind_and_its_name_is_another_topics() 
     for member in cluster.up() {
         assert!(member.files_of(&old) >= 3, "broker {}", member.id);
     }
-    // One is away and has to hear of it later.
+    // One broker is offline and must learn of the deletion later.
     let away = cluster.another().await;
     cluster.at_mut(away).crash(false).await;
     let asked = cluster.up().next().unwrap().id;

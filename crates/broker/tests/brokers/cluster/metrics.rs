@@ -1,4 +1,4 @@
-//! Metrics: what docs/metrics.md lists is served and nothing else, figures move when they should, and mean what they say.
+//! Brokers serve exactly the metrics in docs/metrics.md, with correct values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -81,7 +81,7 @@ async fn scrape(member: &Member, path: &str) -> Scraped {
     Scraped::parse(&text)
 }
 
-/// A sum over all brokers that are up; `None` if nobody has it.
+/// The sum over all running brokers; `None` if none has the metric.
 async fn total(cluster: &Cluster, path: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let mut sum = None;
     for member in cluster.up() {
@@ -145,7 +145,7 @@ fn quick(config: &mut BrokerConfig) {
     config.canary.timeout = Span(300);
 }
 
-/// Everything that has a figure happens.
+/// Generates activity for every metric.
 async fn busy(cluster: &Cluster) -> Consumer {
     let topic = cluster.topic("t", 3, 3).await;
     for number in 0..3 {
@@ -195,7 +195,7 @@ async fn what_the_page_lists_is_served_and_nothing_else() {
     .await;
 }
 
-/// Each broker writes to all three, by Kafka's protocol.
+/// Each broker writes to all three brokers over the Kafka protocol.
 #[tokio::test]
 async fn the_canary_goes_the_way_of_kafkas_clients() {
     let cluster = Cluster::start_with(3, |config| {
@@ -358,7 +358,7 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         4.0,
     )
     .await;
-    // A follower that is away lacks what is written meanwhile, to the record.
+    // An offline follower lags by exactly the records written meanwhile.
     let lag = "timberline_replication_lag_records";
     let away = [("broker", "3")];
     is_in_the_end(&cluster, "/metrics", lag, &away, 0.0).await;
@@ -413,7 +413,7 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     let seconds = "timberline_group_lag_seconds";
     commit_at(&cluster, 1).await;
     is_in_the_end(&cluster, "/metrics", records, &group, 6.0).await;
-    // Of the second record: it is as old as the first batch, and no older.
+    // The second record is no older than the first batch.
     let age = total(&cluster, "/metrics", seconds, &group).await.unwrap();
     let oldest = early.elapsed().as_secs_f64();
     assert!((0.7..=oldest).contains(&age), "{age} of {oldest}");
@@ -421,7 +421,7 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     is_in_the_end(&cluster, "/metrics", records, &group, 3.0).await;
     let age = total(&cluster, "/metrics", seconds, &group).await.unwrap();
     assert!(age <= late.elapsed().as_secs_f64(), "{age}");
-    // Somebody else coordinates: the series goes there, and is there once.
+    // After a failover, only the new coordinator exports the series.
     let died = coordinator(&cluster, "g").await;
     cluster.in_sync("__groups", 3).await;
     cluster.in_sync("t", 3).await;
@@ -496,7 +496,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
         (moved().await > before).then_some(())
     })
     .await;
-    // Before it in the order of names, and nobody is there any more.
+    // Empty groups whose names sort before the active group's.
     for name in ["0", "1", "2\"\\"] {
         let to = cluster.at(1).channel();
         commit(to, name, None, vec![item(&topic, 0, 0)])
@@ -553,7 +553,7 @@ async fn the_canary_feels_what_clients_feel() {
         (on(&cluster, missed).await > before).then_some(())
     })
     .await;
-    // Others take over: the canary goes on, with the broker still away.
+    // Other brokers take over, so the canary continues while the broker is down.
     let made = on(&cluster, trips).await;
     until("it is there again", async || {
         (on(&cluster, trips).await > made + 10.0).then_some(())
@@ -608,7 +608,7 @@ async fn a_storm_of_scrapes_is_answered() {
     }
 }
 
-/// Somebody who deletes a topic deletes what was said of it.
+/// Deleting a topic removes its metrics.
 #[tokio::test]
 async fn a_deleted_topic_leaves_the_pages() {
     let cluster = Cluster::start_with(1, |config| config.metrics.group_interval = Span(100)).await;
@@ -620,7 +620,7 @@ async fn a_deleted_topic_leaves_the_pages() {
     let labels = [("topic", "t")];
     let name = "kafka_consumergroup_current_offset";
     is_in_the_end(&cluster, "/metrics/kafka", name, &labels, 0.0).await;
-    // As kafka_exporter says of a partition without a committed offset.
+    // kafka_exporter reports -1 for a partition without a committed offset.
     let lag = "kafka_consumergroup_lag";
     let other = [("topic", "t"), ("partition", "1")];
     is_in_the_end(&cluster, "/metrics/kafka", lag, &other, -1.0).await;

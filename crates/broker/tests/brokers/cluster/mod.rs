@@ -1,8 +1,8 @@
-//! Clusters of several brokers on loopback, and what happens when some of them go.
+//! Multi-broker clusters on loopback, including broker failures.
 //!
-//! Each broker has a runtime and a disk of its own, so that it can be ended as a crash ends a process: its sockets close, its
-//! threads stop, its disk is what the crash left. All tests wait for conditions with a deadline; none looks at how long
-//! anything took.
+//! Each broker has its own runtime and disk, so a test can crash it like a process: its sockets
+//! close, its threads stop, and its disk keeps the state at the crash. Tests wait for conditions
+//! with a deadline.
 
 pub(crate) mod support;
 

@@ -1,4 +1,4 @@
-//! Reading at replicas that do not lead: what is committed and nothing else, as long as they are in sync.
+//! Followers serve only committed records, and only while they are in sync.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Near {
         }
     }
 
-    /// Takes in what comes next; the refusal, if it was sent away.
+    /// Processes the next message. Returns the error if the reader was redirected.
     async fn next(&mut self) -> Result<(), ApiError> {
         match self.fetching.next().await {
             fetch_response::Kind::Data(data) => {
@@ -57,14 +57,14 @@ impl Near {
         }
     }
 
-    /// Reads until it has so many.
+    /// Reads until `count` records have arrived.
     async fn reaches(&mut self, count: usize) {
         while self.read.len() < count {
             self.next().await.unwrap();
         }
     }
 
-    /// Reads until it is sent away.
+    /// Reads until the broker returns an error.
     async fn refused(&mut self) -> ApiError {
         loop {
             if let Err(error) = self.next().await {
@@ -113,7 +113,7 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
     for id in &others {
         assert!(bytes_out(cluster.at(*id)).await > 0.0);
     }
-    // One of the two leads afterwards; nobody asks for anything anew.
+    // One follower becomes leader, and the readers continue without new requests.
     cluster.at_mut(leader).crash(false).await;
     load.goes_on(50).await;
     let acked = load.acked();
@@ -132,7 +132,8 @@ async fn a_quiet_partition_is_read_to_its_end_at_every_replica() {
     let topic = cluster.topic("t", 1, 3).await;
     let (leader, others) = followers(&cluster).await;
     for number in 0..5 {
-        // One at a time, with nothing behind it that would tell of its commit, and long enough for the group to fall silent.
+        // Write single records, with no later append to carry the commit index, and let the group
+        // become quiescent.
         let value = number.to_string();
         let sent = put(cluster.at(leader).channel(), once("t", 0, &value, None)).await;
         sent.unwrap();
@@ -158,20 +159,20 @@ async fn what_is_not_committed_is_read_nowhere() {
     for id in &others {
         cluster.at_mut(*id).crash(false).await;
     }
-    // It is in the leader's log, and on no other disk.
+    // The record is only in the leader's log.
     let sent = put(cluster.at(leader).channel(), once("t", 0, "lost", None));
     let sent = tokio::time::timeout(Duration::from_secs(5), sent).await;
     assert!(
         !matches!(sent, Ok(Ok(_))),
         "acknowledged without a majority"
     );
-    // Without a leader the reader stays for a while, and is told nothing new.
+    // Without a leader, the reader stays briefly and receives no new records.
     let refused = at_leader.refused().await;
     assert_eq!(refused.reason, Some(Reason::NoLeader), "{refused}");
     assert_eq!(at_leader.read, ["0"]);
     let mut again = Near::open(cluster.at(leader), &topic, 0).await;
     assert_eq!(again.refused().await.reason, Some(Reason::NoLeader));
-    // The others go on without it. When it comes back, what it had is cut, and read there by nobody.
+    // The others elect a leader. The old leader truncates the record on return and never serves it.
     cluster.at_mut(leader).crash(false).await;
     cluster.start_all_but(leader).await;
     let next = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -204,10 +205,10 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
     assert_eq!(fact("leader_id"), leader.to_string());
     assert_eq!(fact("leader_address"), cluster.at(leader).address());
     assert_eq!(reader.read, numbers(reader.read.len()));
-    // And takes no new ones.
+    // The replica also rejects new readers.
     let mut late = Near::open(cluster.at(lags), &topic, 0).await;
     assert_eq!(late.refused().await.reason, Some(Reason::NotLeader));
-    // The reader goes on where it stands, and comes back when that replica is in sync again.
+    // The reader resumes at the leader, and returns once the replica is in sync.
     let mut goes_on = Near::open(cluster.at(leader), &topic, reader.read.len() as i64).await;
     goes_on.reaches(1).await;
     cluster.at_mut(lags).crash(true).await;
@@ -242,7 +243,7 @@ async fn only_the_leader_says_that_a_position_is_out_of_range() {
     };
     let trimmed = cluster.at(leader).admin().trim_topic(trim).await;
     assert_eq!(trimmed.unwrap().into_inner().results[0].error, None);
-    // Below the log start, once the follower knows of it, and far behind the end.
+    // One offset before the log start, and one far past the end.
     for offset in [0, 1_000] {
         until("the follower sends its reader on", async || {
             let mut reader = Near::open(cluster.at(others[0]), &topic, offset).await;
@@ -259,7 +260,7 @@ async fn only_the_leader_says_that_a_position_is_out_of_range() {
         let error = reader.refused().await;
         assert_eq!(error.reason, Some(Reason::OffsetOutOfRange), "{error}");
     }
-    // A broker without a replica serves nobody.
+    // A broker without a replica rejects readers.
     let without = (1..=3).find(|id| *id != leader && *id != others[0]);
     let mut reader = Near::open(cluster.at(without.unwrap()), &topic, 2).await;
     assert_eq!(reader.refused().await.reason, Some(Reason::NotLeader));

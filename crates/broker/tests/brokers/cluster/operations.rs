@@ -1,4 +1,4 @@
-//! Brokers that are drained, filled, emptied and taken out, and replicas that move, while a producer goes on.
+//! Draining, decommissioning and removing brokers, and reassigning replicas, under producer load.
 
 use timberline_proto::v1::*;
 
@@ -13,7 +13,7 @@ async fn drain(broker: &Member, id: i32) -> Operation {
     begun.into_inner().operation.unwrap()
 }
 
-/// How many partitions of a topic a broker leads, as all see it.
+/// The number of a topic's partitions that a broker leads, once all brokers agree.
 async fn led_by(cluster: &Cluster, topic: &str, partitions: i32, id: i32) -> usize {
     let mut led = 0;
     for number in 0..partitions {
@@ -75,7 +75,7 @@ async fn a_leadership_goes_where_it_is_asked_to() {
         load.goes_on(10).await;
     }
     load.check(&cluster).await;
-    // Somebody without a replica can't have it.
+    // A broker without a replica cannot become leader.
     cluster.topic("narrow", 1, 2).await;
     let seen = cluster.leader("narrow", 0).await;
     let without = (1..=3).find(|id| !seen.replicas.contains(id)).unwrap();
@@ -97,7 +97,7 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
     cluster.join(4).await;
     load.brokers.lock().clone_from(&cluster.addresses());
     load.goes_on(20).await;
-    // First one that follows, then the leader itself, goes to whoever has none.
+    // Move a follower, then the leader, to the broker without a replica.
     for leads in [false, true] {
         let seen = cluster.leader("t", 0).await;
         let leader = seen.leader_id.unwrap();
@@ -128,7 +128,7 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
         assert!(cluster.at(new).files_of(&topic) > 0);
         load.goes_on(20).await;
     }
-    // The new ones have everything: one of them leads, and is read.
+    // Verify that a new replica is complete by reading from it as leader.
     transfer(&cluster, "t", 4).await;
     load.goes_on(10).await;
     load.check(&cluster).await;
@@ -159,7 +159,7 @@ async fn a_move_whose_leader_and_controller_die_still_ends() {
             .await
             .unwrap();
         let operation = begun.into_inner().operation.unwrap();
-        // Whatever step it is at.
+        // Crash at an arbitrary step of the reassignment.
         cluster.at_mut(leader).crash(false).await;
         let controller = cluster.controller().await;
         load.brokers.lock().clone_from(&cluster.addresses());
@@ -184,7 +184,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     let topic = cluster.topic("t", 8, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     load.goes_on(20).await;
-    // A founder, and the controller at that: the metadata have to do without it, too.
+    // Remove the controller, an initial broker, so that the metadata quorum must change too.
     let leaves = cluster.controller().await;
     assert!(cluster.at(leaves).files_of(&topic) > 0);
     let remove = RemoveBrokerRequest {
@@ -220,7 +220,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     })
     .await;
     cluster.in_sync("t", 3).await;
-    // It gives up, and does not put itself in again, neither while it still runs nor when it starts anew.
+    // The removed broker stops serving and does not register again, even after a restart.
     let removed = cluster.at(other).admin().remove_broker(remove).await;
     removed.unwrap();
     let mut gone = cluster.members.remove(&leaves).unwrap();
@@ -259,7 +259,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     );
     load.brokers.lock().clone_from(&cluster.addresses());
     load.goes_on(20).await;
-    // The three that are left can lose one: the metadata's voters are among them.
+    // The three remaining brokers are the metadata voters and tolerate one failure.
     let controller = cluster.controller().await;
     cluster.at_mut(controller).crash(false).await;
     until("two of the three are a majority", async || {
@@ -314,7 +314,7 @@ async fn a_broker_that_the_metadata_need_can_not_stop_and_without_them_nobody_is
     .await;
     cluster.at_mut(controller).crash(false).await;
     let left: Vec<i32> = cluster.up().map(|member| member.id).collect();
-    // Who needed the other's vote counts its election as well.
+    // An election that needed the other broker's vote is counted too.
     until("the election is counted", async || {
         (elections(&cluster).await > before - counted).then_some(())
     })
@@ -324,11 +324,11 @@ async fn a_broker_that_the_metadata_need_can_not_stop_and_without_them_nobody_is
         let risk = told.at_risk.first()?;
         assert_eq!((told.can_stop, told.at_risk_count), (false, 1));
         assert_eq!(risk.topic, "(the cluster's metadata)");
-        // Right after the election the new leader knows of itself only.
+        // Just after the election, the leader knows only itself to be in sync.
         ((risk.left, risk.needed) == (1, 2)).then_some(())
     })
     .await;
-    // The one that is away is not needed.
+    // The offline broker is safe to stop.
     until("the one that is away may be", async || {
         let told = can_stop(&cluster, left[0], controller).await;
         told.can_stop.then_some(())

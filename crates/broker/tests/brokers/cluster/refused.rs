@@ -1,4 +1,4 @@
-//! Configurations that can't be, and strangers: each ends in an error that says what is wrong.
+//! Invalid cluster configurations and unknown peers fail with descriptive errors.
 
 use timberline_broker::Error;
 use timberline_proto::error::Reason;
@@ -6,7 +6,7 @@ use timberline_proto::internal as pb;
 
 use crate::cluster::support::*;
 
-/// What a start was refused with.
+/// The error message of a rejected start.
 fn refusal(result: Result<(), Error>) -> String {
     match result {
         Err(error @ (Error::Start(_) | Error::NotLetIn(_))) => error.to_string(),
@@ -15,7 +15,7 @@ fn refusal(result: Result<(), Error>) -> String {
     }
 }
 
-/// What came of whoever was done first: when that one is gone, the other one has nobody to compare with.
+/// The result of the first start to finish. The other broker then has no peer to compare with.
 async fn either(one: &mut Member, other: &mut Member) -> Result<(), Error> {
     tokio::select! {
         result = one.start() => result,
@@ -37,7 +37,7 @@ async fn seeds_that_disagree_are_told_so() {
             seeds[0].replace("127.0.0.1", "localhost"),
         ],
     );
-    // The second asks its own seeds: the first one answers under two names.
+    // The second broker's seed list reaches the first broker under two names.
     let why = refusal(either(&mut one, &mut two).await);
     assert!(why.contains("disagree") && why.contains("--seeds"), "{why}");
 }
@@ -62,7 +62,7 @@ async fn an_id_that_lives_is_not_given_twice() {
         why.contains("BROKER_ID_IN_USE") && why.contains("broker 2"),
         "{why}"
     );
-    // The one that lives goes on.
+    // The running broker is unaffected.
     cluster.all_live().await;
     cluster.topic("t", 1, 3).await;
 }
@@ -74,7 +74,7 @@ async fn a_broker_of_another_cluster_is_refused() {
     let mut other = Cluster::start(1).await;
     let id = other.at(1).cluster_id();
     other.at_mut(1).stop().await;
-    // Its directory is another cluster's; its configuration now points here.
+    // The broker has another cluster's directory but this cluster's seeds.
     let stranger = other.at_mut(1);
     stranger.config.cluster.seeds.0.clone_from(&cluster.seeds);
     let why = refusal(stranger.start().await);

@@ -1,4 +1,4 @@
-//! What the tests of clusters have in common.
+//! Shared helpers for cluster tests.
 
 mod brokers;
 mod load;
@@ -19,12 +19,12 @@ pub(crate) use requests::{channel, create, ended, once, put, transfer};
 
 /// Long enough for a slow machine, short enough to see a hang.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// Between two looks at a condition.
+/// Interval between checks of a condition.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Where ports are looked for: below those that the system gives to outgoing connections.
+/// Ports for listeners, below the ephemeral range.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
-/// Looks until there is something, for as long as patience lasts.
+/// Polls until the closure returns a value, or panics on timeout.
 pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {
@@ -39,7 +39,7 @@ pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T
     }
 }
 
-/// A port that nobody listens on, and that no other test of this process gets.
+/// An unused port that is unique within this test process.
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let begin = (std::process::id() % 300) as u16 * 64;
@@ -52,7 +52,7 @@ fn free_port() -> u16 {
     }
 }
 
-/// A peer address that nobody listens on.
+/// An unused peer address.
 pub(crate) fn free_peer() -> String {
     format!("127.0.0.1:{}", free_port())
 }

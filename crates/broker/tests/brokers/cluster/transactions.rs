@@ -1,4 +1,5 @@
-//! Transactions of the Rust client: records and offsets that are committed together, while brokers die.
+//! Transactions of the Rust client: records and offsets that are committed together, while brokers
+//! die.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,13 +36,13 @@ fn record(topic: &str, partition: i32, value: impl ToString) -> ProducerRecord {
     ProducerRecord::value(topic, value.to_string()).with_partition(partition)
 }
 
-/// Values of a partition that readers of committed records get, up to its end.
+/// Reads all values of a partition with read_committed isolation.
 async fn committed(client: &Client, topic: &str, partition: i32) -> Vec<String> {
     let options = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
     let mut consumer = client.consumer(options).await.unwrap();
     let from = Position::Earliest;
     consumer.assign(topic, partition, from).await.unwrap();
-    // Behind all that was written, in a transaction that is committed.
+    // Commit a sentinel record after all other writes.
     let mut last = producer(client, "the end").await;
     let end = last.transaction().await.unwrap();
     end.send(record(topic, partition, "end")).await.unwrap();
@@ -58,7 +59,7 @@ async fn committed(client: &Client, topic: &str, partition: i32) -> Vec<String> 
     }
 }
 
-/// Copies what comes next in one transaction. Some are aborted, and some dropped.
+/// Copies the next records in one transaction. Some transactions are aborted or dropped.
 async fn copy(consumer: &mut GroupConsumer, producer: &mut TransactionalProducer, round: usize) {
     let mut records = vec![consumer.recv().await.unwrap()];
     while records.len() < 8
@@ -116,7 +117,7 @@ async fn what_is_read_and_written_in_transactions_is_written_once_whoever_dies()
     while !done(&consumer).await {
         if round % 12 == 6 {
             cluster.start_all().await;
-            // Brokers here have other addresses after each start.
+            // Test brokers get new addresses at each start.
             client.cluster().await.unwrap();
             let dead = match round % 24 {
                 6 => cluster.leader("out", 0).await.leader_id.unwrap(),
@@ -164,7 +165,7 @@ async fn a_transaction_ends_although_its_topics_were_deleted_made_again_or_grown
     open.send(record("grown", 1, "after")).await.unwrap();
     open.commit().await.unwrap();
 
-    // It begins only when the last one has ended everywhere.
+    // A transaction begins only after the previous one has completed everywhere.
     let next = billing.transaction().await.unwrap();
     next.send(record("grown", 0, "next")).await.unwrap();
     next.commit().await.unwrap();
@@ -191,9 +192,9 @@ async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     let first = new.transaction().await.unwrap();
     first.send(record("t", 0, "first")).await.unwrap();
     first.commit().await.unwrap();
-    // Without anything in it.
+    // An empty transaction.
     new.transaction().await.unwrap().commit().await.unwrap();
-    // What was refused is no part of it.
+    // A rejected record is not part of the transaction.
     let empty = new.transaction().await.unwrap();
     empty.send(record("none", 0, "refused")).await.unwrap_err();
     empty.commit().await.unwrap();

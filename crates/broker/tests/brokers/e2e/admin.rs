@@ -114,7 +114,7 @@ async fn configuration_is_checked_shown_and_takes_effect() {
     let mut producing = broker.produce().await;
     let error = producing.put(&topic, batch(&[&value], None)).await.error();
     assert_eq!(error.metadata["max_message_bytes"], "100");
-    // Kept over a restart, and taken back.
+    // The setting survives a restart and can be removed.
     drop(producing);
     broker.restart().await;
     let request = DescribeConfigRequest {
@@ -198,7 +198,7 @@ async fn partitions_only_grow() {
         .into_inner();
     assert_eq!(described.partitions.len(), 4);
     assert_eq!(described.partitions[3].high_watermark, 1);
-    // The term rose.
+    // The term increased.
     assert!(described.partitions[3].leader_epoch >= 2);
 }
 
@@ -316,7 +316,7 @@ fn segments_of(broker: &TestBroker, topic: &[u8]) -> Vec<String> {
     names
 }
 
-/// Everything below a directory; what is deleted meanwhile may be missing.
+/// Lists a directory recursively. Concurrently deleted entries may be omitted.
 fn walk(dir: &std::path::Path) -> Vec<String> {
     let mut names = Vec::new();
     let Ok(entries) = std::fs::read_dir(dir) else {

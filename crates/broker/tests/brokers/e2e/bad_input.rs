@@ -1,4 +1,4 @@
-//! What a hostile or broken client sends: typed errors, and the broker goes on.
+//! Invalid client input gets typed errors and does not affect the broker.
 
 use bytes::{Bytes, BytesMut};
 use timberline_proto::v1::*;
@@ -19,7 +19,7 @@ async fn damaged_and_forged_batches_are_refused_in_band() {
         bytes.freeze()
     };
     let mut bad: Vec<Bytes> = (0..good.len()).map(|len| good.slice(..len)).collect();
-    // Base offset and leader epoch are the broker's to stamp; everything else is covered.
+    // The broker overwrites the base offset and leader epoch; all other bytes are validated.
     bad.extend((8..12).chain(16..good.len()).map(flipped));
     let mut longer = BytesMut::from(&good[..]);
     longer.extend_from_slice(b"tail");
@@ -60,7 +60,7 @@ async fn too_large_is_said_and_not_retried() {
     );
     assert_eq!(error.metadata["max_message_bytes"], "1048588");
     producing.put(&topic, batch(&["fits"], None)).await.ack();
-    // Beyond what the broker receives at all: the stream ends, with our reason.
+    // A message over the receive limit ends the stream with a Timberline error reason.
     producing
         .send(&topic, 0, Bytes::from(vec![0; 17 << 20]))
         .await;
@@ -176,7 +176,7 @@ async fn a_recreated_topic_is_not_the_old_ones_heir() {
         })
         .await
         .unwrap();
-    // Whoever waits there is told.
+    // A waiting reader gets an error.
     let failure = loop {
         match fetching.next().await {
             fetch_response::Kind::Failure(failure) => break failure,
@@ -322,7 +322,7 @@ async fn garbage_on_the_ports_disturbs_nobody() {
         ] {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
             stream.write_all(garbage).await.unwrap();
-            // Also the one who says nothing is sent away.
+            // A client that sends nothing is disconnected too.
             let mut answer = Vec::new();
             let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
             let _ = end.await.expect("the connection is closed");

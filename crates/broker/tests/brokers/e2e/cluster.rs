@@ -1,4 +1,4 @@
-//! Brokers, moves and operations, as far as one broker can tell.
+//! Cluster administration on a single broker.
 
 use timberline_proto::v1::*;
 
@@ -30,7 +30,7 @@ async fn a_broker_drains_once_for_a_request_id_and_comes_back() {
         (me.state(), me.live, me.replicas),
         (BrokerState::Draining, true, 2)
     );
-    // Nothing new while it drains.
+    // A draining broker accepts no new replicas.
     let create = CreateTopicRequest {
         name: "u".to_owned(),
         partitions: 1,

@@ -1,4 +1,4 @@
-//! The console's API: what it answers, what it refuses, what a client that does not read costs.
+//! The console API: responses, rejected requests and stalled clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use crate::e2e::support::*;
 
-/// Status, headers in lower case, body.
+/// Sends a request and returns the status, lowercased headers and body.
 async fn request(
     address: SocketAddr,
     head: &str,
@@ -322,7 +322,7 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
     let racks = json("/console/api/racks").await;
     assert_eq!(racks["partitions"], 3);
     assert_eq!(racks["racks"][0]["brokers"][0]["leads"], 3);
-    // One broker alone does not survive the loss of it.
+    // A single-broker cluster cannot survive losing its rack.
     assert_eq!(racks["health"]["survives"], false);
     let topic = json("/console/api/topics/t").await;
     assert_eq!(topic["partitions"].as_array().unwrap().len(), 3);
@@ -358,7 +358,8 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
             .any(|one| one["key"] == "cluster.election_timeout" && one["value"] == "\"300ms\"")
     );
     assert_eq!(one["roles_count"], 3);
-    // An election is told once the leader has committed in its term, and the timeline is asked for twice a second.
+    // An election is reported once the leader commits in its term, and events are polled twice a
+    // second.
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let timeline = json("/console/api/timeline").await;
@@ -420,7 +421,7 @@ async fn streams_are_capped_and_give_their_place_back() {
     let address = broker.broker().http_addr();
     let mut silent = Vec::new();
     for _ in 0..3 {
-        // They never read more than that they are there.
+        // These clients stop reading after the status line.
         let mut stream = open(address, "racks").await;
         read_until(&mut stream, "200").await;
         silent.push(stream);
@@ -430,7 +431,7 @@ async fn streams_are_capped_and_give_their_place_back() {
         status == 503 && body.contains("console.streams_max"),
         "{status} {body}"
     );
-    // Pages that are asked for once do not need one.
+    // Single page requests need no stream slot.
     assert_eq!(get(&broker, "/console/api/racks").await.0, 200);
     drop(silent);
     for _ in 0..200 {

@@ -17,7 +17,7 @@ async fn no_batch_starts_without_credit() {
     let mut fetching = broker.fetch().await;
     fetching.assign(&topic, 0, 0, 1).await;
     assert!(fetching.silent().await);
-    // One byte starts one batch, which overruns it; the overrun is owed.
+    // One byte of credit releases a whole batch and leaves the credit negative.
     fetching.grant(1).await;
     assert_eq!(fetching.values(1).await, ["a"]);
     assert!(fetching.silent().await);
@@ -50,14 +50,14 @@ async fn assignments_are_added_moved_and_dropped_in_the_stream() {
         (0, 7, 2)
     );
     assert_eq!(values_of(data.batches[0].clone()), ["b0"]);
-    // Moved back.
+    // Seek backwards.
     fetching.assign(&topic, 0, 0, 8).await;
     let data = fetching.data().await;
     assert_eq!(data.assignment_id, 8);
     fetching.assign(&topic, 1, 0, 9).await;
     let data = fetching.data().await;
     assert_eq!((data.partition, data.assignment_id), (1, 9));
-    // Dropped: what comes to it later is not sent.
+    // A removed assignment receives no more records.
     let remove = FetchRemove {
         topic_id: topic.clone(),
         partition: 0,
@@ -125,7 +125,7 @@ async fn offsets_outside_the_log_are_refused_with_the_range() {
         let status = broker.consumer().fetch_once(request).await.unwrap_err();
         assert_eq!(reason, crate::e2e::support::reason(&status));
     }
-    // The stream goes on for others.
+    // The stream stays usable for other assignments.
     fetching.assign(&topic, 0, 0, 6).await;
     assert_eq!(fetching.values(1).await, ["a"]);
 }
@@ -327,7 +327,7 @@ async fn a_reader_that_never_reads_costs_a_bound_and_disturbs_nobody() {
     for _ in 0..100 {
         producing.answer().await.ack();
     }
-    // Much credit, and nobody takes what comes: HTTP/2's window holds it back.
+    // The client grants unlimited credit but never reads, so HTTP/2 flow control applies.
     let stuck = broker.fetch().await;
     stuck.grant(i64::MAX).await;
     stuck.grant(i64::MAX).await;

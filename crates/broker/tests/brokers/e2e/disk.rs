@@ -1,4 +1,4 @@
-//! Disks that fail: full, poisoned, cut off.
+//! Disk failures: full disks, failed syncs, power loss and damage.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
     producing.put(&topic, batch(&[&value], None)).await.ack();
     assert_eq!(fetching.values(1).await.len(), 1);
 
-    // People restart what refuses to write.
+    // Operators often restart a broker that rejects writes.
     drop((producing, fetching));
     still_full.kill();
     broker.restart_on(Arc::new(still_full)).await;
@@ -67,7 +67,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
     fetching.grant(1 << 30).await;
     fetching.assign(&topic, 0, 0, 1).await;
     assert_eq!(fetching.values(taken).await.len(), taken);
-    // More changes than its log has space for without what is kept back.
+    // Enough changes that the metadata log needs the reserved space.
     for n in 0..600 {
         let request = AlterConfigRequest {
             topic: Some(by_name("t")),
@@ -119,7 +119,7 @@ async fn a_failed_sync_poisons_writes_and_leaves_reads() {
     fetching.grant(1 << 20).await;
     fetching.assign(&topic, 0, 0, 1).await;
     assert_eq!(fetching.values(1).await, ["kept"]);
-    // What was not acknowledged was never readable.
+    // Unacknowledged records were never readable.
     assert!(fetching.silent().await);
     drop((producing, fetching));
     let survivor = disk.fork(3);
@@ -157,7 +157,7 @@ async fn what_was_acknowledged_survives_the_loss_of_power() {
         for _ in 0..acknowledged {
             producing.answer().await.ack();
         }
-        // The disk as a loss of power leaves it now, while appends and syncs go on.
+        // Simulate a power loss during appends and syncs.
         let left = disk.fork(seed + 100);
         left.power_loss();
         drop(producing);
@@ -168,7 +168,7 @@ async fn what_was_acknowledged_survives_the_loss_of_power() {
         fetching.grant(1 << 30).await;
         fetching.assign(&topic, 0, 0, 1).await;
         assert_eq!(fetching.values(end).await, values[..end]);
-        // The producer goes on where the log ends, and what is there already stays once.
+        // The producer resumes at the log end, and resent records are deduplicated.
         let mut producing = broker.produce().await;
         for (at, value) in values.iter().enumerate().skip(end.saturating_sub(3)) {
             let ack = producing
@@ -239,7 +239,7 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
             }
         }
         drop(producing);
-        // Once more, so that the journal has no copy any more.
+        // Restart again so that the journal no longer has a copy.
         let whole = disk.fork(harm + 100);
         whole.kill();
         broker.restart_on(Arc::new(whole.clone())).await;
@@ -260,7 +260,7 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
         fetching.grant(1 << 30).await;
         fetching.assign(&other, 0, 0, 1).await;
         assert_eq!(fetching.values(40).await, values);
-        // What is written now comes behind what was there.
+        // New records are appended after the original log end.
         let mut producing = broker.produce().await;
         let ack = producing.put(&hit, batch(&["new"], None)).await.ack();
         assert_eq!(ack.base_offset, 40);
@@ -299,7 +299,7 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
     }
 }
 
-/// A stopped broker's directory, without the files for which this is true.
+/// Copies a stopped broker's disk, omitting files that match the predicate.
 fn without(disk: &FaultDisk, is_gone: impl Fn(&str) -> bool) -> FaultDisk {
     let left = disk.fork(77);
     left.kill();
@@ -326,7 +326,7 @@ async fn first_values(broker: &TestBroker, name: &str) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn a_lone_broker_without_its_metadata_serves_what_is_on_its_disk() {
     let is_metadata = |path: &str| path.contains("/logs/00000000000000000000000000000000/");
-    // The journal alone would tell all of it.
+    // The journal alone could restore all metadata.
     let tells = |path: &str| path.contains("/table.") || path.ends_with("/journal");
     let lost: [&(dyn Fn(&str) -> bool + Sync); 2] =
         [&is_metadata, &|path| is_metadata(path) || tells(path)];
@@ -350,7 +350,7 @@ async fn a_lone_broker_without_its_metadata_serves_what_is_on_its_disk() {
             let ack = producing.put(id, batch(&["c"], None)).await.ack();
             assert_eq!(ack.base_offset, 2);
         }
-        // The name is free, and what is made now takes no number that is on the disk.
+        // The name is available, and the new topic reuses no number found on disk.
         let again = broker.topic("first", 3, &[]).await;
         let mut producing = broker.produce().await;
         producing.put(&again, batch(&["new"], None)).await.ack();

@@ -1,4 +1,4 @@
-//! Consumer groups on a broker whose log of groups is not as it should be.
+//! Consumer groups with a damaged or inconsistent coordinator log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ async fn committed(groups: &mut GroupServiceClient<Channel>, group: &str) -> Opt
     answer.offsets[0].offset
 }
 
-/// Whether a log says something of this group.
+/// Whether a log has records of this group.
 fn knows(log: &Arc<Log>, group: &str) -> bool {
     let mut cursor = log.cursor(log.log_start());
     while cursor.offset() < log.high_watermark() {
@@ -58,7 +58,7 @@ fn knows(log: &Arc<Log>, group: &str) -> bool {
     false
 }
 
-/// Writes a record behind those that there are of a group, as its coordinator would.
+/// Appends a record to a group's log, as its coordinator would.
 fn write(dir: &Path, group: &str, record: &str) {
     let options = StoreOptions {
         journal_bytes: 4 << 20,
@@ -102,7 +102,7 @@ async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() 
         commit(&mut groups, &format!("other-{n}"), n).await;
     }
     commit(&mut groups, "damaged", 7).await;
-    // Of a version that nobody knows.
+    // A record of an unknown version.
     let record = "\x02\x05\x07damaged and so on";
     broker
         .restart_after(|dir| write(dir, "damaged", record))
@@ -137,7 +137,7 @@ async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() 
         assert_eq!((repair.unread_records, repair.offsets), (unread_records, 1));
     }
     assert_eq!(committed(&mut groups, "damaged").await, Some(7));
-    // The log is in order now.
+    // The log is now consistent.
     broker.restart().await;
     let mut groups = GroupServiceClient::new(broker.channel.clone());
     assert_eq!(
@@ -154,7 +154,7 @@ async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() 
     assert_eq!(committed(&mut groups, "damaged").await, Some(7));
 }
 
-/// Nobody else has what the disk lost; what lies around it is enough to go on.
+/// No replica has the lost records, but the remaining ones let the coordinator start.
 #[tokio::test]
 async fn damage_on_the_disk_costs_a_lone_broker_no_coordinator() {
     let disk = FaultDisk::new(5);
@@ -164,7 +164,7 @@ async fn damage_on_the_disk_costs_a_lone_broker_no_coordinator() {
     for n in 0..200 {
         commit(&mut groups, &format!("a-group-with-a-long-name-{n}"), n).await;
     }
-    // Twice, so that the journal has no copy any more.
+    // Restart twice so that the journal no longer has a copy.
     let whole = disk.fork(6);
     whole.kill();
     broker.restart_on(Arc::new(whole.clone())).await;

@@ -1,4 +1,5 @@
-//! A transaction that hangs. No client can bring one about, so the test calls a node that has no listeners.
+//! Hanging transactions. Clients cannot cause one, so the test directly calls a node without
+//! listeners.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -81,7 +82,7 @@ async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     let batch = batch.build(Some(stamp)).unwrap().into_bytes();
     let topic = session.topic_id("t").unwrap();
     let (answer, written) = oneshot::channel();
-    // As if the coordinator had written down that the partition is part of it, and had lost that.
+    // Simulate a coordinator that logged the participant and then lost that record.
     let sending = Sending::InTransaction(1);
     let taken = session.produce(topic.as_bytes(), 0, batch, sending, AnswerTo::Call(answer));
     taken.unwrap();

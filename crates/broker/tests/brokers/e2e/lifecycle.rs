@@ -26,7 +26,7 @@ async fn a_restart_keeps_records_offsets_and_producers() {
         drop(producing);
         broker.restart().await;
         producing = broker.produce().await;
-        // The same batch again is the same batch.
+        // A resent batch is deduplicated.
         let ack = producing
             .put(&topic, batch(&["a", "b"], Some((5, 0, round * 2))))
             .await
@@ -170,7 +170,7 @@ async fn probes_health_and_reflection() {
         "{text}"
     );
     assert!(!text.contains("internal"), "{text}");
-    // Tools print the details of errors by it.
+    // Tools need this descriptor to print error details.
     let request = ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::FileContainingSymbol(

@@ -1,4 +1,4 @@
-//! Probes: `/livez` tells a loop that does not turn, and health checks say what `/readyz` says.
+//! Probes: `/livez` detects stalled event loops, and gRPC health checks match `/readyz`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::e2e::stall::{Gate, StallDisk};
 use crate::e2e::support::*;
 
-/// Well above what a loop is given.
+/// Well above the stall threshold.
 const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 
-/// Probes now and then until the answer is this one; each answer comes at once.
+/// Probes until `status` is returned. Every probe must respond promptly.
 async fn probe_until(broker: &TestBroker, status: u16) -> String {
     let begun = Instant::now();
     loop {
@@ -30,7 +30,7 @@ async fn probe_until(broker: &TestBroker, status: u16) -> String {
     }
 }
 
-/// Asks what an operator and Prometheus ask.
+/// Sends the requests that an operator and Prometheus would.
 async fn observe(broker: &TestBroker) {
     for page in ["/metrics", "/metrics/detailed", "/metrics/kafka"] {
         assert_eq!(broker.http(page).await.0, 200, "{page}");
@@ -40,7 +40,7 @@ async fn observe(broker: &TestBroker) {
     assert!(told.unwrap().into_inner().brokers[0].log_size_bytes > 0);
 }
 
-/// Holds one thread up at the disk, gives it something to do there, and lets it go again.
+/// Stalls one thread on a disk operation, then releases it.
 async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
     let gate = Arc::new(Gate::default());
     let disk = StallDisk {
@@ -100,9 +100,11 @@ async fn a_worker_that_is_held_up_is_told() {
         begins.send(()).unwrap();
         held.recv()
     });
-    // No other worker can take the task that a worker woke last. A probe before this point could make that the listener's.
+    // A worker's most recently woken task cannot be stolen. An earlier probe could put the
+    // listener's task in that slot.
     begun.await.unwrap();
-    // The held worker may be the one that polled sockets and timers: this wakes another, which takes that over.
+    // The blocked worker may have been polling sockets and timers. Wake another worker to take
+    // over.
     tokio::spawn(async {});
     let said = probe_until(&broker, 503).await;
     assert!(said.starts_with("worker "), "{said}");
@@ -146,7 +148,7 @@ async fn health_checks_follow_readiness() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    // It is alive all the same: a restart is for the operator to decide.
+    // The broker stays live: the operator decides whether to restart it.
     assert_eq!(broker.http("/livez").await.0, 200);
 }
 
@@ -158,7 +160,7 @@ async fn whoever_watches_health_hears_of_a_drain_before_the_streams_end() {
     let mut watch = health.watch(request).await.unwrap().into_inner();
     let first = watch.message().await.unwrap().unwrap().status();
     assert_eq!(first, ServingStatus::Serving);
-    // A client that stays until it is told to go.
+    // This client stays connected until the broker notifies it of the shutdown.
     let mut producing = broker.produce().await;
     let shutdown = broker.broker().shutdown();
     let watching = async {

@@ -1,4 +1,4 @@
-//! Many of everything.
+//! Large numbers of partitions, topics and producers.
 
 use timberline_proto::v1::*;
 
@@ -41,7 +41,7 @@ async fn thousands_of_partitions_in_one_topic_and_in_many() {
         .unwrap()
         .into_inner();
     assert_eq!((info.topics, info.partitions), (501, 6_000));
-    // One stream over all of them.
+    // Read all partitions on one stream.
     let mut fetching = assign_all(&broker, &topic).await;
     let mut found = 0;
     while found < 10 {
@@ -49,7 +49,7 @@ async fn thousands_of_partitions_in_one_topic_and_in_many() {
     }
 }
 
-/// Assigns every partition, from a task of its own: what the broker has to say must be read meanwhile.
+/// Assigns every partition from a separate task, because responses must be read concurrently.
 async fn assign_all(broker: &TestBroker, topic: &bytes::Bytes) -> Fetching {
     let fetching = broker.fetch().await;
     fetching.grant(1 << 20).await;

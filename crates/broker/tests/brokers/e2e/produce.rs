@@ -39,7 +39,7 @@ async fn a_repeated_batch_is_acknowledged_where_it_was() {
     let topic = broker.topic("t", 1, &[]).await;
     let id = new_producer(&broker).await;
     let mut producing = broker.produce().await;
-    // Both under way at a time: the copy is answered when the original commits.
+    // With both in flight, the duplicate is acknowledged when the original commits.
     producing
         .send(&topic, 0, batch(&["a", "b"], Some((id, 0, 0))))
         .await;
@@ -113,7 +113,7 @@ async fn after_a_refused_batch_later_ones_are_refused_too() {
             (3, "OUT_OF_ORDER_SEQUENCE".to_owned())
         ]
     );
-    // A new epoch starts afresh.
+    // A new epoch resets the sequence.
     let raised = InitProducerRequest {
         producer_id: Some(id),
         producer_epoch: Some(0),
@@ -173,7 +173,7 @@ async fn an_epoch_is_granted_to_one_caller() {
     for status in answers.iter().filter_map(|answer| answer.as_ref().err()) {
         assert_eq!(reason(status), "PRODUCER_FENCED");
     }
-    // Kept over a restart.
+    // The epoch persists across a restart.
     broker.restart().await;
     let status = broker.producer().init_producer(raise(0)).await.unwrap_err();
     assert_eq!(reason(&status), "PRODUCER_FENCED");
@@ -237,7 +237,7 @@ async fn log_append_time_is_the_brokers() {
         .unwrap()
         .into_inner();
     assert_eq!(got.records[0].timestamp_ms, time);
-    // The bytes still carry a right checksum.
+    // The batch's checksum is still valid.
     let mut fetching = broker.fetch().await;
     fetching.assign(&topic, 0, 0, 1).await;
     fetching.grant(1 << 20).await;
@@ -299,7 +299,7 @@ async fn plain_records_in_one_call() {
         (77, 1)
     );
 
-    // With a sequence, the same call twice writes once.
+    // A repeated request with a sequence number is written only once.
     let id = new_producer(&broker).await;
     let request = ProduceOnceRequest {
         topic: Some(by_name("t")),

@@ -1,4 +1,4 @@
-//! A disk that hangs for one thread: what holds a loop up in earnest.
+//! A disk that blocks selected threads, to stall their event loops.
 
 use std::io;
 use std::path::Path;
@@ -7,14 +7,14 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex};
 use timberline_storage::disk::{DirEntry, DirLock, Disk, DiskFile, MappedFile, OpenMode};
 
-/// Threads whose names begin so wait at their next call.
+/// Blocks threads with a given name prefix at their next disk call.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     held: Mutex<Option<&'static str>>,
     freed: Condvar,
 }
 
-/// Lets them go on when it is dropped.
+/// Releases the threads on drop.
 pub(crate) struct Held(Arc<Gate>);
 
 impl Drop for Held {

@@ -91,7 +91,7 @@ impl TestBroker {
         self.restart_after(|_| ()).await;
     }
 
-    /// Stops cleanly, has something done to the directory, and starts again.
+    /// Stops cleanly, runs `work` on the data directory, and restarts.
     pub(crate) async fn restart_after(&mut self, work: impl FnOnce(&Path) + Send + 'static) {
         let running = self.running.take().unwrap();
         let _ = running.shutdown().await;
@@ -115,7 +115,7 @@ impl TestBroker {
         self.restart_on(disk).await;
     }
 
-    /// The directory's lock goes with the last connection: a moment after the stop.
+    /// Retries, because the directory lock is released only when the last connection closes.
     async fn start_again(&self) -> Result<RunningBroker, Error> {
         let mut config = config(&self.dir);
         (self.tweak)(&mut config);
@@ -148,7 +148,7 @@ impl TestBroker {
         MetadataServiceClient::new(self.channel.clone()).max_decoding_message_size(1 << 30)
     }
 
-    /// Creates a topic, and gives its id.
+    /// Creates a topic and returns its ID.
     pub(crate) async fn topic(
         &self,
         name: &str,
@@ -234,7 +234,7 @@ pub(crate) fn reason(status: &Status) -> String {
         .map_or_else(String::new, |r| r.to_string())
 }
 
-/// A batch with these values, all stamped with time 1000 and up.
+/// A batch with these values and timestamps starting at 1000.
 pub(crate) fn batch(values: &[&str], stamp: Option<(i64, i16, i32)>) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
     for (at, value) in values.iter().enumerate() {
@@ -258,7 +258,7 @@ pub(crate) fn hello() -> Hello {
     }
 }
 
-/// A produce stream behind its handshake.
+/// A produce stream after its handshake.
 pub(crate) struct Producing {
     pub(crate) sender: mpsc::Sender<ProduceRequest>,
     pub(crate) receiver: Streaming<ProduceResponse>,
@@ -306,7 +306,7 @@ impl Producing {
         self.send_in("", topic, partition, batch).await
     }
 
-    /// In the transaction that is open under an id.
+    /// Sends a batch in the open transaction of a transactional ID.
     pub(crate) async fn send_in(
         &mut self,
         transactional_id: &str,
@@ -344,14 +344,14 @@ impl Producing {
         }
     }
 
-    /// Sends one batch and waits for its answer.
+    /// Sends one batch and waits for the response.
     pub(crate) async fn put(&mut self, topic: &Bytes, batch: Bytes) -> Answer {
         self.send(topic, 0, batch).await;
         self.answer().await
     }
 }
 
-/// A fetch stream behind its handshake.
+/// A fetch stream after its handshake.
 pub(crate) struct Fetching {
     pub(crate) sender: mpsc::Sender<FetchRequest>,
     pub(crate) receiver: Streaming<FetchResponse>,
@@ -413,7 +413,7 @@ impl Fetching {
             .unwrap()
     }
 
-    /// The next data, whatever progress comes before it.
+    /// The next data message, skipping progress messages.
     pub(crate) async fn data(&mut self) -> FetchData {
         loop {
             match self.next().await {
@@ -435,7 +435,7 @@ impl Fetching {
         values
     }
 
-    /// Whether nothing but progress comes for a while.
+    /// Whether only progress messages arrive for a short period.
     pub(crate) async fn silent(&mut self) -> bool {
         let quiet = Duration::from_millis(200);
         loop {

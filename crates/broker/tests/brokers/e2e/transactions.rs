@@ -32,7 +32,7 @@ async fn begin(client: &mut TransactionServiceClient<Channel>, id: &str) -> Prod
     begun.into_inner().producer.unwrap()
 }
 
-/// Both partitions and coordinators must know of each.
+/// Both the partition and the coordinators must track each transaction.
 #[tokio::test]
 async fn batches_of_several_producers_that_come_at_once_are_each_in_their_own_transaction() {
     let broker = TestBroker::start().await;
@@ -61,6 +61,6 @@ async fn batches_of_several_producers_that_come_at_once_are_each_in_their_own_tr
         };
         client.end_transaction(request).await.unwrap();
     }
-    // Six records, and the end of each transaction.
+    // Six records and three transaction markers.
     assert_eq!(broker.offsets("t").await, (0, 9));
 }

@@ -1,4 +1,4 @@
-//! Who logs in by Kafka's protocol, and what each call asks for.
+//! Authentication, authorization and quotas over the Kafka protocol.
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ fn allow(user: &str, operation: AclOperation, resource: AclResource, name: &str)
     }
 }
 
-/// A broker with topics `orders` and `secret`; ann may read `orders` in group `g`, eve nothing, and root everything.
+/// A broker with topics `orders` and `secret`; ann may read `orders` in group `g`, eve nothing, and
+/// root everything.
 async fn secured() -> TestBroker {
     let mut broker = TestBroker::start().await;
     let address = broker.broker().grpc_addr().to_string();
@@ -102,7 +103,7 @@ fn beat(member: &str, epoch: i32, topics: &[&str]) -> consumer_group_heartbeat::
     }
 }
 
-/// Clients that know only the first version of the handshake send what follows without heads.
+/// After SaslHandshake version 0, clients send tokens without request headers.
 #[tokio::test]
 async fn old_clients_log_in_without_heads() {
     let broker = secured().await;
@@ -142,7 +143,7 @@ async fn nothing_is_answered_before_a_login() {
             assert_eq!(refused.err(), Some(expected), "{user}");
         }
     }
-    // A password itself is not taken where it can be read on its way.
+    // PLAIN is rejected without TLS.
     let mut plain = Client::connect(address).await;
     let request = sasl_handshake::Request {
         mechanism: "PLAIN".to_owned(),
@@ -150,7 +151,7 @@ async fn nothing_is_answered_before_a_login() {
     assert_eq!(plain.ask(&request, 1).await.error_code, 0);
     let told = say(&mut plain, "\0ann\0pencil".to_owned()).await;
     assert!(told.error_message.unwrap().contains("over TLS only"));
-    // Nor is a proof that nobody asked for.
+    // A SCRAM message without a handshake is rejected too.
     let told = say(&mut plain, "n,,n=ann,r=x".to_owned()).await;
     assert_eq!(told.error_code, Code::IllegalSaslState.number());
     for mechanism in Mechanism::ALL {
@@ -174,7 +175,7 @@ async fn a_user_is_told_only_of_what_it_may_see() {
     let names: Vec<_> = told.topics.into_iter().filter_map(|one| one.name).collect();
     assert_eq!(names, ["orders"]);
     let refused = Code::TopicAuthorizationFailed.number();
-    // What is there and what is not: no difference.
+    // Existing and missing topics give the same error.
     for name in ["secret", "nothing"] {
         let told = ann.topic(name).await;
         assert_eq!((told.error_code, told.partitions.len()), (refused, 0));
@@ -251,7 +252,7 @@ async fn a_membership_is_only_for_who_may_be_in_the_group() {
     assert_eq!(eve.ask(&leave, 5).await.error_code, refused);
     let goes_on = ann.ask(&beat("ann-1", epoch, &["orders"]), 1).await;
     assert_eq!(goes_on.error_code, 0, "{:?}", goes_on.error_message);
-    // Nor for topics that a member may not read, by name or by a pattern.
+    // Subscribing to unreadable topics is denied, by name or by pattern.
     let topic = Code::TopicAuthorizationFailed.number();
     let changed = ann.ask(&beat("ann-1", epoch, &["secret"]), 1).await;
     assert_eq!(changed.error_code, topic);
@@ -289,7 +290,7 @@ async fn kafkas_tools_change_a_password() {
     assert_eq!(root.ask(&change(4096), 0).await.results[0].error_code, 0);
     let old = try_log_in(&broker, Mechanism::Sha256, "ann", "pencil").await;
     assert!(old.is_err());
-    // Operators delete what may be gone already.
+    // Operators may delete credentials that no longer exist.
     let missing = alter_user_scram_credentials::Request {
         deletions: vec![alter_user_scram_credentials::ScramCredentialDeletion {
             name: "nobody".to_owned(),
@@ -339,7 +340,7 @@ async fn who_takes_more_than_its_limit_waits_and_others_do_not() {
     }
 }
 
-/// Programs that know of bytes only must not take away what they do not know.
+/// Clients that know only byte quotas must not erase the request quota.
 #[tokio::test]
 async fn a_limit_in_bytes_leaves_the_one_in_time() {
     let broker = TestBroker::start().await;

@@ -1,4 +1,4 @@
-//! What Kafka's tools for administrators ask.
+//! Requests sent by Kafka's admin tools.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{

@@ -1,4 +1,5 @@
-//! What is no request, or asks for too much: a quick end or a typed error, and nobody else feels it.
+//! Invalid and oversized requests close the connection or get an error, without affecting other
+//! clients.
 
 use bytes::Bytes;
 use timberline_broker::config::{ByteSize, Span};
@@ -11,14 +12,14 @@ use tokio::net::TcpStream;
 use super::client::{Client, from_offsets, read, to_partition};
 use crate::e2e::support::{PATIENCE, TestBroker, batch};
 
-/// Sends these bytes, and reads until the broker hangs up.
+/// Sends these bytes and reads until the broker closes the connection.
 async fn end_of(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
     let address = broker.broker().kafka_addr().unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     let mut answer = Vec::new();
     let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
-    // A reset is an end, too.
+    // A connection reset also counts as closed.
     let _ = read.await.expect("the end comes in time");
     answer
 }
@@ -32,14 +33,14 @@ async fn strangers_are_told_what_listens_here_or_hung_up() {
     let tls = end_of(&broker, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
     assert_eq!(tls, [21, 3, 1, 0, 2, 2, 70]);
     for bytes in [
-        // Lengths that no request has.
+        // Invalid request lengths.
         &[0xff, 0xff, 0xff, 0xff][..],
         &[0, 0, 0, 0],
         &[0x7f, 0xff, 0xff, 0xff],
-        // A call that there is none of, and one in a version that there is none of.
+        // An unknown API key, and an unknown version.
         &[0, 0, 0, 10, 0x30, 0, 0, 0, 0, 0, 0, 1, 0, 0],
         &[0, 0, 0, 10, 0, 12, 0, 77, 0, 0, 0, 1, 0, 0],
-        // A heartbeat that names a group of 32,767 bytes and ends.
+        // A truncated heartbeat that declares a 32,767-byte group ID.
         &[0, 0, 0, 12, 0, 12, 0, 0, 0, 0, 0, 1, 0, 0, 0x7f, 0xff],
         // Metadata of two billion topics.
         &[
@@ -66,7 +67,7 @@ async fn large_requests_wait_for_each_other_and_small_ones_do_not() {
     let broker = broker.await;
     broker.topic("t", 1, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
-    // It announces as much as all may have, and sends nothing of it.
+    // This client reserves the whole receive budget and sends no body.
     let mut slow = TcpStream::connect(address).await.unwrap();
     slow.write_all(&(1u32 << 20).to_be_bytes()).await.unwrap();
     let mut small = Client::connect(address).await;
@@ -139,7 +140,7 @@ async fn more_partitions_than_there_may_be_are_refused_by_themselves() {
     assert_eq!(told[0], (0, 0, vec!["a".to_owned()]));
     assert_eq!(told.len(), 1_000);
     assert!(told[1..].iter().all(|(_, code, _)| *code > 0));
-    // A million is more than a message has.
+    // An array may have at most a million elements.
     let mut request = from_offsets("t", &[]);
     request.topics[0].partitions = vec![fetch::FetchPartition::default(); 1_000_001];
     kafka.send(&request, 12).await;

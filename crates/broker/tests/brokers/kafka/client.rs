@@ -1,4 +1,4 @@
-//! A client of Kafka's protocol that sends what it is told to.
+//! A minimal Kafka client that sends arbitrary requests.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::e2e::support::{PATIENCE, values_of};
 pub(crate) struct Client {
     pub(super) stream: TcpStream,
     next: i32,
-    /// Versions of requests that have no answer yet.
+    /// Versions of the requests awaiting a response.
     asked: VecDeque<i16>,
 }
 
@@ -34,19 +34,19 @@ impl Client {
         self.asked.push_back(version);
     }
 
-    /// Sends bytes behind their length.
+    /// Sends length-prefixed bytes without a request header.
     pub(super) async fn say_bare(&mut self, message: &str) {
         self.stream.write_u32(message.len() as u32).await.unwrap();
         self.stream.write_all(message.as_bytes()).await.unwrap();
     }
 
-    /// As [`Client::send`], of a request that gets no answer.
+    /// Like [`Client::send`], for a request without a response.
     pub(super) async fn tell<R: Request>(&mut self, request: &R, version: i16) {
         self.send(request, version).await;
         self.asked.pop_back();
     }
 
-    /// The next frame; `None`: the broker hung up.
+    /// Returns the next frame, or `None` if the broker closed the connection.
     pub(super) async fn frame(&mut self) -> Option<Bytes> {
         let read = async {
             let length = self.stream.read_u32().await.ok()?;
@@ -58,7 +58,7 @@ impl Client {
         read.await.expect("an answer, or the end, in time")
     }
 
-    /// The answer to the oldest request that has none.
+    /// The response to the oldest pending request.
     pub(super) async fn answer<R: Request>(&mut self) -> R::Response {
         let frame = self.frame().await.expect("an answer");
         let version = self.asked.pop_front().unwrap();
@@ -86,7 +86,7 @@ impl Client {
         told.topics.pop().unwrap()
     }
 
-    /// The broker that coordinates a group: id and port.
+    /// The broker ID and port of a group's coordinator.
     pub(super) async fn coordinator(&mut self, group: &str) -> Option<(i32, i32)> {
         let request = find_coordinator::Request {
             coordinator_keys: vec![group.to_owned()],
@@ -97,14 +97,14 @@ impl Client {
         (found.error_code == 0).then_some((found.node_id, found.port))
     }
 
-    /// Waits until a group has a coordinator: its topic is made for the first one that asks.
+    /// Waits until a group has a coordinator. The first request creates the groups topic.
     pub(super) async fn has_coordinator(&mut self, group: &str) {
         while self.coordinator(group).await.is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
 
-    /// Writes a batch to partition 0 and gives code and offset.
+    /// Writes a batch to partition 0 and returns the error code and offset.
     pub(super) async fn put(&mut self, topic: &str, batch: Bytes) -> (i16, i64) {
         let told = self.ask(&to_partition(topic, batch, -1), 9).await;
         let told = &told.responses[0].partition_responses[0];
@@ -129,7 +129,7 @@ pub(super) fn to_partition(topic: &str, batch: Bytes, acks: i16) -> produce::Req
     }
 }
 
-/// Partitions of a topic from these offsets on.
+/// A Fetch request for the given partitions and offsets.
 pub(super) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Request {
     let partitions = offsets
         .iter()
@@ -151,7 +151,7 @@ pub(super) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Reques
     }
 }
 
-/// Each partition of an answer, with its code and values.
+/// The error code and values of each partition in a response.
 pub(super) fn read(response: &fetch::Response) -> Vec<(i32, i16, Vec<String>)> {
     let topics = response.responses.iter();
     let partitions = topics.flat_map(|topic| &topic.partitions);

@@ -1,4 +1,4 @@
-//! Three brokers: who leads is told with each refusal, and a group goes on where its coordinator was.
+//! Leader redirects and coordinator failover on three brokers.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ async fn at(cluster: &Cluster, id: i32) -> Client {
     Client::connect(cluster.at(id).broker().kafka_addr().unwrap()).await
 }
 
-/// A topic of one partition that all brokers have, and its leader.
+/// Creates a single-partition topic replicated on all brokers and returns its leader.
 async fn topic(cluster: &Cluster, name: &str) -> i32 {
     cluster.topic(name, 1, 3).await;
     until("a leader", async || {
@@ -52,7 +52,7 @@ async fn a_refusal_says_who_leads_and_where() {
         .unwrap();
     let mut leading = Client::connect(address).await;
     assert_eq!(leading.put("t", batch(&["a"], None)).await, (0, 0));
-    // A reader in the rack of another replica is sent there, and reads the same.
+    // A consumer in a follower's rack is redirected to that follower and reads the same records.
     let mut near = from_offsets("t", &[(0, 0)]);
     near.rack_id = rack(other);
     let near_one = until("the follower is known to be in sync", async || {
@@ -68,7 +68,7 @@ async fn a_refusal_says_who_leads_and_where() {
     .await;
 }
 
-/// It names the partition no more, since nothing has changed for it.
+/// An incremental fetch omits the unchanged partition.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_in_a_session_is_told_that_another_leads() {
     let cluster = Cluster::start(3).await;
@@ -113,7 +113,7 @@ async fn coordinator(cluster: &Cluster) -> i32 {
     .await
 }
 
-/// As [`coordinator`], once others can take its place: the groups' topic gets its replicas one after the other.
+/// Like [`coordinator`], but waits until the groups topic has gained its replicas.
 async fn replicated_coordinator(cluster: &Cluster) -> i32 {
     let first = coordinator(cluster).await;
     until("the groups are replicated", async || {
@@ -130,7 +130,7 @@ async fn replicated_coordinator(cluster: &Cluster) -> i32 {
     coordinator(cluster).await
 }
 
-/// Whether a coordinator says that another one is to be asked, or the same one later.
+/// Whether the code tells the client to retry, possibly at another coordinator.
 fn moves(code: i16) -> bool {
     let moving = [
         Code::NotCoordinator,
@@ -173,7 +173,7 @@ async fn a_classic_group_survives_its_coordinator() {
     assert_eq!(told.error_code, 0);
 }
 
-/// Librdkafka says only what is new since its last heartbeat, whoever coordinates.
+/// librdkafka sends only changes since its last heartbeat, even to a new coordinator.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordinator() {
     let mut cluster = Cluster::start(3).await;
@@ -216,7 +216,7 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
     .await;
     cluster.at_mut(first).crash(true).await;
     for (id, epoch, assignment) in members {
-        // The second only leaves: what it had is free at once.
+        // The second member leaves, which releases its partitions immediately.
         let (leaves, epoch) = (id == "b", if id == "b" { -1 } else { epoch });
         let told = until("the next coordinator answers", async || {
             let mut kafka = at(&cluster, coordinator(&cluster).await).await;
@@ -244,8 +244,8 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
     .await;
 }
 
-/// Kafka's clients wait for no answer before they send the next batch: the first may reach a broker that leads no more, and the second
-/// the one that does.
+/// Kafka clients pipeline batches, so the first may reach the old leader and the second the new
+/// one.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_sent_behind_a_refused_batch_waits_for_it() {
     let cluster = Cluster::start(3).await;
@@ -258,7 +258,8 @@ async fn what_was_sent_behind_a_refused_batch_waits_for_it() {
         |producer, sequence: i32| batch(&[&sequence.to_string()], Some((producer, 0, sequence)));
     let not_here = Code::NotLeaderOrFollower.number();
     assert_eq!(other.put("t", of(7, 0)).await.0, not_here);
-    // The first comes after its client's pause. sarama sends the second at once again, and three times at most.
+    // The first batch is retried after a backoff. sarama resends the second immediately, at most
+    // three times.
     let sent = Instant::now();
     assert_eq!(kafka.put("t", of(7, 1)).await.0, not_here);
     assert!(sent.elapsed() >= Duration::from_millis(100));
@@ -266,14 +267,14 @@ async fn what_was_sent_behind_a_refused_batch_waits_for_it() {
         let written = kafka.put("t", of(7, sequence)).await;
         assert_eq!(written, (0, sequence.into()));
     }
-    // One that the partition has forgotten repeats the same batch, and nothing comes before it.
+    // A producer whose state has expired retries a batch that has no pending predecessor.
     let written = until("it goes on", async || {
         let (code, offset) = kafka.put("t", of(8, 70)).await;
         assert!([0, not_here].contains(&code), "{code}");
         (code == 0).then_some(offset)
     });
     assert_eq!(written.await, 2);
-    // What was sent before is not known to be written: nobody may take it for that.
+    // An earlier sequence is not known to be written and must not be acknowledged.
     let missing = kafka.put("t", of(8, 69)).await.0;
     assert_eq!(missing, Code::OutOfOrderSequenceNumber.number());
     assert_eq!(kafka.put("t", of(8, 70)).await, (0, 2));
@@ -299,7 +300,8 @@ async fn a_broker_that_stops_tells_who_writes_that_others_lead() {
     stopped.await.unwrap().unwrap();
 }
 
-/// As sarama does with idempotence: it asks any broker who leads, sends the batch there at once, and gives up after three refusals.
+/// Mimics sarama's idempotent producer, which asks any broker for the leader, resends immediately
+/// and fails after three errors.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_refused_learns_from_any_broker_who_leads() {
     let cluster = Cluster::start(3).await;
@@ -325,7 +327,7 @@ async fn who_is_refused_learns_from_any_broker_who_leads() {
     }
 }
 
-/// The leader keeps its place, and has nobody left who would tell it anything.
+/// The leader does not change, and has no followers left to trigger an update.
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_that_were_taken_away_are_in_no_list_and_nobody_is_sent_there() {
     let cluster = Cluster::start(3).await;
@@ -366,7 +368,8 @@ async fn replicas_that_were_taken_away_are_in_no_list_and_nobody_is_sent_there()
     .await;
 }
 
-/// Brokers of the first release would delete what a compacted topic keeps, and forget the rounds of classic groups.
+/// First-release brokers would delete a compacted topic's records and lose classic group
+/// generations.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {
@@ -420,7 +423,7 @@ async fn a_broker_whose_disk_has_failed_hangs_up_on_who_asks_for_a_newer_topic()
     assert_eq!(kafka.frame().await, None);
 }
 
-/// It can't tell whether the others are down or only it is cut off.
+/// The broker cannot know whether the others are down or it is isolated.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
     let mut cluster = Cluster::start(3).await;

@@ -1,4 +1,4 @@
-//! Both protocols of consumer groups at one broker, and what the other protocol sees of them.
+//! Both consumer group protocols on one broker, and how their groups appear over gRPC.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
@@ -10,7 +10,7 @@ use timberline_proto::v1::{DescribeGroupRequest, GroupState, ListGroupsRequest};
 use super::client::Client;
 use crate::e2e::support::{TestBroker, batch};
 
-/// A request to join, as a consumer that wants one topic.
+/// A JoinGroup request that subscribes to one topic.
 pub(super) fn join(group: &str, member: &str, topic: &str) -> join_group::Request {
     let wanted = timberline_kafka::consumer::Subscription {
         topics: vec![topic.to_owned()],
@@ -30,7 +30,7 @@ pub(super) fn join(group: &str, member: &str, topic: &str) -> join_group::Reques
     }
 }
 
-/// Joins as the only member and gives it partition 0; its id and generation.
+/// Joins as the only member and assigns partition 0. Returns the member ID and generation.
 pub(super) async fn alone(kafka: &mut Client, group: &str, topic: &str) -> (String, i32) {
     kafka.has_coordinator(group).await;
     let first = kafka.ask(&join(group, "", topic), 7).await;
@@ -139,7 +139,7 @@ async fn members_of_the_new_protocol_share_as_any_others() {
     let mut b = Client::connect(address).await;
     let second = b.ask(&beat("b", 0, Some("t")), 1).await;
     assert_eq!((second.error_code, count(&second)), (0, Some(0)));
-    // `a` is told to let go, does so, and only then `b` gets something.
+    // `b` receives partitions only after `a` has revoked them.
     let mut owned = first.assignment.unwrap().topic_partitions;
     let mut epoch = first.member_epoch;
     let mut of_b = 0;
@@ -160,14 +160,14 @@ async fn members_of_the_new_protocol_share_as_any_others() {
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     assert_eq!((owned[0].partitions.len(), of_b), (2, 2));
-    // A member that nobody knows has to come as a new one; one that leaves frees what it had.
+    // An unknown member must rejoin, and a leaving member releases its partitions.
     let stranger = b.ask(&beat("x", 5, None), 1).await;
     assert_eq!(stranger.error_code, Code::FencedMemberEpoch.number());
     let left = b.ask(&beat("b", -1, None), 1).await;
     assert_eq!((left.error_code, left.member_epoch), (0, -1));
 }
 
-/// A client's own pattern may match nothing yet, and it may want hours for its records.
+/// A client-side pattern may match no topic yet, and a poll interval may be hours long.
 #[tokio::test]
 async fn a_member_may_want_no_topic_yet() {
     let broker = TestBroker::start().await;
@@ -221,7 +221,8 @@ async fn commits_that_are_under_way_together_share_syncs_and_keep_their_order() 
         count.unwrap().trim().parse::<f64>().unwrap()
     };
     let before = syncs().await;
-    // Each run goes down, and ends with one commit that is refused, one that is invalid, and a question.
+    // Each run commits descending offsets, then sends a rejected commit, an invalid one and a
+    // query.
     for run in 1..=4 {
         for offset in (run * RUN..(run + 1) * RUN).rev() {
             kafka
@@ -276,17 +277,17 @@ async fn offsets_of_groups_that_are_not_there_are_none() {
         )
     };
     assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, -1));
-    // Without members anybody may commit, any offset.
+    // An empty group accepts any offset from a non-member.
     let told = kafka.ask(&commit("g", ("", -1), "t", 70), 8).await;
     assert_eq!(told.topics[0].partitions[0].error_code, 0);
     assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, 70));
-    // So kafkajs begins anew.
+    // KafkaJS resets its position this way.
     let told = kafka.ask(&commit("g", ("", -1), "t", -2), 8).await;
     assert_eq!(told.topics[0].partitions[0].error_code, 0);
     assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, -1));
 }
 
-/// As an unknown one it would come again, and so would the other, for ever.
+/// After UNKNOWN_MEMBER_ID, the two members would replace each other forever.
 #[tokio::test]
 async fn a_static_member_that_was_replaced_is_told_so_when_it_commits() {
     let broker = TestBroker::start().await;
@@ -353,7 +354,7 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     let mut new = Client::connect(address).await;
     let mut told = new.ask(&beat(0, Some("t")), 1).await;
     assert_eq!(told.error_code, 0, "{:?}", told.error_message);
-    // It read partition 0, and goes on to commit it until it is told to come again.
+    // The classic member owned partition 0 and may commit it until it must rejoin.
     let commits = old.ask(&commit("g", (&id, first), "t", 0), 8).await;
     assert_eq!(commits.topics[0].partitions[0].error_code, 0);
     let again = Code::RebalanceInProgress.number();
@@ -411,7 +412,8 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     assert_eq!(parts.len(), 4, "the last one has all");
 }
 
-/// Instances of two versions of an application start together: the first round of the group is not over when the broker begins to assign.
+/// Two versions of an application start together, so broker-side assignment begins during the first
+/// classic rebalance.
 #[tokio::test]
 async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     let mut broker = TestBroker::start().await;
@@ -419,7 +421,7 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     let address = broker.broker().kafka_addr().unwrap();
     let mut old = Client::connect(address).await;
     old.has_coordinator("g").await;
-    // One that is told its id and never comes: the group has nothing yet but a commit.
+    // A member receives its ID and never rejoins, so the group has only a commit.
     old.ask(&join("promised", "", "t"), 7).await;
     let told = old.ask(&commit("promised", ("", -1), "t", 0), 8).await;
     assert_eq!(told.topics[0].partitions[0].error_code, 0);

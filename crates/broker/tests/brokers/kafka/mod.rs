@@ -1,4 +1,5 @@
-//! Kafka's protocol, byte by byte: what other people's clients rely on and what they get wrong. `tests/kafka` runs those clients.
+//! Wire-level tests of the Kafka protocol, including the quirks of third-party clients.
+//! `tests/kafka` runs those clients.
 
 mod access;
 mod admin;

@@ -44,7 +44,7 @@ async fn what_one_protocol_writes_the_other_reads() {
         let told = kafka.ask(&from_offsets("t", &[(0, 0)]), version).await;
         assert_eq!(read(&told), abc(), "{version}");
     }
-    // By its id, from the middle of a batch: the whole batch comes, as in Kafka.
+    // Fetching by topic ID from the middle of a batch returns the whole batch, as in Kafka.
     let mut by_id = from_offsets("", &[(0, 1)]);
     by_id.topics[0].topic_id = uuid::Uuid::from_slice(&id).unwrap();
     assert_eq!(read(&kafka.ask(&by_id, 16).await), abc());
@@ -66,20 +66,20 @@ async fn batches_are_written_once_and_in_order_however_many_are_under_way() {
         let told = &told.responses[0].partition_responses[0];
         assert_eq!((told.error_code, told.base_offset), (0, offset));
     }
-    // Again, as after a lost answer; then one that leaves a gap.
+    // Resend a batch as if its response was lost, then send one with a sequence gap.
     let again = batch(&["19"], Some((7, 0, 19)));
     assert_eq!(kafka.put("t", again).await, (0, 19));
     let gap = batch(&["25"], Some((7, 0, 25)));
     let out_of_order = Code::OutOfOrderSequenceNumber.number();
     assert_eq!(kafka.put("t", gap).await.0, out_of_order);
-    // Who wants no answer gets none, but for an error: then the connection ends.
+    // With acks=0 there is no response, and an error closes the connection.
     kafka
         .tell(&to_partition("t", batch(&["x"], None), 0), 9)
         .await;
     assert_eq!(kafka.put("t", batch(&["y"], None)).await.0, 0);
 }
 
-/// A partition forgets producers that are silent for long, and a topic that was deleted may be made anew.
+/// Idle producers expire, and a deleted topic may be recreated.
 #[tokio::test]
 async fn a_producer_goes_on_where_nobody_knows_it() {
     let (broker, mut kafka) = start().await;
@@ -90,7 +90,7 @@ async fn a_producer_goes_on_where_nobody_knows_it() {
     }
 }
 
-/// Some clients name producer 0 where they have none.
+/// Some clients send producer ID 0 when they have none.
 #[tokio::test]
 async fn a_producer_gets_an_id_of_its_own_whatever_it_says_it_had() {
     let (_broker, mut kafka) = start().await;
@@ -122,7 +122,7 @@ async fn a_fetch_session_names_what_has_changed() {
         session_epoch: epoch,
         ..from_offsets("t", offsets)
     };
-    // It did not say that it took what it was sent: that comes again.
+    // The client did not advance its offset, so the records are sent again.
     let values = |told: &fetch::Response| read(told).concat_values();
     assert_eq!(values(&kafka.ask(&next(1, &[]), 12).await), ["a"]);
     assert!(read(&kafka.ask(&next(2, &[(0, 1)]), 12).await).is_empty());
@@ -142,7 +142,7 @@ async fn a_fetch_session_names_what_has_changed() {
     assert_eq!(gone.error_code, Code::FetchSessionIdNotFound.number());
 }
 
-/// Java's clients name a partition again only when something about it has changed.
+/// Java clients list a partition again only when its parameters change.
 #[tokio::test]
 async fn what_a_session_was_refused_once_comes_when_it_is_there() {
     let (broker, mut kafka) = start().await;
@@ -191,7 +191,7 @@ async fn a_fetch_waits_for_news_and_no_longer_than_it_may() {
     let out = kafka.ask(&from_offsets("t", &[(0, 99)]), 12).await;
     let partition = &out.responses[0].partitions[0];
     assert_eq!(partition.error_code, Code::OffsetOutOfRange.number());
-    // One byte is wanted, and a batch comes: whoever asks for little goes on all the same.
+    // A one-byte limit still returns a whole batch, so that the client makes progress.
     let mut small = from_offsets("t", &[(0, 0)]);
     (
         small.max_bytes,
@@ -230,7 +230,7 @@ async fn places_are_found_by_time_and_by_epoch() {
     for (asked, end) in [
         (leader_epoch, (leader_epoch, 3)),
         (leader_epoch + 1, (-1, -1)),
-        // Gone as a whole: whatever was read in it is still true.
+        // The whole epoch is gone, but records read in it remain valid.
         (leader_epoch - 1, (leader_epoch - 1, 0)),
     ] {
         let request = offset_for_leader_epoch::Request {
@@ -279,7 +279,7 @@ async fn topics_are_created_for_who_asks_unless_somebody_objects() {
 #[tokio::test]
 async fn who_asks_in_a_version_to_come_is_told_which_there_are() {
     let (_broker, mut kafka) = start().await;
-    // The request is of a form that nobody knows yet; the answer is of the oldest.
+    // The request has an unknown format; the response uses version 0.
     let mut frame = vec![0, 0, 0, 20, 0, 18, 0, 99, 0, 0, 0, 1];
     frame.resize(24, 0xff);
     tokio::io::AsyncWriteExt::write_all(&mut kafka.stream, &frame)
@@ -296,7 +296,8 @@ async fn who_asks_in_a_version_to_come_is_told_which_there_are() {
     assert_eq!(kafka.ask(&again, own.max_version).await.error_code, 0);
 }
 
-/// Of several partitions with more than a client allows, an answer has one batch, and the next answer another partition's.
+/// If several partitions exceed the client's limit, each response has one batch, from each
+/// partition in turn.
 #[tokio::test]
 async fn only_the_first_batch_of_an_answer_may_be_too_large() {
     let (broker, mut kafka) = start().await;

@@ -19,7 +19,7 @@ use crate::e2e::support::{TestBroker, batch};
 
 pub(super) const ID: &str = "billing";
 
-/// A producer's id and epoch.
+/// A producer ID and epoch.
 type Producer = (i64, i16);
 
 pub(super) async fn start() -> (TestBroker, Client) {
@@ -77,7 +77,7 @@ impl Client {
             let told = self.init(id, timeout_ms).await;
             match told.error_code {
                 0 => return (told.producer_id, told.producer_epoch),
-                // The coordinator begins, or ends what was open.
+                // The coordinator is loading, or completing an open transaction.
                 14..=16 | 51 => tokio::time::sleep(Duration::from_millis(10)).await,
                 code => panic!("{code}"),
             }
@@ -145,8 +145,8 @@ impl Client {
         self.ask(&request, 3).await.error_code
     }
 
-    /// What a reader of committed records is told of partition 0: the stable offset, where aborted transactions begin, and whether there are
-    /// any bytes.
+    /// A `read_committed` fetch of partition 0: the last stable offset, the first offsets of
+    /// aborted transactions, and whether it returned data.
     pub(super) async fn committed(&mut self) -> (i64, Vec<i64>, bool) {
         let request = fetch::Request {
             isolation_level: 1,
@@ -174,7 +174,7 @@ async fn readers_of_committed_records_see_a_transaction_when_it_has_ended() {
     assert_eq!(kafka.write(producer, 0).await, 0);
     assert_eq!(kafka.committed().await, (0, vec![], false));
 
-    // Administrators see it.
+    // The admin APIs list the transaction.
     let list = list_transactions::Request {
         state_filters: vec!["Ongoing".to_owned(), "Odd".to_owned()],
         ..list_transactions::Request::default()
@@ -203,7 +203,7 @@ async fn readers_of_committed_records_see_a_transaction_when_it_has_ended() {
     };
     assert_eq!(kafka.ask(&long, 1).await.transaction_states.len(), 0);
 
-    // The next one is aborted, and readers are told which records to leave out.
+    // The next transaction is aborted, and fetch responses identify the records to skip.
     assert_eq!(kafka.add(producer, 0).await, 0);
     assert_eq!(kafka.write(producer, 1).await, 0);
     assert_eq!(kafka.end(producer, false).await, 0);
@@ -218,7 +218,7 @@ async fn a_producer_that_was_replaced_can_do_nothing_more() {
     assert_eq!(kafka.write(first, 0).await, 0);
     let second = kafka.begin_producer().await;
     assert!(second.0 != first.0 || second.1 > first.1);
-    // What it left open is aborted.
+    // The old producer's open transaction is aborted.
     assert_eq!(kafka.committed().await, (2, vec![0], true));
     let fenced = Code::ProducerFenced.number();
     assert_eq!(kafka.add(first, 0).await, fenced);
@@ -274,17 +274,17 @@ async fn more_transactions_time_out_than_are_aborted_at_once() {
     .await;
 }
 
-/// Leaves no space on the disk, and none in what partition 0 has reserved.
+/// Fills the disk and partition 0's reserved space.
 async fn fill_partition(disk: &FaultDisk, kafka: &mut Client) {
     disk.set_capacity(Some(0));
     while kafka.put("t", batch(&[""], None)).await.0 == 0 {}
 }
 
-/// The same for the log of a coordinator, with one of its ids.
+/// Fills a coordinator's log likewise, using one of its transactional IDs.
 async fn fill_coordinator(disk: &FaultDisk, kafka: &mut Client, id: &str) {
     disk.set_capacity(Some(0));
     while kafka.init(id, 60_000).await.error_code == 0 {}
-    // It reads its log again.
+    // The coordinator replays its log.
     let describe = describe_transactions::Request {
         transactional_ids: vec![id.to_owned()],
     };
@@ -303,7 +303,7 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
     let disk = FaultDisk::new(1);
     let (broker, mut kafka) = start_with(crate::e2e::disk::on(&disk).await).await;
     kafka.has_coordinator("g").await;
-    // The last bits of a producer id name its coordinator.
+    // The low bits of a producer ID identify its coordinator.
     let coordinator = kafka.begin_producer().await.0 % 16;
     let mut other = 0;
     while kafka.begin_as(&other.to_string(), 60_000).await.0 % 16 != coordinator {
@@ -341,14 +341,14 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
     disk.set_capacity(None);
     succeeds(async || kafka.commit_offset_of(producer).await).await;
 
-    // The decision.
+    // The disk is full when the decision is logged.
     fill_coordinator(&disk, &mut kafka, &other).await;
     assert_eq!(kafka.end(producer, true).await, again);
     assert_eq!(kafka.committed().await.0, first);
     disk.set_capacity(None);
     kafka.begin_as(&other, 60_000).await;
 
-    // The marker: the decision stands, and readers wait.
+    // The disk is full when the marker is written: the decision stands, and readers wait.
     fill_partition(&disk, &mut kafka).await;
     let (_, marker) = broker.offsets("t").await;
     assert_eq!(kafka.end(producer, true).await, 0);
@@ -360,7 +360,7 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
 
 #[tokio::test]
 async fn an_end_need_not_wait_for_its_markers() {
-    /// Half of what an answer waits for a marker that can't be written.
+    /// Half the time that a response waits for an unwritable marker.
     const NOT_HELD: Duration = Duration::from_millis(500);
     let disk = FaultDisk::new(1);
     let broker = TestBroker::on(Arc::new(disk.clone()), "/data".into(), None, |config| {
@@ -372,7 +372,7 @@ async fn an_end_need_not_wait_for_its_markers() {
     let producer = kafka.begin_producer().await;
     assert_eq!(kafka.add(producer, 0).await, 0);
     let mut sequence = 0;
-    // A busy machine may be as slow, but not each time.
+    // Retry, because a busy machine may occasionally be this slow.
     until("an answer that was not held", async || {
         let (_, first) = broker.offsets("t").await;
         assert_eq!(kafka.write(producer, sequence).await, 0);
@@ -384,7 +384,7 @@ async fn an_end_need_not_wait_for_its_markers() {
         let took = began.elapsed();
         assert_eq!(kafka.committed().await.0, first);
         disk.set_capacity(None);
-        // The next transaction begins behind the marker.
+        // The next transaction begins after the marker.
         succeeds(async || kafka.add(producer, 0).await).await;
         assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
         (took < NOT_HELD).then_some(())

@@ -1,5 +1,5 @@
-//! A consumer that does what the protocol asks for, and reads nothing: it follows the coordinator, applies assignments at once,
-//! and comes back with its id.
+//! A minimal group member that consumes no records. It follows the coordinator, applies assignments
+//! immediately and rejoins with its ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ pub(super) fn api_error(status: &tonic::Status) -> ApiError {
     ApiError::from_status(status)
 }
 
-/// How a broker at an address is connected to.
+/// Opens a channel to a broker address.
 pub(super) type Connect = Arc<dyn Fn(&str) -> Channel + Send + Sync>;
 
-/// Where a group is coordinated, as any of these brokers says.
+/// Finds a group's coordinator through any of these brokers.
 pub(crate) async fn find(brokers: &[String], group: &str) -> Option<FindCoordinatorResponse> {
     find_by(&(Arc::new(channel) as Connect), brokers, group).await
 }
@@ -77,7 +77,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Sends a first message and waits for the first answer.
+    /// Sends the first message and waits for the first response.
     pub(super) async fn open(
         to: Channel,
         first: join_request::Kind,
@@ -92,7 +92,7 @@ impl Link {
         let kind = kind.ok_or_else(|| ApiError::new(Reason::Draining, "the stream ended"))?;
         match kind {
             join_response::Kind::Failure(failure) => {
-                // In band; the stream then ends OK.
+                // The error is sent in band; the stream then ends with status OK.
                 assert!(matches!(down.message().await, Ok(None)));
                 Err(ApiError::from_item(&failure.error.unwrap()))
             }
@@ -111,9 +111,9 @@ pub(super) struct Held {
     pub(super) member: Option<String>,
     pub(super) epoch: i64,
     pub(super) parts: BTreeMap<Tp, Option<i64>>,
-    /// Assignments that took something away.
+    /// Number of assignments that revoked partitions.
     pub(super) revoked: usize,
-    /// How often something was assigned that was not held.
+    /// Number of times new partitions were assigned.
     pub(super) granted: usize,
     pub(super) rejoined: usize,
     pub(super) failed: Option<Reason>,
@@ -127,7 +127,7 @@ pub(crate) struct Consumer {
 }
 
 impl Drop for Consumer {
-    /// Its process dies.
+    /// Simulates a process crash.
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -161,7 +161,7 @@ impl Consumer {
         self.held.lock().clone()
     }
 
-    /// Leaves, and waits until the coordinator has said that it knows.
+    /// Leaves the group and waits for the coordinator's acknowledgement.
     pub(super) async fn leave(mut self) {
         self.leave.send_replace(true);
         (&mut self.task).await.unwrap();
@@ -198,7 +198,7 @@ async fn run(
     }
 }
 
-/// One stream; whether the member has left.
+/// Runs one stream. Returns whether the member has left.
 async fn stream(
     to: Channel,
     hello: &JoinHello,
@@ -288,7 +288,7 @@ fn apply(held: &mut Held, assignment: JoinAssignment) {
     assert_eq!(held.parts.len(), named.len());
 }
 
-/// Waits until the consumers hold so many partitions, each once, evenly.
+/// Waits until the partitions are evenly assigned, each to exactly one consumer.
 pub(super) async fn shared(consumers: &[&Consumer], partitions: usize) {
     until("the partitions are shared", async || {
         let held: Vec<_> = consumers.iter().map(|one| one.now().parts).collect();

@@ -1,4 +1,4 @@
-//! Consumer groups on clusters: members that share, coordinators that die, offsets that stay, and what is refused.
+//! Consumer groups on a cluster: assignment, coordinator failover, offsets and rejected requests.
 
 pub(crate) mod consumer;
 mod refused;
@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use self::consumer::*;
 use crate::cluster::support::*;
 
-/// Commits through whoever answers.
+/// Commits offsets through the given broker.
 pub(crate) async fn commit(
     to: Channel,
     group: &str,
@@ -82,7 +82,7 @@ pub(crate) async fn coordinator(cluster: &Cluster, group: &str) -> i32 {
     .await
 }
 
-/// Writes so many records to each partition.
+/// Writes `records` records to each partition.
 async fn fill(cluster: &Cluster, topic: &str, partitions: i32, records: usize) {
     for number in 0..partitions {
         let leader = cluster.leader(topic, number).await.leader_id.unwrap();
@@ -107,7 +107,7 @@ async fn members_share_and_who_leaves_or_dies_is_replaced() {
     assert_eq!(described.partitions.len(), 12);
     third.leave().await;
     shared(&[&first, &second], 12).await;
-    // Who stayed kept what it had.
+    // The remaining member kept its partitions.
     assert_eq!(first.now().granted, 2);
     drop(second);
     shared(&[&first], 12).await;
@@ -183,7 +183,7 @@ async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
     committing.await.unwrap();
     let after = consumer.now();
     assert!(after.rejoined > 0);
-    // The same member, with the same partitions, which never stopped.
+    // The member kept its ID and partitions without interruption.
     assert_eq!(
         (after.member, after.granted, after.revoked),
         (before.member, before.granted, 0)
@@ -216,7 +216,7 @@ async fn any_broker_answers_and_lag_is_told() {
         assert_eq!(listed.groups.len(), 1);
         assert_eq!(listed.groups[0].group_id, "g");
     }
-    // Moving offsets: forward and back, by time and by distance.
+    // Reset offsets forward and backward, by timestamp and by shift.
     let reset = async |to: reset_offsets_item::To, validate_only: bool| {
         let request = ResetOffsetsRequest {
             group_id: "g".to_owned(),
@@ -240,7 +240,7 @@ async fn any_broker_answers_and_lag_is_told() {
     let beyond = reset(To::Offset(11), false).await;
     assert_eq!(beyond.error.unwrap().reason, "OFFSET_OUT_OF_RANGE");
     assert_eq!(fetch(cluster.at(3).channel(), "g").await.unwrap()[&0], 7);
-    // Forgetting them.
+    // Delete the offsets.
     let request = DeleteOffsetsRequest {
         group_id: "g".to_owned(),
         topics: vec![FetchOffsetsTopic {
@@ -347,7 +347,8 @@ async fn topics_that_come_grow_and_go_are_followed() {
 }
 
 #[allow(clippy::print_stdout, reason = "figures, for people")]
-/// Prints how long things take, for people: `GROUPS_TIMES=1 cargo test --release -p timberline-broker --test brokers -- --nocapture times`.
+/// Prints how long things take, for people: `GROUPS_TIMES=1 cargo test --release -p
+/// timberline-broker --test brokers -- --nocapture times`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_of_joining_leaving_and_dying() {
     let large = std::env::var_os("GROUPS_TIMES").is_some();

@@ -1,4 +1,4 @@
-//! What is refused, and with which reason.
+//! Rejected group requests and their error reasons.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
@@ -7,7 +7,7 @@ use super::consumer::*;
 use super::{commit, coordinator, describe, fetch, fill, item};
 use crate::cluster::support::*;
 
-/// A reason, the field it names, and what brings it about.
+/// The expected reason and field, and the change to the hello that causes the error.
 type Case = (Reason, &'static str, Box<dyn Fn(&mut JoinHello)>);
 
 async fn refused(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {
@@ -81,7 +81,7 @@ async fn bad_joins_are_told_what_to_do() {
     let nameless = Link::open(cluster.at(1).channel(), first).await;
     let nameless = nameless.map(|(_, kind)| kind).unwrap_err();
     assert_eq!(nameless.field.as_deref(), Some("group_id"));
-    // Nobody noticed.
+    // The existing member was not affected.
     assert_eq!(joined.now().granted, 1);
 }
 

@@ -1,4 +1,5 @@
-//! Many groups with many members, over few connections. `GROUPS_SCALE=1000` and `--nocapture` for a thousand groups, with figures.
+//! Many groups with many members, over few connections. `GROUPS_SCALE=1000` and `--nocapture` for a
+//! thousand groups, with figures.
 
 #![allow(clippy::print_stdout, reason = "figures, for people")]
 
@@ -24,7 +25,7 @@ fn resident_mib() -> usize {
     kib.unwrap_or(0) / 1024
 }
 
-/// Some connections to each broker, in turn.
+/// Uses a few connections per broker in round-robin order.
 fn shared_connections() -> Connect {
     let known: Mutex<HashMap<String, (usize, Vec<Channel>)>> = Mutex::default();
     Arc::new(move |address: &str| {

@@ -1,4 +1,4 @@
-//! A cluster in one process, and what its brokers agree on.
+//! An in-process cluster, with helpers that wait for its brokers to agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +8,14 @@ use timberline_proto::v1::*;
 
 use super::{Member, by_name, create, free_peer, until};
 
-/// Brokers that were told of the same seeds.
+/// Brokers configured with the same seeds.
 pub(crate) struct Cluster {
     pub(crate) seeds: Vec<String>,
     pub(crate) members: BTreeMap<i32, Member>,
 }
 
 impl Cluster {
-    /// As many seeds, ids from 1, each in a rack of its own; none is up.
+    /// Configures `count` seeds without starting them, with IDs from 1 and one rack each.
     pub(crate) fn of(count: i32) -> Cluster {
         let seeds: Vec<String> = (0..count).map(|_| free_peer()).collect();
         let member = |id: i32| Member::new(id, &rack(id), &seeds[id as usize - 1], &seeds);
@@ -23,7 +23,7 @@ impl Cluster {
         Cluster { seeds, members }
     }
 
-    /// As [`Cluster::of`], founded: all see all.
+    /// Like [`Cluster::of`], but bootstrapped and fully connected.
     pub(crate) async fn start(count: i32) -> Cluster {
         Self::start_with(count, |_| {}).await
     }
@@ -45,7 +45,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts all that are down, together, and waits until all see all.
+    /// Starts all stopped brokers concurrently and waits until they are fully connected.
     pub(crate) async fn start_all(&mut self) {
         let down = self.members.values_mut().filter(|one| !one.is_up());
         let started = futures::future::join_all(down.map(Member::start)).await;
@@ -53,7 +53,7 @@ impl Cluster {
         self.all_live().await;
     }
 
-    /// As [`Cluster::start_all`], without this one.
+    /// Like [`Cluster::start_all`], except for broker `id`.
     pub(crate) async fn start_all_but(&mut self, id: i32) {
         let down = self.members.values_mut();
         let down = down.filter(|one| !one.is_up() && one.id != id);
@@ -62,7 +62,7 @@ impl Cluster {
         self.all_live().await;
     }
 
-    /// Adds one that knows only the first seed that is up.
+    /// Adds a broker whose only seed is the first running broker.
     pub(crate) async fn join(&mut self, id: i32) {
         let through = self.up().next().unwrap().config.listen.peer.to_string();
         let mut member = Member::new(id, &rack(id), &free_peer(), &[through]);
@@ -95,7 +95,7 @@ impl Cluster {
         self.up().map(Member::address).collect()
     }
 
-    /// Waits until everybody that is up says the same of who lives and who controls.
+    /// Waits until all running brokers agree on the live brokers and the controller.
     pub(crate) async fn all_live(&self) {
         let up: Vec<i32> = self.up().map(|one| one.id).collect();
         until("everybody sees everybody", async || {
@@ -114,7 +114,7 @@ impl Cluster {
         .await;
     }
 
-    /// The controller that all agree on.
+    /// Waits until all brokers agree on the controller.
     pub(crate) async fn controller(&self) -> i32 {
         until("one controller", async || {
             let mut said = BTreeSet::new();
@@ -127,13 +127,13 @@ impl Cluster {
         .await
     }
 
-    /// Somebody up who is not the controller.
+    /// A running broker other than the controller.
     pub(crate) async fn another(&self) -> i32 {
         let controller = self.controller().await;
         self.up().find(|one| one.id != controller).unwrap().id
     }
 
-    /// Creates a topic and waits until all replicas are in sync and all brokers know.
+    /// Creates a topic and waits until every broker reports all replicas in sync.
     pub(crate) async fn topic(&self, name: &str, partitions: i32, replicas: i32) -> Bytes {
         let request = create(name, partitions, replicas);
         let any = self.up().next().unwrap();
@@ -143,7 +143,7 @@ impl Cluster {
         id
     }
 
-    /// Waits until every partition has a leader that all agree on, and so many in sync.
+    /// Waits until every partition has an agreed leader and `replicas` in-sync replicas.
     pub(crate) async fn in_sync(&self, topic: &str, replicas: usize) {
         until("all replicas in sync", async || {
             let mut seen = BTreeSet::new();
@@ -162,7 +162,7 @@ impl Cluster {
         .await;
     }
 
-    /// The leader that all agree on, among those up.
+    /// Waits until all running brokers agree on the leader.
     pub(crate) async fn leader(&self, topic: &str, number: i32) -> PartitionInfo {
         until("one leader", async || {
             let mut said = BTreeMap::new();
@@ -176,7 +176,7 @@ impl Cluster {
         .await
     }
 
-    /// The leader, once it is the preferred one: nobody hands its leadership on any more.
+    /// Waits until the preferred replica leads, after which leadership is stable.
     pub(crate) async fn settled_leader(&self, topic: &str, number: i32) -> i32 {
         until("the preferred leader leads", async || {
             let seen = self.leader(topic, number).await;
@@ -185,7 +185,7 @@ impl Cluster {
         .await
     }
 
-    /// All records of a partition, from the beginning to its end as its leader has it now.
+    /// Reads all records of a partition from its leader.
     pub(crate) async fn read(&self, topic: &str, number: i32) -> Vec<(i64, String)> {
         until("the partition is read", async || {
             let leader = self.leader(topic, number).await.leader_id?;

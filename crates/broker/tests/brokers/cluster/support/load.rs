@@ -1,4 +1,4 @@
-//! A producer that goes where it is sent.
+//! A background producer that follows leader redirects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use tonic::transport::Channel;
 
 use super::{Cluster, LOOK_EVERY, PATIENCE, channel, once, put, until};
 
-/// Whether a client that follows leaders goes on after such an answer.
+/// Whether a client would retry after this error.
 fn goes_on(error: &ApiError) -> bool {
     match error.reason {
         Some(reason) => reason.is_retriable(),
-        // The connection broke, or nobody listens.
+        // The connection was lost or could not be established.
         None => matches!(
             error.code,
             Code::Unavailable | Code::Unknown | Code::Cancelled
@@ -25,7 +25,7 @@ fn goes_on(error: &ApiError) -> bool {
     }
 }
 
-/// A producer of one partition that never gives up and never skips: value n is sequence n.
+/// A single-partition producer that retries indefinitely. Value n has sequence number n.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     /// Offsets by value.
@@ -33,11 +33,11 @@ pub(crate) struct Load {
     task: JoinHandle<Result<(), ApiError>>,
     topic: String,
     partition: i32,
-    /// Where it asks; those that come later are added.
+    /// The broker addresses to try. Tests add new brokers.
     pub(crate) brokers: Arc<Mutex<Vec<String>>>,
 }
 
-/// How long a producer waits for an answer before it sends the same again.
+/// How long the producer waits for a response before resending.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 impl Load {
@@ -69,7 +69,7 @@ impl Load {
         self.acked.lock().len()
     }
 
-    /// Waits until so many more than now were acknowledged.
+    /// Waits for `more` further acknowledgements.
     pub(crate) async fn goes_on(&self, more: usize) {
         let goal = self.acked() + more;
         until("the producer goes on", async || {
@@ -82,8 +82,8 @@ impl Load {
         .await;
     }
 
-    /// Ends it, and checks that everything acknowledged is there where it was said to be, once, and nothing else but what
-    /// was under way.
+    /// Stops the producer. Checks that each acknowledged record appears once at its offset, and
+    /// that any other record was in flight.
     pub(crate) async fn check(self, cluster: &Cluster) {
         self.stop.store(true, Ordering::SeqCst);
         let ended = tokio::time::timeout(PATIENCE, self.task).await;
@@ -91,7 +91,7 @@ impl Load {
             panic!("the producer had an error: {error}");
         }
         let mut read = cluster.read(&self.topic, self.partition).await;
-        // What tests write beside it is no number.
+        // Ignore other test records, whose values are not numbers.
         read.retain(|(_, value)| value.parse::<usize>().is_ok());
         let acked = self.acked.lock().clone();
         let values: Vec<String> = read.iter().map(|(_, value)| value.clone()).collect();

@@ -26,13 +26,13 @@ pub(crate) struct Member {
     pub(crate) id: i32,
     pub(crate) config: BrokerConfig,
     pub(crate) disk: FaultDisk,
-    /// Where its threads can be held up at the disk.
+    /// Stalls the broker's disk operations.
     pub(crate) gate: Option<Arc<Gate>>,
     up: Option<Up>,
     forks: u64,
 }
 
-/// A runtime that may be dropped anywhere: what runs on it ends at its next await.
+/// A runtime that can be dropped in any context. Its tasks end at their next await.
 struct Own(Option<Runtime>);
 
 impl Own {
@@ -48,7 +48,7 @@ impl Own {
         self.0.as_ref().unwrap()
     }
 
-    /// Ends what runs on it, and waits for that. Blocking.
+    /// Stops the runtime's tasks and waits for them. Blocking.
     fn end(mut self) {
         self.0.take().unwrap().shutdown_timeout(PATIENCE);
     }
@@ -93,7 +93,7 @@ impl Member {
         }
     }
 
-    /// Starts it, on a runtime of its own. It has to have a cluster for that to end.
+    /// Starts the broker on its own runtime. Returns once it has joined a cluster.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         assert!(self.up.is_none(), "broker {} is up", self.id);
         let runtime = Own::new(self.id);
@@ -116,8 +116,8 @@ impl Member {
         Ok(())
     }
 
-    /// Ends it as a crash of the process does, or with `power_loss` one of the machine. The disk is what it was at the
-    /// moment when nobody heard of the broker any more.
+    /// Simulates a process crash or, with `power_loss`, a machine crash. The disk keeps its state
+    /// from when the broker disconnected.
     pub(crate) async fn crash(&mut self, power_loss: bool) {
         let Some(up) = self.up.take() else { return };
         let before = self.disk.clone();
@@ -136,7 +136,7 @@ impl Member {
         }
     }
 
-    /// Stops it cleanly.
+    /// Stops the broker cleanly.
     pub(crate) async fn stop(&mut self) {
         let Some(up) = self.up.take() else { return };
         let broker = Arc::clone(&up.broker);
@@ -149,7 +149,7 @@ impl Member {
         self.crash(false).await;
     }
 
-    /// The machine came back with an empty disk.
+    /// Replaces the broker's disk with an empty one.
     pub(crate) fn lose_disk(&mut self) {
         assert!(self.up.is_none());
         self.forks += 1;
@@ -211,14 +211,14 @@ impl Member {
         MetadataServiceClient::new(self.channel())
     }
 
-    /// A producer id.
+    /// Allocates a producer ID.
     pub(crate) async fn new_producer(&self) -> i64 {
         let request = InitProducerRequest::default();
         let answer = self.producer().init_producer(request).await;
         answer.unwrap().into_inner().producer_id
     }
 
-    /// What it says of the cluster, as soon as it can know.
+    /// The broker's metadata, once it can be confirmed.
     pub(crate) async fn sees(&self) -> GetMetadataResponse {
         let look = async || {
             let all = GetMetadataRequest::default();
@@ -230,7 +230,7 @@ impl Member {
         until("the metadata are known", look).await
     }
 
-    /// Brokers and controller as it sees them.
+    /// This broker's view of the brokers and the controller.
     pub(crate) async fn sees_cluster(&self) -> Option<ClusterInfo> {
         let request = GetMetadataRequest {
             no_topics: true,
@@ -240,7 +240,7 @@ impl Member {
         answer.unwrap().into_inner().cluster
     }
 
-    /// One partition as it sees it.
+    /// This broker's view of a partition.
     pub(crate) async fn sees_partition(&self, topic: &str, number: i32) -> Option<PartitionInfo> {
         let request = GetMetadataRequest {
             topics: vec![by_name(topic)],
@@ -251,7 +251,7 @@ impl Member {
         topic.partitions.into_iter().nth(number as usize)
     }
 
-    /// Files on its disk that belong to a topic.
+    /// Counts a topic's files on this broker's disk.
     pub(crate) fn files_of(&self, topic: &Bytes) -> usize {
         let hex: String = topic.iter().map(|byte| format!("{byte:02x}")).collect();
         let dir = PathBuf::from("/data/logs").join(hex);
@@ -264,7 +264,7 @@ impl Drop for Member {
     fn drop(&mut self) {
         if let Some(up) = self.up.take() {
             drop(up.runtime);
-            // Joins threads: they end by themselves, beside the next test.
+            // Dropping joins the broker's threads, so do it in the background.
             std::thread::spawn(move || drop(up.broker));
         }
     }

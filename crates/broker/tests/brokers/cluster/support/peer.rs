@@ -1,4 +1,4 @@
-//! Calls as another broker makes them.
+//! Sends requests as a peer broker.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
@@ -8,14 +8,14 @@ use tonic::Status;
 
 use super::channel;
 
-/// What a peer listener says of itself.
+/// Requests a peer listener's status.
 pub(crate) async fn status(peer: &str) -> Result<pb::StatusResponse, Status> {
     let mut calls = PeerCallServiceClient::new(channel(peer));
     let answer = calls.status(pb::StatusRequest::default()).await?;
     Ok(answer.into_inner())
 }
 
-/// Opens a stream as a broker does, from a directory that nobody has.
+/// Opens a peer stream with an unknown directory ID.
 pub(crate) async fn hello(
     peer: &str,
     cluster_id: &str,
@@ -37,7 +37,7 @@ pub(crate) async fn hello(
     exchange(peer, vec![pb::peer_message::Message::Hello(hello)]).await
 }
 
-/// Opens a stream with these messages, and gives the first answer.
+/// Opens a stream with these messages and returns the first response.
 pub(crate) async fn exchange(
     peer: &str,
     messages: Vec<pb::peer_message::Message>,

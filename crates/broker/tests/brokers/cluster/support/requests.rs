@@ -17,13 +17,13 @@ pub(crate) fn create(name: &str, partitions: i32, replicas: i32) -> CreateTopicR
     }
 }
 
-/// Connects to what a broker advertises.
+/// Connects to a broker's advertised address.
 pub(crate) fn channel(address: &str) -> Channel {
     let uri = format!("http://{address}");
     Channel::from_shared(uri).unwrap().connect_lazy()
 }
 
-/// One record for one partition, stamped.
+/// A request with one record and an optional producer ID and sequence number.
 pub(crate) fn once(
     topic: &str,
     partition: i32,
@@ -43,7 +43,7 @@ pub(crate) fn once(
     }
 }
 
-/// Sends it to one broker, and gives the offset or what it said.
+/// Sends the request to one broker and returns the offset or error.
 pub(crate) async fn put(channel: Channel, request: ProduceOnceRequest) -> Result<i64, ApiError> {
     let mut producer = ProducerServiceClient::new(channel);
     let answer = producer.produce_once(request).await;
@@ -55,7 +55,7 @@ pub(crate) async fn put(channel: Channel, request: ProduceOnceRequest) -> Result
     }
 }
 
-/// Waits until an operation has ended, as some broker tells it.
+/// Waits until the broker reports that an operation has ended.
 pub(crate) async fn ended(broker: &Member, operation: &Operation) -> Operation {
     until("the operation ends", async || {
         let get = GetOperationRequest {
@@ -68,7 +68,7 @@ pub(crate) async fn ended(broker: &Member, operation: &Operation) -> Operation {
     .await
 }
 
-/// Has a broker lead partition 0, and waits until all agree that it does.
+/// Transfers leadership of partition 0 and waits until all brokers agree.
 pub(crate) async fn transfer(cluster: &Cluster, topic: &str, to: i32) {
     until("the leadership is handed over", async || {
         let request = TransferLeaderRequest {
@@ -80,7 +80,7 @@ pub(crate) async fn transfer(cluster: &Cluster, topic: &str, to: i32) {
         let moved = any.admin().transfer_leader(request).await;
         if let Err(refused) = &moved {
             let why = reason(refused);
-            // It has to catch up first, or an election came between.
+            // The target may still be catching up, or an election may have intervened.
             let again = ["NOT_IN_SYNC", "NOT_LEADER", "NO_LEADER", "TIMEOUT"];
             assert!(again.contains(&why.as_str()), "{refused}");
             return None;

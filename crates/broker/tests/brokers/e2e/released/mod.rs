@@ -1,6 +1,8 @@
-//! A directory that a released version wrote, with 250,000 changes of the metadata: its log is cut after the upgrade.
+//! Upgrades a released version's directory with 250,000 metadata changes and checks that its log is
+//! truncated.
 //!
-//! `RELEASED=PROGRAM cargo test -p timberline-broker --test brokers -- --ignored write_the_fixture` writes it anew.
+//! Regenerate the fixture with `RELEASED=BINARY cargo test -p timberline-broker --test brokers --
+//! --ignored write_the_fixture`.
 
 mod packed;
 
@@ -123,7 +125,7 @@ async fn write_the_fixture() {
         let mut admin = admin.clone();
         async move { admin.alter_config(change(n)).await.unwrap() }
     }));
-    // Those of one topic come in order.
+    // Each topic's changes stay in order.
     changes.buffered(TOPICS).for_each(async |_| {}).await;
     let stopped = Command::new("kill").arg(server.id().to_string()).status();
     assert!(stopped.unwrap().success() && server.wait().unwrap().success());

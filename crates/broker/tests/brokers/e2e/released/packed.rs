@@ -1,11 +1,13 @@
-//! A stopped broker's directory as one small file: what follows from something else is left out, and made again bit by bit.
+//! Packs a stopped broker's directory into a small file by omitting data that can be rebuilt
+//! exactly.
 //!
 //! ```text
 //! files: name, length of the head, head, entries, length of the tail, tail
-//! entry: kind, payload length, term, ms since the entry before; all payloads follow behind the last of them
+//! entry: kind, payload length, term, ms since the previous entry; payloads follow the last entry
 //! ```
 //!
-//! Checksums, chain and indexes of entries follow from what they hold. The journal is left out: after a clean stop it is not needed.
+//! Checksums, the hash chain and entry indexes are recomputed. The journal is not needed after a
+//! clean stop.
 
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -18,7 +20,7 @@ const KINDS: [EntryKind; 4] = [
     EntryKind::LogStart,
     EntryKind::Command,
 ];
-/// Where a segment's header has index, chain and time of the entry that it continues.
+/// Position in a segment header of the preceding entry's index, chain hash and time.
 const CUT: usize = 52;
 const WINDOW_LOG: u32 = 27;
 
@@ -26,7 +28,7 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes[at..at + N].try_into().unwrap()
 }
 
-/// Index, chain and time before the first entry of a segment.
+/// The index, hash chain value and timestamp before a segment's first entry.
 fn before(head: &[u8]) -> (u64, u64, i64) {
     let index = u64::from_le_bytes(number(head, CUT + 16));
     let chain = u64::from_le_bytes(number(head, CUT + 32));
