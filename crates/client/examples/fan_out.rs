@@ -1,17 +1,17 @@
-//! Fan-out: several groups read the same topic, each all of it, none in the way of another.
+//! Fan-out: several groups each read a whole topic independently.
 //!
 //! ```sh
 //! cargo run -p timberline-client --example fan_out -- orders billing audit search
 //! ```
 //!
-//! Reads what the topic holds now and ends. Run it again: every group goes on where it was, so a group that is new reads everything,
-//! the others only what came meanwhile.
+//! Reads to the current end of the topic and exits. On the next run each group resumes from its
+//! committed offsets, and a new group reads everything.
 //!
-//! **Holds.** A group has its own members and its own positions. Reading removes nothing: a record is there until the topic's
-//! retention takes it, however many groups have read it. A group that is slow, or away for a week, holds up nobody.
+//! **Guarantees.** Each group has its own members and offsets. Only retention removes records. A
+//! slow or stopped group does not delay other groups.
 //!
-//! **Does not hold.** Groups know nothing of each other: there is no order between what `billing` and what `audit` see. A group that
-//! is away for longer than the retention misses records, and goes on at the first one there is.
+//! **Limits.** There is no ordering between groups. A group that is stopped for longer than the
+//! retention period misses records and resumes at the log start.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Reads a topic as several groups.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
@@ -34,7 +34,7 @@ struct Args {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    // One client serves all: it is a cheap handle, and shares connections and metadata.
+    // All groups use one client, a cheap handle that shares connections and metadata.
     let client = Client::connect(ClientOptions::default().bootstrap([&args.bootstrap])).await?;
     let mut readers = Vec::new();
     for group in args.groups {
@@ -47,7 +47,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads as a group up to where the topic ends now. The number of records.
+/// Consumes as a group up to the current end of the topic. Returns the number of records.
 async fn read_all(client: Client, topic: String, group: String) -> anyhow::Result<u64> {
     let count = client.metadata(&topic).await?.partitions.len() as i32;
     let latest: Vec<_> = (0..count).map(|one| (one, Position::Latest)).collect();
@@ -71,13 +71,14 @@ async fn read_all(client: Client, topic: String, group: String) -> anyhow::Resul
                 record?;
                 records += 1;
             }
-            // Partitions are taken in by `recv`, also those that have nothing new to read: look again now and then.
+            // `recv` also applies assignments that have no new records, so check the positions
+            // periodically.
             () = tokio::time::sleep(Duration::from_millis(50)) => {}
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         }
     }
-    // Commits what was read, so that the next run goes on here, and leaves the partitions to others.
+    // Commits the offsets for the next run and leaves the group.
     consumer.close().await?;
     Ok(records)
 }

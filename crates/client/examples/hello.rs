@@ -1,15 +1,15 @@
-//! Hello: three records in, three records out.
+//! Hello: produces three records and consumes them.
 //!
 //! ```sh
 //! timberline dev up --detach
 //! cargo run -p timberline-client --example hello -- greetings
 //! ```
 //!
-//! **Holds.** A printed `stored` line is an acknowledgement: a majority of the partition's replicas has the record on disk. Records
-//! with the same key land in the same partition and keep their order.
+//! **Guarantees.** Each `stored` line is an acknowledgement: a majority of the replicas has the
+//! record on disk. Records with the same key go to the same partition and keep their order.
 //!
-//! **Does not hold.** Run it twice and there are six records: a producer's retries never store a record twice, a program that sends
-//! it again does. There is no order between different keys.
+//! **Limits.** Two runs store six records: only the producer's own retries are deduplicated. There
+//! is no ordering between keys.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
@@ -23,16 +23,16 @@ use timberline_client::{
 /// Sends three records and reads them back.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
-    /// The brokers' CA, where they take TLS.
+    /// CA certificate, if the brokers use TLS.
     #[arg(long, env = "TIMBERLINE_TLS_CA")]
     tls_ca: Option<PathBuf>,
-    /// As whom to log in, with the password in TIMBERLINE_PASSWORD.
+    /// Username. The password is read from TIMBERLINE_PASSWORD.
     #[arg(long, env = "TIMBERLINE_USER", requires = "tls_ca")]
     user: Option<String>,
-    /// Is created when it is not there.
+    /// Topic name. Created if missing.
     topic: String,
 }
 
@@ -56,8 +56,8 @@ async fn main() -> anyhow::Result<()> {
         created => drop(created?),
     }
 
-    // `send` only puts a record into a batch; the delivery is the acknowledgement. Collecting deliveries first lets the three
-    // records share a batch, instead of a round trip each.
+    // `send` only puts a record into a batch; the delivery is the acknowledgement. Collecting
+    // deliveries first lets the three records share a batch, instead of a round trip each.
     let producer = client.producer(ProducerOptions::default()).await?;
     let mut deliveries = Vec::new();
     for word in ["hello", "from", "timberline"] {
@@ -72,7 +72,8 @@ async fn main() -> anyhow::Result<()> {
     }
     producer.close().await?;
 
-    // One key, so one partition: read it from where the first of ours went.
+    // The records have the same key and thus the same partition. Read it from the offset of the
+    // first record.
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     if let Some(first) = stored.first() {
         let from = Position::Offset(first.offset);

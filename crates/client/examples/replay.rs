@@ -1,17 +1,17 @@
-//! Replay: reads again what came since some time, to repair what a mistake of an hour ago has done.
+//! Replay: rereads a topic from a point in time, for example after a processing bug.
 //!
 //! ```sh
-//! cargo run -p timberline-client --example replay -- orders 3600      # what came in the last hour
+//! cargo run -p timberline-client --example replay -- orders 3600      # the last hour
 //! ```
 //!
-//! Belongs to no group: it commits nothing and is in nobody's way. To move a *group* back instead, stop its members and use
+//! Uses no group and commits nothing. To rewind a group, stop its members and use
 //! `timberline group seek`.
 //!
-//! **Holds.** In each partition reading begins at the first record with this timestamp or a later one, and ends where the partition
-//! ended at the start.
+//! **Guarantees.** Each partition is read from the first record at or after the timestamp, up to
+//! its end offset at startup.
 //!
-//! **Does not hold.** Timestamps are the producers' and need not rise with the offset: behind the beginning there may be records with
-//! an earlier one, which are read as well. Partitions are read side by side; there is no order between them.
+//! **Limits.** Producers set the timestamps, so later offsets may have earlier timestamps. Those
+//! records are read too. There is no ordering between partitions.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,14 +20,14 @@ use anyhow::Context;
 use clap::Parser;
 use timberline_client::{Client, ClientOptions, ConsumerOptions, Position};
 
-/// Reads what a topic got since some time.
+/// Reads a topic from a point in time.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
-    /// How far back, in seconds.
+    /// How far back the replay starts, in seconds.
     seconds: u64,
 }
 
@@ -48,7 +48,7 @@ async fn main() -> anyhow::Result<()> {
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     for (partition, end) in (0..).zip(&ends) {
         consumer.assign(&args.topic, partition, from).await?;
-        // Nothing came since: nothing to wait for.
+        // The partition has no newer records.
         if consumer.position(&args.topic, partition) >= Some(end.offset) {
             consumer.unassign(&args.topic, partition)?;
         }

@@ -1,20 +1,20 @@
-//! Sink into Postgres: every record is in the database exactly once, whatever is killed.
+//! Postgres sink: writes each record exactly once, even across crashes.
 //!
 //! ```sh
 //! cargo run -p timberline-client --example sink_postgres -- orders 'host=/var/run/postgresql user=app dbname=app'
 //! psql app -c 'SELECT part, count(*) FROM records GROUP BY part'
 //! ```
 //!
-//! As `sink_sqlite`: the position is stored **with the data, in the same transaction**, a partition is read from where the database
-//! stands, and records below the stored offset are left out inside of the transaction. What differs is who makes two members wait
-//! for each other: here the row of the partition's position, locked with `FOR UPDATE`. Different partitions write side by side.
+//! As in `sink_sqlite`, the offset is stored **in the same transaction as the data**, reading
+//! resumes from it, and records below it are skipped. Members lock the partition's offset row with
+//! `FOR UPDATE`, so different partitions are written concurrently.
 //!
-//! **Holds.** Exactly once in this database, through `kill -9`, rebalances, lost commits and a Postgres that restarts (the sink ends
-//! then; start it again).
+//! **Guarantees.** Exactly once in this database, across `kill -9`, rebalances, lost commits and
+//! Postgres restarts (the sink then exits and must be restarted).
 //!
-//! **Does not hold.** Effects outside of the transaction are at least once. With `synchronous_commit = off` Postgres may forget a
-//! transaction: its records and its position together, so they are written again. The rules know the topic by its name: before a
-//! topic is deleted and made again, remove its rows from `positions`.
+//! **Limits.** Effects outside the transaction are at least once. With `synchronous_commit = off`,
+//! Postgres may lose records together with their offset; they are then rewritten. Offsets are keyed
+//! by topic name: remove a topic's rows from `positions` before recreating it.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
@@ -25,7 +25,8 @@ use timberline_client::{
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_postgres::NoTls;
 
-/// No unique key on `records`: nothing hides a double. The lock is for members that start together, which `IF NOT EXISTS` is not.
+/// `records` has no unique key, so duplicates would be visible. The lock is needed because
+/// `IF NOT EXISTS` is not safe when members start concurrently.
 const SCHEMA: &str = "
     BEGIN;
     SELECT pg_advisory_xact_lock(7071);
@@ -37,7 +38,7 @@ const SCHEMA: &str = "
 /// Writes a topic into a Postgres database, exactly once.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
@@ -78,22 +79,22 @@ async fn main() -> anyhow::Result<()> {
 
 async fn connect(database: &str) -> Result<tokio_postgres::Client, tokio_postgres::Error> {
     let (client, connection) = tokio_postgres::connect(database, NoTls).await?;
-    // When it ends, every call of the client fails and says why.
+    // If the connection ends, every later call returns the error.
     tokio::spawn(connection);
     Ok(client)
 }
 
-/// Writes what is not there yet, and the position behind it. The number of records written.
+/// Writes the new records and the next offset. Returns the number of records written.
 async fn write(
     database: &mut tokio_postgres::Client,
     batch: &RecordBatch,
 ) -> anyhow::Result<usize> {
     let (topic, partition) = (&**batch.topic(), batch.partition());
-    // Dropped without a commit, it is rolled back.
+    // The transaction is rolled back if it is dropped without a commit.
     let transaction = database.transaction().await?;
     let begin = "INSERT INTO positions VALUES ($1, $2, 0) ON CONFLICT DO NOTHING";
     transaction.execute(begin, &[&topic, &partition]).await?;
-    // From here to the commit the partition is this transaction's alone.
+    // Lock the partition's row until the commit.
     let lock = "SELECT next FROM positions WHERE topic = $1 AND part = $2 FOR UPDATE";
     let row = transaction.query_one(lock, &[&topic, &partition]).await?;
     let stored: i64 = row.get(0);
@@ -122,7 +123,7 @@ async fn write(
     Ok(offsets.len())
 }
 
-/// Where the database stands. A connection of its own, so that it need not wait for a transaction that is under way.
+/// Reads the stored offsets on a separate connection, to avoid waiting for an open transaction.
 struct Positions(tokio_postgres::Client);
 
 impl RebalanceListener for Positions {
@@ -132,8 +133,8 @@ impl RebalanceListener for Positions {
                 let (topic, partition) = (&*one.partition.topic, one.partition.partition);
                 let query = "SELECT next FROM positions WHERE topic = $1 AND part = $2";
                 let row = self.0.query_opt(query, &[&topic, &partition]).await;
-                // A failure shows at the next write as well, and ends the process there. To begin at the first record is slow but never
-                // wrong: what is there already is left out.
+                // A database failure also fails the next write, which ends the process. Starting at
+                // the log start is slow but safe, because stored records are skipped.
                 let stored = row.ok().flatten().map(|row| row.get(0));
                 one.start = Some(stored.map_or(Position::Earliest, Position::Offset));
             }

@@ -1,21 +1,22 @@
-//! Sink into SQLite: every record is in the database exactly once, whatever is killed.
+//! SQLite sink: writes each record exactly once, even across crashes.
 //!
 //! ```sh
-//! cargo run -p timberline-client --example sink_sqlite -- orders orders.db     # two of them share the topic and the file
+//! cargo run -p timberline-client --example sink_sqlite -- orders orders.db
 //! sqlite3 orders.db 'SELECT part, count(*) FROM records GROUP BY part'
 //! ```
 //!
-//! The position is stored **with the data, in the same transaction**: either both are there or neither. Two rules make the rest:
+//! The offset is stored **in the same transaction as the data**. In addition:
 //!
-//! 1. A partition that is new to this member is read from where the *database* stands, not from what the group committed.
-//! 2. Inside of the transaction, records below the stored offset are left out. So a member that does not know yet that its partition
-//!    has gone to another one (it was paused, or cut off) adds nothing that the other one has written already.
+//! 1. A newly assigned partition is read from the database's offset, not the group's.
+//! 2. The transaction skips records below the stored offset, so a paused or disconnected member
+//!    that has lost its partition adds no duplicates.
 //!
-//! **Holds.** Exactly once in this database, through `kill -9`, rebalances and lost commits. The group's own offsets are committed
-//! only so that `timberline group lag` has something to show.
+//! **Guarantees.** Exactly once in this database, across `kill -9`, rebalances and lost commits.
+//! Group offsets are committed only for `timberline group lag`.
 //!
-//! **Does not hold.** Effects outside of the transaction, a mail say, are at least once. The rules know the topic by its name: before
-//! a topic is deleted and made again, remove its rows from `positions`. All members must use the same database file.
+//! **Limits.** Effects outside the transaction, such as email, are at least once. Offsets are keyed
+//! by topic name: remove a topic's rows from `positions` before recreating it. All members must use
+//! the same database file.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
@@ -31,23 +32,23 @@ use timberline_client::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// No unique key on `records`: nothing hides a double.
+/// `records` has no unique key, so duplicates would be visible.
 const SCHEMA: &str = "
     PRAGMA journal_mode = WAL;
     CREATE TABLE IF NOT EXISTS records (topic TEXT, part INTEGER, offset INTEGER, key BLOB, value BLOB);
     CREATE TABLE IF NOT EXISTS positions (topic TEXT, part INTEGER, next INTEGER, PRIMARY KEY (topic, part));
 ";
-/// How long one member waits for another that writes.
+/// How long a member waits for another member's write lock.
 const LOCK_WAIT: Duration = Duration::from_secs(30);
 
 /// Writes a topic into a SQLite database, exactly once.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
-    /// The file; is created when it is not there.
+    /// Database file. Created if missing.
     database: PathBuf,
 }
 
@@ -65,13 +66,13 @@ async fn main() -> anyhow::Result<()> {
         signal(SignalKind::terminate())?,
     );
     loop {
-        // A batch per transaction: one sync of the disk for all of its records.
+        // Write one batch per transaction, so that all its records share one disk sync.
         let batch = tokio::select! {
             batch = consumer.recv_batch() => batch?,
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         };
-        // SQLite blocks; this keeps the consumer's own tasks, its heartbeats among them, going meanwhile.
+        // SQLite blocks. `block_in_place` keeps the consumer's tasks running, including heartbeats.
         let written = tokio::task::block_in_place(|| database.write(&batch))?;
         println!(
             "wrote {written} of {}/{} up to {}",
@@ -92,7 +93,8 @@ impl Database {
         let connection = Connection::open(path)?;
         connection.busy_timeout(LOCK_WAIT)?;
         let until = Instant::now() + LOCK_WAIT;
-        // Where two members change a new file to WAL at once, SQLite refuses one of them without waiting.
+        // If two members switch a new file to WAL concurrently, SQLite fails one of them without
+        // waiting.
         while let Err(error) = connection.execute_batch(SCHEMA) {
             let is_busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
             if !is_busy || Instant::now() >= until {
@@ -103,11 +105,11 @@ impl Database {
         Ok(Database(Arc::new(Mutex::new(connection))))
     }
 
-    /// Writes what is not there yet, and the position behind it. The number of records written.
+    /// Writes the new records and the next offset. Returns the number of records written.
     fn write(&self, batch: &RecordBatch) -> anyhow::Result<usize> {
         let (topic, partition) = (batch.topic(), batch.partition());
         let mut connection = self.0.lock();
-        // Takes the write lock before it reads, so nobody moves the position between the look and the commit.
+        // Take the write lock first, so that the offset cannot change before the commit.
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let stored = position(&transaction, topic, partition)?.unwrap_or(0);
         let mut insert = transaction.prepare("INSERT INTO records VALUES (?1, ?2, ?3, ?4, ?5)")?;
@@ -130,7 +132,7 @@ impl Database {
     }
 }
 
-/// The offset of the next record that belongs into the database.
+/// Returns the offset of the next record to write to the database.
 fn position(db: &Connection, topic: &str, partition: i32) -> rusqlite::Result<Option<i64>> {
     let query = "SELECT next FROM positions WHERE topic = ?1 AND part = ?2";
     db.query_row(query, params![topic, partition], |row| row.get(0))
@@ -143,8 +145,8 @@ impl RebalanceListener for Database {
             let db = self.0.lock();
             for one in partitions {
                 let name = &one.partition;
-                // A failure shows at the first write as well, and ends the process there. To begin at 0 is slow but never wrong: what is
-                // there already is left out.
+                // A database failure also fails the first write, which ends the process. Starting
+                // at the log start is slow but safe, because stored records are skipped.
                 let stored = position(&db, &name.topic, name.partition).ok().flatten();
                 one.start = Some(stored.map_or(Position::Earliest, Position::Offset));
             }

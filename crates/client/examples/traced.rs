@@ -1,17 +1,17 @@
-//! Traced: a trace goes on from a record to the one that is made of it.
+//! Tracing: propagates a trace from a record to a record derived from it.
 //!
 //! ```sh
 //! cargo run -p timberline-client --example traced -- orders invoices
 //! ```
 //!
-//! Sends an order as part of a trace, reads it, and sends an invoice as part of the same trace. A program that uses a
-//! tracing library makes its spans there, and hands the library's current span to [`TraceSource`]; here a span is a number.
+//! Sends an order, consumes it, and sends an invoice in the same trace. A real application passes
+//! its tracing library's current span to [`TraceSource`]; this example uses random IDs.
 //!
-//! **Holds.** A record's header `traceparent` is stored as it was sent, and consumers of any group read it. Brokers that send
-//! spans to a receiver put theirs under it (docs/tracing.md).
+//! **Guarantees.** The `traceparent` header is stored unchanged and is visible to all consumers.
+//! Brokers that export spans use it as the parent (docs/tracing.md).
 //!
-//! **Does not hold.** A batch has one place in one trace on the broker: that of its first record. A consumer that makes one
-//! thing of many records has many parents; which one goes on, or whether the rest are links, is for it to say.
+//! **Limits.** The broker traces a batch under its first record. A consumer that combines records
+//! must choose which is the parent and whether to link the others.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
@@ -20,10 +20,10 @@ use timberline_client::{
     Reason, TraceParent, TraceSource,
 };
 
-/// Sends an order, and makes an invoice of it.
+/// Sends an order and creates an invoice for it.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     orders: String,
@@ -41,7 +41,7 @@ async fn main() -> anyhow::Result<()> {
         }
     }
 
-    // The shop begins a trace. Every record of this producer that does not say otherwise is part of its current span.
+    // The shop starts a trace. Records without their own trace context use the current span.
     let shop = TraceParent {
         trace_id: rand::random(),
         span_id: rand::random(),
@@ -54,7 +54,7 @@ async fn main() -> anyhow::Result<()> {
     producer.close().await?;
     println!("order    {shop}");
 
-    // The billing reads the order, works in a span of its own below it, and sends on from there.
+    // Billing reads the order and sends the invoice from a child span.
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     let from = Position::Offset(stored.offset);
     consumer

@@ -1,22 +1,21 @@
-//! Windowed count: how many records of each key came in each minute, in an embedded store that survives `kill -9`.
+//! Windowed count: counts records per key and minute in an embedded store that survives `kill -9`.
 //!
 //! ```sh
-//! cargo run -p timberline-client --example windowed_count -- orders counts/             # two of them share topic and directory
-//! cargo run -p timberline-client --example windowed_count -- orders counts/ --show      # once they have stopped
+//! cargo run -p timberline-client --example windowed_count -- orders counts/
+//! cargo run -p timberline-client --example windowed_count -- orders counts/ --show  # once stopped
 //! ```
 //!
-//! Every partition has a store of its own, a `redb` file in the directory. Counts and the position behind them are written **in one
-//! transaction**: after a crash the store is as of some record, and reading goes on right behind that one. The stores move with the
-//! partitions: whoever is given one opens its file, whoever loses it closes it. The file's lock, which ends with its process, keeps
-//! out a member that does not know yet that it lost the partition.
+//! Each partition has a `redb` file. Counts and the next offset are written **in one transaction**.
+//! A member opens the file on assignment and closes it on revocation. The file lock, released at
+//! process exit, keeps two members from writing at once.
 //!
-//! **Holds.** Each record is counted exactly once, through `kill -9` and rebalances. Windows are of the records' own timestamps, so
-//! late records and replays land where they belong.
+//! **Guarantees.** Each record is counted exactly once, across `kill -9` and rebalances. Windows
+//! use record timestamps, so late and replayed records go to the right window.
 //!
-//! **Does not hold.** All members need the same directory, so they run on one machine. One that is stopped without ending keeps its
-//! files locked, and others that are given its partitions end after half a minute. Windows are never closed or removed: a
-//! service would drop old ones in the same transaction, and would send a window's result on at least once. Counting the same
-//! topic anew takes an empty directory.
+//! **Limits.** All members share the directory, so they run on one host. A suspended member keeps
+//! its locks, and members that inherit its partitions exit after 30 s. Windows are never closed or
+//! removed: a real service would drop old ones in the same transaction and emit results at least
+//! once. Recounting a topic requires an empty directory.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::collections::{BTreeMap, HashMap};
@@ -37,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const WINDOW_MS: i64 = 60_000;
 
-/// By begin of the window, milliseconds since the Unix epoch, and key.
+/// Keyed by window start (milliseconds since the Unix epoch) and record key.
 const COUNTS: TableDefinition<'_, (i64, &[u8]), u64> = TableDefinition::new("counts");
 /// One row: the offset of the next record to count.
 const NEXT: TableDefinition<'_, (), i64> = TableDefinition::new("next");
@@ -45,13 +44,13 @@ const NEXT: TableDefinition<'_, (), i64> = TableDefinition::new("next");
 /// Counts records by key and minute, exactly once.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
-    /// Of the stores; is created when it is not there.
+    /// Directory for the stores. Created if missing.
     directory: PathBuf,
-    /// Print the counts and end.
+    /// Print the counts and exit.
     #[arg(long)]
     show: bool,
 }
@@ -91,7 +90,8 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The stores of the partitions that this member holds; `None`: it is not open yet.
+/// The stores of the partitions assigned to this member. `None` means that the store is not open
+/// yet.
 #[derive(Clone)]
 struct Stores {
     directory: Arc<Path>,
@@ -101,12 +101,14 @@ struct Stores {
 impl Stores {
     fn count(&self, batch: &RecordBatch) -> anyhow::Result<()> {
         let partition = TopicPartition::new(batch.topic().clone(), batch.partition());
-        // Held until the commit, so that a store is not closed in between.
+        // Hold the lock until the commit, so that the store cannot be closed during the
+        // transaction.
         let open = self.open.lock();
         let store = match open.get(&partition) {
             Some(Some(store)) => store,
             Some(None) => bail!("the store of {partition} could not be opened"),
-            // The partition went to another member while this batch was on its way; its counts go on there.
+            // The partition was reassigned while this batch was in flight. Its new owner continues
+            // the count.
             None => return Ok(()),
         };
         let transaction = store.begin_write()?;
@@ -131,17 +133,17 @@ impl Stores {
             }
             next.insert((), stored.max(batch.next_offset()))?;
         }
-        // On disk before it returns; a crash before leaves the store as it was.
+        // The commit is durable when it returns. An earlier crash leaves the store unchanged.
         transaction.commit()?;
         Ok(())
     }
 
-    /// Opens a partition's store as soon as nobody else has it open. Where to go on.
+    /// Opens a partition's store once it is unlocked. Returns the position to resume from.
     async fn open(&self, partition: &TopicPartition) -> anyhow::Result<Position> {
         let name = format!("{}-{}.redb", partition.topic, partition.partition);
         let path = self.directory.join(name);
         self.open.lock().insert(partition.clone(), None);
-        // The consumer gives up on a listener after half a minute; that ends this loop.
+        // The consumer's 30 s listener timeout bounds this loop.
         let store = loop {
             match Database::create(&path) {
                 Err(DatabaseError::DatabaseAlreadyOpen) => {
@@ -150,7 +152,7 @@ impl Stores {
                 opened => break opened?,
             }
         };
-        // To write is to create the table.
+        // A write transaction creates the table if it is missing.
         let transaction = store.begin_write()?;
         let stored = transaction.open_table(NEXT)?.get(())?.map(|at| at.value());
         transaction.commit()?;
@@ -170,7 +172,7 @@ impl RebalanceListener for Stores {
     fn assigned<'a>(&'a self, partitions: &'a mut [AssignedPartition]) -> ListenerFuture<'a> {
         Box::pin(async move {
             for one in partitions {
-                // Without a store the first batch ends the process.
+                // If the store cannot be opened, the process exits at the first batch.
                 one.start = self.open(&one.partition).await.ok();
             }
         })

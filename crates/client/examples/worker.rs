@@ -1,18 +1,18 @@
-//! Worker: does something for every record, at least once, and stops in order.
+//! Worker: processes each record at least once and shuts down gracefully.
 //!
 //! ```sh
-//! cargo run -p timberline-client --example worker -- orders mailer     # as many of these as you like; Ctrl-C ends one
+//! cargo run -p timberline-client --example worker -- orders mailer     # run any number
 //! ```
 //!
-//! Workers with the same group share the topic's partitions: start one more and it takes over some, stop one and the others take
-//! over its own.
+//! Workers in the same group share the topic's partitions and rebalance as they start and stop.
 //!
-//! **Holds.** Every record is handled at least once. A record counts as done when the worker comes back for the next one, never
-//! before; what was at work when it was killed is handled again, by whoever gets the partition. Ctrl-C and SIGTERM finish the record
-//! at hand, commit and leave, so that the others take over at once and repeat nothing.
+//! **Guarantees.** A record counts as processed only when the worker requests the next one, so
+//! after a crash the new owner processes it again. Ctrl-C and SIGTERM finish the current record,
+//! commit and leave the group, so nothing is repeated.
 //!
-//! **Does not hold.** After a `kill -9`, or a cut longer than the session, some records are handled twice, a second's worth at most:
-//! that is how often positions are committed. Make the handler idempotent, or keep the offset with its results as `sink_sqlite` does.
+//! **Limits.** After `kill -9` or a session timeout, up to one second of records (the commit
+//! interval) is processed twice. Make the handler idempotent, or store the offset with the results
+//! as `sink_sqlite` does.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use clap::Parser;
@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Handles every record of a topic at least once.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
@@ -41,22 +41,22 @@ async fn main() -> anyhow::Result<()> {
         signal(SignalKind::terminate())?,
     );
     loop {
-        // Only the waiting is given up for a signal, never a record that is being handled. `recv` loses none when it is dropped.
+        // A signal interrupts only the wait, never the handler. `recv` is cancel-safe.
         let record = tokio::select! {
             record = consumer.recv() => record?,
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
         };
-        // An error ends the process without leaving in order, so this record is handled again after the restart.
+        // An error exits without committing, so the record is processed again after a restart.
         handle(&record).await?;
     }
-    // What was handled is committed, and the partitions go to others now instead of at the end of the session.
+    // Commits and releases the partitions without waiting for the session timeout.
     consumer.close().await?;
     println!("left");
     Ok(())
 }
 
-/// The work. While it takes longer than the broker's `max_poll_interval`, the partitions go to others.
+/// Processes a record. If this exceeds `max_poll_interval`, the partitions are reassigned.
 async fn handle(record: &ConsumedRecord) -> anyhow::Result<()> {
     let value = record.value.as_deref().unwrap_or_default();
     let text = String::from_utf8_lossy(value);

@@ -19,11 +19,11 @@ use crate::types::{
     TopicInfo, TrimOutcome,
 };
 
-/// Topics, configuration, offsets. Clones share everything.
+/// Manages topics, configuration and offsets. Clones share state.
 ///
-/// Every call is retried until the client's request timeout while brokers can't be reached or say that it may
-/// succeed later. A change carries a request id, so that a retry does not apply it twice. All functions are
-/// cancel-safe on this side; a change whose future is dropped may or may not be made.
+/// Connection failures and retriable errors are retried until the request timeout. Changes carry a
+/// request ID, so retries are idempotent. All methods are cancel-safe, but a cancelled change may
+/// or may not be applied.
 #[derive(Clone)]
 pub struct Admin {
     pub(crate) client: Client,
@@ -34,7 +34,7 @@ pub struct Admin {
 pub struct TrimTarget {
     /// The partition.
     pub partition: i32,
-    /// The new log start; `None`: the high watermark.
+    /// The new log start offset, or `None` for the high watermark.
     pub before_offset: Option<i64>,
 }
 
@@ -43,7 +43,7 @@ impl Admin {
         Admin { client }
     }
 
-    /// Creates a topic, or only checks it.
+    /// Creates a topic, or only validates the request.
     ///
     /// # Errors
     /// `TOPIC_EXISTS`, `INVALID_TOPIC_NAME`, `INVALID_CONFIG`, `INVALID_REPLICATION_FACTOR`.
@@ -101,10 +101,11 @@ impl Admin {
         })
     }
 
-    /// Raises the number of partitions to `total`. Keys go to other partitions from then on.
+    /// Increases the number of partitions to `total`. This changes the mapping of keys to
+    /// partitions.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT` when `total` is not larger.
+    /// `UNKNOWN_TOPIC`, or `INVALID_ARGUMENT` if `total` does not exceed the current number.
     pub fn add_partitions<'a>(
         &'a self,
         topic: &'a str,
@@ -134,11 +135,11 @@ impl Admin {
         })
     }
 
-    /// Moves the log start of partitions up: the records below are gone for good. One outcome per target, in their order.
-    /// Leaders are asked; a leader that moves is followed.
+    /// Advances log start offsets, permanently deleting earlier records. Returns one outcome per
+    /// target, in order. Follows leader changes.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, and those of a leader that does not answer.
+    /// `UNKNOWN_TOPIC`, or a leader does not respond.
     pub fn trim<'a>(
         &'a self,
         topic: &'a str,
@@ -190,7 +191,7 @@ impl Admin {
         })
     }
 
-    /// Asks one broker; `None`: whichever answers.
+    /// Sends the trim request to `leader`, or to any broker if `None`.
     async fn trim_at(
         &self,
         leader: Option<&str>,
@@ -232,10 +233,10 @@ impl Admin {
         Ok(answer.results.into_iter().map(outcome).collect())
     }
 
-    /// All topics, by name.
+    /// Lists all topics, sorted by name.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_topics(&self, include_internal: bool) -> BoxFuture<'_, Result<Vec<TopicInfo>>> {
         Box::pin(async move {
             let request = v1::ListTopicsRequest { include_internal };
@@ -251,8 +252,8 @@ impl Admin {
         })
     }
 
-    /// A topic with the state of its partitions and its configuration. A partition's state is that of its leader, which is
-    /// asked for it; a partition has none while it has no leader, or when its leader does not answer soon.
+    /// Describes a topic, its partitions and its configuration. A partition's state is omitted if
+    /// it has no leader or the leader does not respond in time.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
@@ -260,8 +261,8 @@ impl Admin {
         Box::pin(async move { Ok(self.describe_compaction(topic).await?.0) })
     }
 
-    /// As [`describe_topic`](Self::describe_topic), with the compaction of each partition that has a state. That list is empty for a topic
-    /// that is not compacted.
+    /// Like [`describe_topic`](Self::describe_topic), but also returns the compaction status of
+    /// each partition whose state is available. The list is empty if the topic is not compacted.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
@@ -332,7 +333,7 @@ impl Admin {
         })
     }
 
-    /// Changes a topic's configuration, all changes or none; returns it as it is then.
+    /// Changes a topic's configuration atomically and returns the result.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `INVALID_CONFIG`.
@@ -364,8 +365,7 @@ impl Admin {
         })
     }
 
-    /// Asks each of these brokers, all at once. Those that do not answer have an error: soon when they are known to be dead, after
-    /// some seconds when they live.
+    /// Calls the given brokers concurrently, with a shorter timeout for brokers known to be down.
     pub(crate) async fn ask_each<T, F>(
         &self,
         brokers: BTreeSet<i32>,
@@ -396,11 +396,11 @@ impl Admin {
         Ok(futures::future::join_all(asked).await)
     }
 
-    /// Finds one offset per item, in the order of the items. Leaders are asked; a leader that moves is followed. A partition without a
-    /// leader is waited for: [`offsets_now`](Self::offsets_now) tells the others meanwhile.
+    /// Looks up one offset per item, in order. Follows leader changes and waits for leaderless
+    /// partitions; [`offsets_now`](Self::offsets_now) does not wait.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, of the first item that has one.
+    /// `UNKNOWN_TOPIC` or `UNKNOWN_PARTITION` for the first item that fails.
     pub fn list_offsets<'a>(
         &'a self,
         topic: &'a str,
@@ -415,11 +415,12 @@ impl Admin {
         })
     }
 
-    /// As [`list_offsets`](Self::list_offsets), without waiting for leaders: each item has an outcome of its own, and one whose partition
-    /// has no leader now has an error that [can be retried](crate::Error::is_retriable).
+    /// Like [`list_offsets`](Self::list_offsets), but does not wait for leaders. Each item has its
+    /// own result, which is a [retriable](crate::Error::is_retriable) error if the partition has no
+    /// leader.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, and those of every call.
+    /// `UNKNOWN_TOPIC`, and the errors common to all calls.
     pub fn offsets_now<'a>(
         &'a self,
         topic: &'a str,
@@ -443,17 +444,18 @@ impl Admin {
     }
 }
 
-/// Asked again, or asked of another broker, it may come out otherwise.
+/// Whether a retry, possibly on another broker, could succeed.
 fn may_end_otherwise(outcome: &TrimOutcome) -> bool {
     outcome.result.as_ref().is_err_and(is_retriable)
 }
 
-/// One id per change, the same over its retries.
+/// Generates the request ID for a change. Retries reuse the ID.
 pub(crate) fn request_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// A question for an offset. One for a known offset asks for the log start: it checks that the partition exists.
+/// Builds a `ListOffsets` item. For an explicit offset it requests the log start, to check that the
+/// partition exists.
 pub(crate) fn offsets_item(
     topic: v1::TopicRef,
     partition: i32,
@@ -472,7 +474,7 @@ pub(crate) fn offsets_item(
     }
 }
 
-/// The answer to it.
+/// Converts a `ListOffsets` result.
 pub(crate) fn offset_info(result: v1::ListOffsetsResult, at: Position) -> Result<OffsetInfo> {
     if let Some(error) = &result.error {
         return Err(ApiError::from_item(error).into());

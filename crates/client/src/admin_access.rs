@@ -1,4 +1,4 @@
-//! Users, and what they may do: the part of [`Admin`] for those who look after a secured cluster.
+//! [`Admin`] methods for users, ACLs and quotas.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use timberline_proto::v1;
 use crate::admin::{Admin, request_id};
 use crate::error::Result;
 
-/// Names of a generated enum's values, for people.
+/// Defines an enum that mirrors a generated enum and has readable names.
 macro_rules! named {
     ($(#[doc = $doc:literal])* $type:ident: $wire:ident { $($(#[doc = $about:literal])* $variant:ident = $name:literal,)* }) => {
         $(#[doc = $doc])*
@@ -18,15 +18,15 @@ macro_rules! named {
         pub enum $type { $($(#[doc = $about])* $variant,)* }
 
         impl $type {
-            /// All of them.
+            /// All variants.
             pub const ALL: &[$type] = &[$($type::$variant,)*];
 
-            /// Its name, in small letters.
+            /// The lowercase name.
             pub fn as_str(self) -> &'static str {
                 match self { $($type::$variant => $name,)* }
             }
 
-            /// The one of this name.
+            /// Parses a lowercase name.
             pub fn parse(name: &str) -> Option<$type> {
                 Self::ALL.iter().copied().find(|one| one.as_str() == name)
             }
@@ -43,67 +43,67 @@ macro_rules! named {
 }
 
 named! {
-    /// What somebody does.
+    /// An operation that an ACL allows or denies.
     AclOperation: AclOperation {
-        /// Everything.
+        /// All operations.
         All = "all",
-        /// Records; for a group, being a member of it.
+        /// Consume records, or join a group.
         Read = "read",
-        /// Records.
+        /// Produce records.
         Write = "write",
-        /// Make it.
+        /// Create the resource.
         Create = "create",
-        /// Delete it, or records of it.
+        /// Delete the resource or its records.
         Delete = "delete",
-        /// Change it.
+        /// Change the resource.
         Alter = "alter",
-        /// See that it is there, and how it is.
+        /// List and describe the resource.
         Describe = "describe",
-        /// See its configuration.
+        /// Read the resource's configuration.
         DescribeConfigs = "describe-configs",
-        /// Change its configuration.
+        /// Change the resource's configuration.
         AlterConfigs = "alter-configs",
-        /// Get a producer's id, without a right to write to a topic.
+        /// Obtain a producer ID without write permission on a topic.
         IdempotentWrite = "idempotent-write",
-        /// What brokers of Kafka do to each other.
+        /// Kafka's inter-broker operations.
         ClusterAction = "cluster-action",
     }
 }
 
 named! {
-    /// Kinds of what somebody does something to.
+    /// The type of resource that an ACL applies to.
     AclResource: AclResource {
         /// A topic.
         Topic = "topic",
         /// A consumer group.
         Group = "group",
-        /// The cluster itself: its brokers, users and rules.
+        /// The cluster: its brokers, users and ACLs.
         Cluster = "cluster",
-        /// A transactional id.
+        /// A transactional ID.
         TransactionalId = "transactional-id",
     }
 }
 
-/// A rule of access. Where none allows something it is refused, and one that denies wins.
+/// An access control entry. Access is denied unless an ACL allows it, and deny takes precedence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
-    /// The kind of what it is about.
+    /// The resource type.
     pub resource: AclResource,
-    /// Its name; `*` is every one. The cluster has none.
+    /// The resource name, or `*` for all. Empty for the cluster.
     pub name: String,
-    /// It is about all whose name begins so.
+    /// Whether `name` is matched as a prefix.
     pub prefix: bool,
-    /// Whom it is for; `*` is everybody.
+    /// The username, or `*` for all users.
     pub user: String,
-    /// IP address that the user calls from; `*` is every one.
+    /// The client's IP address, or `*` for any.
     pub host: String,
-    /// What it allows or denies.
+    /// The operation to allow or deny.
     pub operation: AclOperation,
-    /// It denies.
+    /// Whether the ACL denies the operation.
     pub deny: bool,
 }
 
-/// What the cluster itself is called in rules.
+/// The cluster's resource name in ACLs.
 const CLUSTER: &str = "kafka-cluster";
 
 impl Acl {
@@ -126,7 +126,7 @@ impl Acl {
         }
     }
 
-    /// `None` for what this client does not know.
+    /// Returns `None` for an unknown resource type or operation.
     fn from_wire(told: v1::Acl) -> Option<Acl> {
         let resource = AclResource::from_wire(told.resource)?;
         Some(Acl {
@@ -144,31 +144,31 @@ impl Acl {
     }
 }
 
-/// How much somebody may send to and receive from each broker, in bytes a second.
+/// Per-broker byte-rate quotas for a user or client ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// The user; `*` is each that has no limit of its own.
+    /// The username, or `*` for the default quota.
     pub user: Option<String>,
-    /// What a client of Kafka's protocol calls itself; `*` likewise.
+    /// The Kafka client ID, or `*` for the default quota.
     pub client_id: Option<String>,
-    /// Records that are written.
+    /// Produce quota in bytes per second.
     pub produce_bytes: Option<u64>,
-    /// Records that are read.
+    /// Consume quota in bytes per second.
     pub consume_bytes: Option<u64>,
 }
 
-/// All limits of somebody, made from a [`Quota`].
+/// A [`Quota`] together with a request-time quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UsageLimits {
-    /// Whose limits they are, and those in bytes.
+    /// The user, client ID and byte-rate quotas.
     pub quota: Quota,
-    /// For how long requests may keep a thread of each broker busy in a second.
+    /// Thread time that requests may use per second on each broker.
     pub request_time: Option<Duration>,
 }
 
 impl UsageLimits {
-    /// Whether these are of whom the quota names.
+    /// Whether `quota` has the same user and client ID.
     pub fn is_of(&self, quota: &Quota) -> bool {
         (&self.quota.user, &self.quota.client_id) == (&quota.user, &quota.client_id)
     }
@@ -183,18 +183,18 @@ impl From<Quota> for UsageLimits {
     }
 }
 
-/// Whether somebody may do something, and why.
+/// The result of an authorization check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessDecision {
-    /// Whether it is allowed.
+    /// Whether the operation is allowed.
     pub allowed: bool,
-    /// The rule that decides, if one does.
+    /// The deciding ACL, if any.
     pub acl: Option<Acl>,
-    /// The reason in a sentence.
+    /// A human-readable reason.
     pub why: String,
 }
 
-/// Makes a call with a request that is cloned for each try.
+/// Makes a call, cloning the request for each attempt.
 macro_rules! call {
     ($admin:expr, $name:literal, $method:ident, $request:expr) => {{
         let request = $request;
@@ -209,10 +209,10 @@ macro_rules! call {
 }
 
 impl Admin {
-    /// Creates a user, or gives it another password. The password does not leave this process: what brokers get can only check it.
+    /// Creates a user or changes the password. Only SCRAM verifiers are sent to the brokers.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` while a broker is too old for users.
+    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support users.
     pub fn set_password<'a>(
         &'a self,
         user: &'a str,
@@ -243,10 +243,10 @@ impl Admin {
         })
     }
 
-    /// Removes a user. Rules that name it stay.
+    /// Deletes a user but keeps the user's ACLs.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` for one that is not there.
+    /// `INVALID_ARGUMENT` if the user does not exist.
     pub fn delete_user<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let users = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?.users;
@@ -265,10 +265,10 @@ impl Admin {
         })
     }
 
-    /// The users who log in with a password.
+    /// Lists the users that have a password.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_users(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
             let answer = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?;
@@ -276,10 +276,11 @@ impl Admin {
         })
     }
 
-    /// Adds and removes rules, all or none. What is there already, or not there, changes nothing.
+    /// Adds and removes ACLs atomically. Adding an existing ACL or removing a missing one has no
+    /// effect.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` while a broker is too old for rules.
+    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support ACLs.
     pub fn alter_acls<'a>(
         &'a self,
         add: &'a [Acl],
@@ -295,10 +296,10 @@ impl Admin {
         })
     }
 
-    /// All rules, in the order of what they are about.
+    /// Lists all ACLs, sorted by resource.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_acls(&self) -> BoxFuture<'_, Result<Vec<Acl>>> {
         Box::pin(async move {
             let answer = call!(self, "ListAcls", list_acls, v1::ListAclsRequest {})?;
@@ -306,11 +307,11 @@ impl Admin {
         })
     }
 
-    /// Sets how much somebody may send and receive; without a limit in it, there is none any more. A limit on the time of requests stays
-    /// otherwise.
+    /// Sets byte-rate quotas and keeps the request-time quota. If both rates are `None`, removes
+    /// all three.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` while a broker is too old for limits.
+    /// `INVALID_ARGUMENT`; `UNSUPPORTED_VERSION` if a broker is too old to support quotas.
     pub fn set_quota<'a>(&'a self, quota: &'a Quota) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut limits = UsageLimits::from(quota.clone());
@@ -323,10 +324,10 @@ impl Admin {
         })
     }
 
-    /// Sets all limits of somebody; those that are not in it are removed.
+    /// Replaces all quotas of a user or client ID. Unset quotas are removed.
     ///
     /// # Errors
-    /// As [`Admin::set_quota`].
+    /// See [`Admin::set_quota`].
     pub fn set_usage_limits<'a>(&'a self, limits: &'a UsageLimits) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let quota = limits.quota.clone();
@@ -344,10 +345,10 @@ impl Admin {
         })
     }
 
-    /// All limits in bytes.
+    /// Lists all byte-rate quotas.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_quotas(&self) -> BoxFuture<'_, Result<Vec<Quota>>> {
         Box::pin(async move {
             let limits = self.list_usage_limits().await?.into_iter();
@@ -355,10 +356,10 @@ impl Admin {
         })
     }
 
-    /// All limits.
+    /// Lists all quotas.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_usage_limits(&self) -> BoxFuture<'_, Result<Vec<UsageLimits>>> {
         Box::pin(async move {
             let answer = call!(self, "ListQuotas", list_quotas, v1::ListQuotasRequest {})?;
@@ -375,7 +376,7 @@ impl Admin {
         })
     }
 
-    /// Whether a user may do something, and which rule decides.
+    /// Reports whether a user may perform an operation, and which ACL decides.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`.

@@ -1,4 +1,4 @@
-//! Where replicas and leaders are, and what brokers are for: the part of [`Admin`] for those who run a cluster.
+//! [`Admin`] methods for replica placement, leadership and broker lifecycle.
 
 use futures::future::BoxFuture;
 use timberline_proto::v1;
@@ -11,7 +11,7 @@ use crate::operations::{
 };
 use crate::types::BrokerInfo;
 
-/// Makes a call with a request that is cloned for each try.
+/// Makes a call, cloning the request for each attempt.
 macro_rules! call {
     ($admin:expr, $name:literal, $method:ident, $request:expr) => {{
         let request = $request;
@@ -32,8 +32,8 @@ fn operation(told: Option<v1::Operation>) -> Result<Operation> {
 }
 
 impl Admin {
-    /// Moves the replicas of a partition to these brokers, the preferred leader first; as many as there are. `None` when
-    /// it was only checked.
+    /// Reassigns a partition to `brokers`: one per replica, preferred leader first. Returns `None`
+    /// with `validate_only`.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `INVALID_ARGUMENT`.
@@ -57,14 +57,14 @@ impl Admin {
         })
     }
 
-    /// The last resort: a partition whose majority is lost for good goes on with what one replica has, the one that has most
-    /// unless `take` names a broker. `lost` are the brokers that are gone for good. With `validate_only` it only says what
-    /// is left and what would be done.
+    /// Unclean recovery: restores a partition that has permanently lost its majority from the most
+    /// complete replica, or from broker `take`. `lost` lists the lost brokers. With
+    /// `validate_only`, only reports the survivors and the plan.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`; `MAJORITY_ALIVE`; `BROKER_STATE` for a broker that is said to be
-    /// lost and answers; `INVALID_ARGUMENT` for one that has a replica, does not answer and is not said to be lost;
-    /// `NO_SURVIVOR`, `SURVIVORS_DIVERGE`.
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`, `MAJORITY_ALIVE`, `NO_SURVIVOR`,
+    /// `SURVIVORS_DIVERGE`; `BROKER_STATE` if a broker in `lost` responds; `INVALID_ARGUMENT` if an
+    /// unresponsive replica is not in `lost`.
     pub fn force_recover_partition<'a>(
         &'a self,
         topic: &'a str,
@@ -92,7 +92,7 @@ impl Admin {
         })
     }
 
-    /// Changes of replicas in flight, of one topic or of all.
+    /// Lists the reassignments in progress for one topic or all topics.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
@@ -113,7 +113,8 @@ impl Admin {
         })
     }
 
-    /// Hands the leadership of a partition to another replica in sync; `None`: to the preferred one. Returns who leads.
+    /// Transfers leadership to an in-sync replica, or to the preferred leader if `to` is `None`.
+    /// Returns the leader's ID.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `INVALID_ARGUMENT`.
@@ -134,7 +135,8 @@ impl Admin {
         })
     }
 
-    /// Hands leaderships back to preferred leaders that are in sync, of one topic or of all. One outcome per move.
+    /// Transfers leadership to in-sync preferred leaders, for one topic or all topics. Returns one
+    /// result per transfer.
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`.
@@ -154,10 +156,11 @@ impl Admin {
         })
     }
 
-    /// Levels replicas over brokers. No operation when it was only checked, or when everything is level.
+    /// Balances replicas across brokers. Returns no operation with `validate_only` or if already
+    /// balanced.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn balance(
         &self,
         validate_only: bool,
@@ -173,7 +176,7 @@ impl Admin {
         })
     }
 
-    /// A broker hands its leaderships over and gets nothing new; its replicas stay.
+    /// Transfers leadership away from a broker and assigns it nothing new. Its replicas stay.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT`: there is no such broker.
@@ -187,10 +190,11 @@ impl Admin {
         })
     }
 
-    /// Makes a draining or decommissioning broker an active one again; what has moved stays where it is.
+    /// Returns a draining or decommissioning broker to the active state. Completed moves are not
+    /// reverted.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is no such broker.
+    /// `INVALID_ARGUMENT` if the broker does not exist.
     pub fn undrain_broker(&self, broker_id: i32) -> BoxFuture<'_, Result<BrokerInfo>> {
         Box::pin(async move {
             let request = v1::UndrainBrokerRequest {
@@ -202,10 +206,11 @@ impl Admin {
         })
     }
 
-    /// Moves all replicas of a broker to others. `None` when it was only checked.
+    /// Moves all replicas of a broker to other brokers. Returns `None` if `validate_only` is set.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is no such broker, or the others can't take its replicas.
+    /// `INVALID_ARGUMENT` if the broker does not exist or the other brokers cannot host its
+    /// replicas.
     pub fn decommission_broker(
         &self,
         broker_id: i32,
@@ -222,10 +227,10 @@ impl Admin {
         })
     }
 
-    /// Takes a decommissioned broker without replicas out of the cluster.
+    /// Removes a decommissioned broker from the cluster.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is no such broker, or it still has replicas.
+    /// `INVALID_ARGUMENT` if the broker does not exist or still has replicas.
     pub fn remove_broker(&self, broker_id: i32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let request = v1::RemoveBrokerRequest {
@@ -248,10 +253,11 @@ impl Admin {
         })
     }
 
-    /// Raises the feature level, when every broker supports it; returns it.
+    /// Raises the feature level and returns the new level.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: a broker does not support it, or it would be lowered.
+    /// `INVALID_ARGUMENT` if any broker does not support `level`, or if `level` is below the
+    /// current level.
     pub fn set_feature_level(&self, level: u32) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
             let request = v1::SetFeatureLevelRequest {
@@ -262,10 +268,10 @@ impl Admin {
         })
     }
 
-    /// How far an operation is.
+    /// Returns an operation's progress.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is none of this id, or it ended long ago.
+    /// `INVALID_ARGUMENT`: the ID is unknown or has expired.
     pub fn operation<'a>(&'a self, operation_id: &'a str) -> BoxFuture<'a, Result<Operation>> {
         Box::pin(async move {
             let request = v1::GetOperationRequest {
@@ -275,10 +281,10 @@ impl Admin {
         })
     }
 
-    /// Operations in the order in which they began; also the last hundred that ended, if they are wanted.
+    /// Lists operations by start time. `include_ended` adds the last 100 finished operations.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_operations(&self, include_ended: bool) -> BoxFuture<'_, Result<Vec<Operation>>> {
         Box::pin(async move {
             let request = v1::ListOperationsRequest { include_ended };
@@ -287,10 +293,10 @@ impl Admin {
         })
     }
 
-    /// Ends an operation; what it has done stays.
+    /// Cancels an operation without undoing completed steps.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is none of this id, or it has ended.
+    /// `INVALID_ARGUMENT`: the operation is unknown or has finished.
     pub fn cancel_operation<'a>(
         &'a self,
         operation_id: &'a str,

@@ -1,4 +1,4 @@
-//! Looking at groups from outside, and moving where they stand.
+//! [`Admin`] methods for inspecting consumer groups and managing their offsets.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use crate::error::{Error, Result};
 use crate::group::{OffsetCommit, TopicPartition};
 use crate::types::TopicId;
 
-/// How a group is.
+/// The state of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GroupState {
     /// A state this client does not know.
     #[default]
     Unknown,
-    /// No members; its offsets are kept until they expire.
+    /// The group has no members. Its offsets are retained until they expire.
     Empty,
-    /// Members, and a new assignment is due.
+    /// The group has members and is waiting for a new assignment.
     Assigning,
-    /// Partitions are on their way from one member to another.
+    /// Partitions are moving between members.
     Reconciling,
-    /// Every member holds what it should.
+    /// Every member owns its target assignment.
     Stable,
-    /// Its log has records that can't be read: it waits for [`Admin::repair_group`].
+    /// The group's log has unreadable records and needs [`Admin::repair_group`].
     Damaged,
 }
 
 impl GroupState {
-    /// Its name, in small letters.
+    /// The lowercase name.
     pub fn as_str(self) -> &'static str {
         match self {
             GroupState::Unknown => "unknown",
@@ -46,65 +46,65 @@ impl GroupState {
     }
 }
 
-/// A group in a list.
+/// An entry in a group listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupSummary {
-    /// Its id.
+    /// The group ID.
     pub group: String,
-    /// How it is.
+    /// The group's state.
     pub state: GroupState,
-    /// Who gets which partitions: `sticky`, `range` or `rack-aware`.
+    /// The assignment strategy: `sticky`, `range` or `rack-aware`.
     pub assignor: String,
-    /// How many members it has.
+    /// The number of members.
     pub members: i32,
-    /// The broker that coordinates it.
+    /// The coordinator's broker ID.
     pub coordinator_id: i32,
 }
 
-/// What a repair of a group did, or would do.
+/// The result of a group repair or its dry run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupRepair {
-    /// Records that can't be read; what they said is lost. 0: the group is not damaged.
+    /// The number of unreadable records, whose contents are lost. Zero if the group is not damaged.
     pub unread_records: i32,
-    /// Committed offsets that the group has.
+    /// The number of committed offsets.
     pub offsets: i32,
 }
 
-/// The groups of all coordinators that answered.
+/// The groups of all coordinators that responded.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GroupList {
-    /// Ordered by id.
+    /// The groups, sorted by ID.
     pub groups: Vec<GroupSummary>,
-    /// Of coordinators that did not answer: their groups are missing.
+    /// Errors for coordinators that did not respond. Their groups are missing from the list.
     pub errors: Vec<ApiError>,
 }
 
 /// The broker that coordinates a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coordinator {
-    /// Its number.
+    /// The broker ID.
     pub broker_id: i32,
-    /// HOST:PORT of its listener for clients.
+    /// HOST:PORT of the broker's client listener.
     pub address: String,
-    /// Rises with each change of the coordinator.
+    /// Increases whenever the coordinator changes.
     pub epoch: i64,
 }
 
 /// A group with its members, its offsets and its lag.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GroupDescription {
-    /// Its id.
+    /// The group ID.
     pub group: String,
-    /// How it is.
+    /// The group's state.
     pub state: GroupState,
-    /// Who gets which partitions: `sticky`, `range` or `rack-aware`.
+    /// The assignment strategy: `sticky`, `range` or `rack-aware`.
     pub assignor: String,
-    /// Rises with each change of the group.
+    /// Increases whenever the group changes.
     pub epoch: i64,
-    /// The broker that coordinates it.
+    /// The coordinator's broker ID.
     pub coordinator_id: i32,
-    /// Who is in it.
+    /// The current members.
     pub members: Vec<GroupMember>,
     /// Every partition that is assigned or has a committed offset.
     pub partitions: Vec<GroupPartition>,
@@ -113,58 +113,59 @@ pub struct GroupDescription {
 /// A member of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMember {
-    /// Given by the coordinator.
+    /// The ID assigned by the coordinator.
     pub member_id: String,
-    /// Of a static member.
+    /// The instance ID of a static member.
     pub instance_id: Option<String>,
-    /// What the client calls itself.
+    /// The client ID.
     pub client_id: String,
-    /// Where it comes from; empty while it is not connected.
+    /// The client's address; empty while disconnected.
     pub client_address: String,
-    /// Its failure domain, if it named one.
+    /// The member's rack, if configured.
     pub rack: Option<String>,
-    /// Of its assignment.
+    /// The epoch of the member's assignment.
     pub epoch: i64,
-    /// Topics that it subscribed to by name.
+    /// Topics subscribed to by name.
     pub topics: Vec<String>,
-    /// The pattern that it subscribed to.
+    /// The subscribed topic pattern.
     pub topic_pattern: Option<String>,
-    /// What it holds.
+    /// The current assignment.
     pub assigned: Vec<TopicPartition>,
-    /// What it is to hold.
+    /// The target assignment.
     pub target: Vec<TopicPartition>,
-    /// Whether it is with the coordinator now.
+    /// Whether the member is connected to the coordinator.
     pub connected: bool,
-    /// How long it may be silent.
+    /// How long the member may go without a heartbeat.
     pub session_timeout: Duration,
 }
 
-/// Where a group stands in a partition.
+/// A group's committed offset and lag in one partition.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GroupPartition {
-    /// The topic's name; empty when the topic is gone.
+    /// The topic name, or empty if the topic was deleted.
     pub topic: String,
-    /// The topic's identity.
+    /// The topic ID.
     pub topic_id: TopicId,
     /// The partition.
     pub partition: i32,
-    /// The member that holds it.
+    /// The member that owns the partition.
     pub member_id: Option<String>,
-    /// The next record that the group is to read.
+    /// The committed offset: the next record to read.
     pub committed: Option<i64>,
-    /// When that was committed, milliseconds since the Unix epoch.
+    /// The commit time in milliseconds since the Unix epoch.
     pub committed_at_ms: Option<i64>,
-    /// Free text that was committed with it.
+    /// Metadata stored with the commit.
     pub metadata: String,
-    /// First offset there is.
+    /// The log start offset.
     pub log_start: Option<i64>,
-    /// One after the last readable offset.
+    /// The last readable offset plus one.
     pub end: Option<i64>,
-    /// Records from the committed offset, or else from the log start, to the end.
+    /// The number of records from the committed offset to the end. Counted from the log start if no
+    /// offset is committed.
     pub lag: Option<i64>,
-    /// Age of the first of them, by the time it was appended; zero without lag.
+    /// Time since the oldest unconsumed record was appended; zero without lag.
     pub lag_time: Option<Duration>,
-    /// Why end and lag are missing.
+    /// The reason that `end` and `lag` are unavailable.
     pub error: Option<ApiError>,
 }
 
@@ -173,7 +174,7 @@ pub struct GroupPartition {
 pub struct TopicSelection {
     /// The topic's name.
     pub topic: String,
-    /// Empty: those that have a committed offset.
+    /// The partitions. If empty, all partitions with a committed offset.
     pub partitions: Vec<i32>,
 }
 
@@ -187,79 +188,79 @@ impl TopicSelection {
     }
 }
 
-/// What a group has committed in a partition.
+/// A group's committed offset in one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommittedOffset {
-    /// The topic's name; empty when the topic is gone.
+    /// The topic name, or empty if the topic was deleted.
     pub topic: String,
-    /// The topic's identity.
+    /// The topic ID.
     pub topic_id: TopicId,
     /// The partition.
     pub partition: i32,
-    /// The next record that the group is to read; `None`: nothing is committed.
+    /// The offset of the next record for the group to read, or `None` if no offset is committed.
     pub offset: Option<i64>,
-    /// Free text that was committed with it.
+    /// Metadata stored with the commit.
     pub metadata: String,
-    /// By the coordinator's clock, milliseconds since the Unix epoch.
+    /// The commit time on the coordinator's clock, in milliseconds since the Unix epoch.
     pub committed_at_ms: Option<i64>,
 }
 
-/// Where a group is to go on.
+/// The position to reset a group's offsets to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetTo {
-    /// At the first record there is.
+    /// The start of the log.
     Earliest,
-    /// Behind the last record there is.
+    /// The end of the log.
     Latest,
-    /// At the first record with this timestamp or a later one, milliseconds since the Unix epoch.
+    /// The first record at or after this timestamp, in milliseconds since the Unix epoch.
     Timestamp(i64),
     /// At this offset, which must be within the log.
     Offset(i64),
-    /// So many records further, or back, but within the log.
+    /// Shifts the offset by this amount (backward if negative), clamped to the log.
     ShiftBy(i64),
 }
 
-/// Partitions of a topic, and where the group is to go on in them.
+/// The partitions of a topic to reset, and their new position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResetTarget {
     /// The topic's name.
     pub topic: String,
-    /// Empty: all.
+    /// The partitions. If empty, all partitions.
     pub partitions: Vec<i32>,
-    /// Where to.
+    /// The new position.
     pub to: ResetTo,
 }
 
-/// What a reset did to one partition, or would do.
+/// The result of an offset reset or its dry run for one partition.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResetOutcome {
     /// The topic's name.
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// Where the group stood.
+    /// The committed offset before the reset.
     pub before: Option<i64>,
-    /// Where it stands, or why it was not moved.
+    /// The new offset, or the error.
     pub result: Result<i64, ApiError>,
 }
 
-/// What a change of offsets did to one partition.
+/// The result of committing or deleting one partition's offset.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OffsetOutcome {
-    /// The topic's identity.
+    /// The topic ID.
     pub topic_id: TopicId,
     /// The partition.
     pub partition: i32,
-    /// Why nothing was changed.
+    /// The error that prevented the change.
     pub error: Option<ApiError>,
 }
 
-/// Groups. A call may reach any broker; it is handed on to the group's coordinator.
+/// Consumer groups. Any broker accepts these requests and forwards them to the coordinator.
 impl Admin {
-    /// The groups whose ids begin with this; empty: all.
+    /// Lists the groups whose IDs start with `prefix`, which may be empty.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_groups<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<GroupList>> {
         Box::pin(async move {
             let request = v1::ListGroupsRequest {
@@ -281,10 +282,10 @@ impl Admin {
         })
     }
 
-    /// Who coordinates a group.
+    /// Finds a group's coordinator.
     ///
     /// # Errors
-    /// `NO_COORDINATOR` while nobody does.
+    /// `NO_COORDINATOR` while no coordinator is available.
     pub fn find_coordinator<'a>(&'a self, group: &'a str) -> BoxFuture<'a, Result<Coordinator>> {
         Box::pin(async move {
             let request = v1::FindCoordinatorRequest {
@@ -305,7 +306,8 @@ impl Admin {
         })
     }
 
-    /// Members, assignments, committed offsets and, if that is wanted, lag, for which the leaders of the partitions are asked.
+    /// Describes a group's members, assignments and committed offsets. With `with_lag`, also
+    /// queries the partition leaders to compute lag.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`.
@@ -330,8 +332,8 @@ impl Admin {
         })
     }
 
-    /// What a group has committed; without a selection, all of it. What is answered was committed before, and no later answer
-    /// is lower unless somebody asked for it.
+    /// Returns a group's committed offsets, for all topics if `topics` is empty. Later calls never
+    /// return lower offsets unless the group was explicitly rewound.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.
@@ -343,10 +345,12 @@ impl Admin {
         self.fetch_group_offsets(group, topics, false)
     }
 
-    /// As [`group_offsets`](Self::group_offsets), once no open transaction has offsets of these partitions.
+    /// Like [`group_offsets`](Self::group_offsets), but succeeds only when no open transaction has
+    /// pending offsets for these partitions.
     ///
     /// # Errors
-    /// `CONCURRENT_TRANSACTIONS` while such a transaction has not ended; `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.
+    /// `CONCURRENT_TRANSACTIONS` while such a transaction is open; `UNKNOWN_GROUP`,
+    /// `UNKNOWN_TOPIC`.
     pub fn settled_group_offsets<'a>(
         &'a self,
         group: &'a str,
@@ -382,8 +386,8 @@ impl Admin {
         })
     }
 
-    /// Commits offsets for a group without members, say for a consumer that is assigned by hand. One outcome per offset, in their
-    /// order.
+    /// Commits offsets for an empty group, for example for a consumer with manual assignment.
+    /// Returns one result per offset, in request order.
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`.
@@ -425,7 +429,8 @@ impl Admin {
         })
     }
 
-    /// Moves where a group without members stands, or only says where it would stand.
+    /// Resets the offsets of a group without members. With `validate_only`, only reports the new
+    /// offsets.
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`, `UNKNOWN_TOPIC`.
@@ -452,7 +457,7 @@ impl Admin {
         })
     }
 
-    /// Deletes a group without members, with its offsets.
+    /// Deletes an empty group and its offsets.
     ///
     /// # Errors
     /// `GROUP_NOT_EMPTY`, `UNKNOWN_GROUP`.
@@ -469,8 +474,8 @@ impl Admin {
         })
     }
 
-    /// Lets a damaged group go on with what is known of it: its committed offsets stay, and its members join again. Does nothing for a group
-    /// that is not damaged.
+    /// Restores a damaged group from its readable state. Committed offsets are kept and members
+    /// rejoin. Has no effect on an undamaged group.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`.
@@ -496,7 +501,8 @@ impl Admin {
         })
     }
 
-    /// Forgets committed offsets of topics that no member of the group is subscribed to. One outcome per partition.
+    /// Deletes committed offsets of topics that no member subscribes to. Returns one outcome per
+    /// partition.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`, `UNKNOWN_TOPIC`.

@@ -11,19 +11,19 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::types::{BrokerStatus, ClusterStatus};
 
-/// The state of the cluster, with what its brokers say is amiss. Maps are by the broker's id.
+/// The cluster's state and the problems that its brokers report. Maps are keyed by broker ID.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct ClusterHealth {
-    /// As [`Admin::cluster_info`] gives it.
+    /// The status as returned by [`Admin::cluster_info`].
     pub status: ClusterStatus,
-    /// The broker whose view of the cluster this is.
+    /// The broker that provided this view of the cluster.
     pub answered_by: Option<i32>,
-    /// Why a broker that serves is not ready, such as a stuck thread.
+    /// The reasons that running brokers are not ready, such as a stuck thread, by broker ID.
     pub not_ready: BTreeMap<i32, String>,
-    /// What is amiss with a broker's host, addresses or certificate, for people to read.
+    /// Human-readable warnings about each broker's host, addresses or certificate.
     pub warnings: BTreeMap<i32, Vec<String>>,
-    /// Brokers that are connected to the cluster and did not answer this client at their advertised addresses.
+    /// Live brokers that did not respond to this client at their advertised addresses.
     pub silent: BTreeMap<i32, Error>,
 }
 
@@ -57,11 +57,11 @@ fn id_of(state: &v1::BrokerStatus) -> i32 {
 }
 
 impl Admin {
-    /// The cluster and the state of its brokers. Every broker that is connected is asked for its own state; those that do not answer soon are
-    /// not among them.
+    /// Returns the cluster's state and the status of each live broker. Brokers that do not respond
+    /// in time are omitted.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn cluster_info(&self) -> BoxFuture<'_, Result<ClusterStatus>> {
         Box::pin(async move {
             let mut health = self.ask_any().await?;
@@ -72,11 +72,11 @@ impl Admin {
         })
     }
 
-    /// As [`cluster_info`](Self::cluster_info), with the brokers' warnings. Every broker that is connected is asked at the address that it
-    /// advertises, also the one that was reached by a bootstrap address.
+    /// Like [`cluster_info`](Self::cluster_info), but includes warnings. Contacts every live
+    /// broker, including the bootstrap broker, at its advertised address.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn cluster_health(&self) -> BoxFuture<'_, Result<ClusterHealth>> {
         Box::pin(async move {
             let mut health = self.ask_any().await?;

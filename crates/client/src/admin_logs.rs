@@ -1,4 +1,4 @@
-//! Logs in which offsets may have no record: compacted ones, and copies that keep their offsets.
+//! [`Admin`] support for logs with offset gaps: compacted topics and offset-preserving copies.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,10 +12,10 @@ use crate::client::by_name;
 use crate::connection::Connection;
 use crate::error::Result;
 
-/// The feature level from which on topics are compacted, and copies can keep their offsets.
+/// The feature level required for compaction and offset-preserving copies.
 pub const COMPACTION_LEVEL: u32 = 5;
 
-/// How far a partition is compacted, at its leader.
+/// A partition's compaction progress on its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CompactionStatus {
@@ -23,11 +23,11 @@ pub struct CompactionStatus {
     pub partition: i32,
     /// Below this offset each key has one record at most.
     pub compacted_offset: i64,
-    /// Bytes from there on.
+    /// Bytes at or after `compacted_offset`.
     pub dirty_bytes: i64,
-    /// By how much compaction has made the partition smaller, in all.
+    /// Total bytes removed by compaction.
     pub saved_bytes: i64,
-    /// A compaction is decided and not finished.
+    /// Whether a compaction has been scheduled but has not finished.
     pub pending: bool,
 }
 
@@ -44,12 +44,12 @@ impl CompactionStatus {
 }
 
 impl Admin {
-    /// Appends encoded record batches at the offsets that they name, and returns the offset behind them. The first begins at the end of
-    /// the log, each other one where the one before it ends. Offsets may be without a record.
+    /// Appends encoded batches at their own offsets and returns the new log end offset. The batches
+    /// must be contiguous and start at the log end. Offsets within them may have no record.
     ///
     /// # Errors
-    /// `OFFSET_MISMATCH`: the log ends elsewhere, perhaps because an earlier try has written some of them. `NOT_SUPPORTED` below
-    /// [`COMPACTION_LEVEL`]. Those of a producer's batch.
+    /// `OFFSET_MISMATCH` if the log ends elsewhere, possibly because an earlier attempt wrote some
+    /// batches; `NOT_SUPPORTED` below [`COMPACTION_LEVEL`]; any produce error.
     pub fn append_copy<'a>(
         &'a self,
         topic: &'a str,

@@ -1,4 +1,4 @@
-//! Transactions of all producers, as administrators see them.
+//! [`Admin`] methods for inspecting and aborting transactions.
 
 use std::time::Duration;
 
@@ -9,24 +9,24 @@ use timberline_proto::v1;
 use crate::admin::Admin;
 use crate::error::Result;
 
-/// Where a transactional id's transaction stands.
+/// The phase of a transactional ID's current transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TransactionPhase {
-    /// Nothing is open.
+    /// No transaction is open.
     Idle,
-    /// Its producer writes.
+    /// A transaction is in progress.
     Open,
-    /// It is committed, and some partitions have not heard.
+    /// The commit is decided, but some partitions have no marker yet.
     Committing,
-    /// It is aborted, and some partitions have not heard.
+    /// The abort is decided, but some partitions have no marker yet.
     Aborting,
-    /// This client does not know what the broker said.
+    /// A phase that this client does not recognize.
     Unknown,
 }
 
 impl TransactionPhase {
-    /// Its name, as the command line shows it.
+    /// The name shown by the CLI.
     pub fn as_str(self) -> &'static str {
         match self {
             TransactionPhase::Idle => "idle",
@@ -38,37 +38,38 @@ impl TransactionPhase {
     }
 }
 
-/// A transactional id and its transaction.
+/// A transactional ID and its transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TransactionSummary {
-    /// The id.
+    /// The transactional ID.
     pub transactional_id: String,
-    /// Where it stands.
+    /// The current phase.
     pub phase: TransactionPhase,
-    /// For how long its transaction has been open or ending, or nothing has been.
+    /// How long the transaction has been open or completing, or the ID has been idle.
     pub age: Duration,
-    /// When it is aborted.
+    /// The timeout after which an open transaction is aborted.
     pub timeout: Duration,
-    /// The producer's id and epoch.
+    /// The producer ID and epoch.
     pub producer: (i64, i32),
-    /// Partitions of topics that the transaction has written to: readers of committed records wait there until it has ended.
+    /// The partitions written to, by topic. Read-committed consumers of these partitions wait for
+    /// the transaction to end.
     pub topics: Vec<(String, Vec<i32>)>,
-    /// Offsets of groups are part of it.
+    /// Whether the transaction includes group offsets.
     pub has_offsets: bool,
-    /// The broker that coordinates the id.
+    /// The broker that coordinates the transactional ID.
     pub coordinator_id: i32,
 }
 
-/// Transactional ids, as far as their coordinators answered.
+/// The transactional IDs of all coordinators that responded.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct TransactionList {
-    /// Those with an open transaction first, and of these the oldest.
+    /// Open transactions come first, oldest first.
     pub transactions: Vec<TransactionSummary>,
-    /// How many more there are.
+    /// The number of entries omitted from the list.
     pub left_out: u64,
-    /// Of coordinators that did not answer: their ids are missing.
+    /// Errors for coordinators that did not respond. Their IDs are missing from the list.
     pub errors: Vec<ApiError>,
 }
 
@@ -97,12 +98,13 @@ impl From<v1::Transaction> for TransactionSummary {
     }
 }
 
-/// Transactions. A call may reach any broker; it is handed on to the coordinator.
+/// Transactions. Any broker accepts these requests and forwards them to the coordinator.
 impl Admin {
-    /// Transactional ids that begin with this; empty: all. `open_for`: only those whose transaction has been open for so long.
+    /// Lists the transactional IDs that start with `prefix`, which may be empty. `open_for` selects
+    /// transactions that have been open at least that long.
     ///
     /// # Errors
-    /// Those of every call.
+    /// The request fails or times out.
     pub fn list_transactions<'a>(
         &'a self,
         prefix: &'a str,
@@ -128,10 +130,10 @@ impl Admin {
         })
     }
 
-    /// One transactional id.
+    /// Describes a transactional ID.
     ///
     /// # Errors
-    /// `UNKNOWN_TRANSACTIONAL_ID`, and those of every call.
+    /// `UNKNOWN_TRANSACTIONAL_ID`, or the request fails.
     pub fn describe_transaction<'a>(
         &'a self,
         id: &'a str,
@@ -148,10 +150,11 @@ impl Admin {
         })
     }
 
-    /// Aborts the transaction that a producer has left open, in all its partitions. The producer can't commit it any more.
+    /// Aborts an open transaction in all its partitions. The producer can no longer commit it.
     ///
     /// # Errors
-    /// `UNKNOWN_TRANSACTIONAL_ID`; `INVALID_TRANSACTION_STATE` when nothing is open. Those of every call.
+    /// `UNKNOWN_TRANSACTIONAL_ID`; `INVALID_TRANSACTION_STATE` if no transaction is open; or the
+    /// request fails.
     pub fn abort_transaction<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let request = v1::AbortTransactionRequest {

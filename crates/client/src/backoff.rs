@@ -1,18 +1,18 @@
-//! Pauses that grow, with jitter, so that many clients don't come back at the same moment.
+//! Retry backoff with jitter, so that clients do not retry simultaneously.
 //!
-//! A partition whose leader died has another within a fraction of a second, as a rule, and a pause that had grown to that
-//! would double it. So pauses stay short, and grow with the time that was waited already: a failure lasts little longer for them.
+//! Failover usually takes a fraction of a second, and plain exponential backoff could double that
+//! outage. Delays are therefore capped at a small fraction of the time already waited.
 
 use std::time::Duration;
 
 use rand::Rng;
 
-/// Pauses are no longer than this…
+/// The initial cap on a delay.
 const SHORT: Duration = Duration::from_millis(50);
-/// …or than this part of those before them together.
+/// The cap grows to the total time waited divided by this value.
 const PART: u32 = 16;
 
-/// Doubles from `first` to as much as is due, and at last to `max`.
+/// A delay that doubles from `first`, limited by the growing cap and by `max`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     first: Duration,
@@ -31,7 +31,7 @@ impl Backoff {
         }
     }
 
-    /// The next pause without jitter.
+    /// Returns the next delay without jitter.
     pub(crate) fn next_exact(&mut self) -> Duration {
         let pause = self.next;
         self.spent = self.spent.saturating_add(pause);
@@ -40,13 +40,13 @@ impl Backoff {
         pause
     }
 
-    /// The next pause, 50 % to 100 % of the exact one.
+    /// Returns the next delay with jitter: 50% to 100% of the nominal delay.
     pub(crate) fn next_pause(&mut self) -> Duration {
         let exact = self.next_exact();
         exact.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 
-    /// Starts over, after a success.
+    /// Resets the backoff after a success.
     pub(crate) fn reset(&mut self) {
         *self = Backoff::new(self.first, self.max);
     }

@@ -1,4 +1,4 @@
-//! The handle on a cluster: metadata, and calls that are retried over whichever broker answers.
+//! The cluster handle: metadata lookups and connections for unary calls.
 
 mod calls;
 mod offsets;
@@ -29,7 +29,7 @@ use crate::types::{ClusterInfo, TopicInfo};
 pub(crate) use calls::Call;
 pub(crate) use offsets::Finding;
 
-/// A handle on a cluster. Clones share everything.
+/// A handle to a cluster. Clones share all state.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -38,36 +38,37 @@ pub struct Client {
 struct Inner {
     options: ClientOptions,
     cache: MetadataCache,
-    /// The connection for calls. Locked while one is opened, so that callers don't open one each.
+    /// The connection for unary calls. The lock is held while connecting, so that callers share one
+    /// connection.
     control: tokio::sync::Mutex<Option<Connection>>,
-    /// Connections to leaders, for calls that only they can answer.
+    /// Connections for requests that must go to a specific broker.
     leaders: tokio::sync::Mutex<HashMap<String, Connection>>,
     /// Which address to try next.
     next: AtomicUsize,
-    /// When an address failed last.
+    /// The time of the last failure of each address.
     failed: parking_lot::Mutex<HashMap<String, Instant>>,
 }
 
-/// How long a broker is given for an answer that costs it nothing, before another one is asked; twice as long the next
-/// time, since all may be slow.
+/// Timeout for a cheap request before trying another broker. Doubles on each retry, because all
+/// brokers may be slow.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// For so long in all one that lives is asked, when no other can tell what it can.
+/// Total timeout for a request that only one specific live broker can serve.
 const LIVE_ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// For so long an address may take to answer before the next one is tried beside it.
+/// Delay before also trying the next address while a connection attempt is pending.
 const NEXT_AFTER: Duration = Duration::from_millis(300);
-/// For so long an address that failed is tried only after the others.
+/// How long a failed address is tried last.
 const SHUN_FOR: Duration = Duration::from_secs(5);
-/// Why a connection is of no use that leads to another listener.
+/// Error message for an address that is not a client listener.
 const NOT_FOR_CLIENTS: &str =
     "this listener does not serve clients; is it the address of listen.grpc?";
-/// Addresses and connections remembered; beyond, all are forgotten.
+/// The maps of addresses and connections are cleared when they reach this size.
 const ADDRESSES_MAX: usize = 1024;
 
 impl Client {
-    /// Reaches one of the bootstrap brokers and asks it who is in the cluster. Each is asked once, unless there is a
-    /// [`connect_patience`](ClientOptions#structfield.connect_patience).
+    /// Connects to a bootstrap broker and fetches the broker list. Each address is tried once,
+    /// unless [`connect_patience`](ClientOptions#structfield.connect_patience) is set.
     ///
-    /// Cancel-safe: nothing is left behind.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// [`Error::InvalidOption`], [`Error::Transport`], [`Error::Timeout`].
@@ -92,7 +93,7 @@ impl Client {
                 Err(error) => error,
             };
             let pause = backoff.next_pause();
-            // Neither goes away by itself.
+            // Retrying cannot fix a wrong listener or a TLS failure.
             let is_wrong = matches!(&error, Error::Transport { message, .. }
                 if message == NOT_FOR_CLIENTS || message.split("; ").all(|one| one.starts_with(TLS_FAILED)));
             let is_told = !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
@@ -103,13 +104,13 @@ impl Client {
         }
     }
 
-    /// Asks the bootstrap brokers who is in the cluster, until one says it.
+    /// Requests the broker list from each bootstrap broker until one responds.
     async fn ask_each_once(&self) -> Result<()> {
         let mut left = self.options().bootstrap.len();
         loop {
             left -= 1;
             let connection = self.control().await?;
-            // The last one has all the time there is.
+            // The last broker gets the full request timeout.
             let patience = match left {
                 0 => self.options().request_timeout,
                 _ => ANSWER_WITHIN.min(self.options().request_timeout),
@@ -122,14 +123,14 @@ impl Client {
         }
     }
 
-    /// Topics, configuration, offsets.
+    /// Returns the admin client.
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
 
-    /// A producer with its own connections, buffer and producer id.
+    /// Creates a producer with its own connections, buffer and producer ID.
     ///
-    /// Cancel-safe: nothing is left behind.
+    /// Cancel-safe: dropping the future has no side effects.
     ///
     /// # Errors
     /// [`Error::InvalidOption`].
@@ -138,9 +139,9 @@ impl Client {
         Ok(Producer::start(self.clone(), options))
     }
 
-    /// A consumer with its own connections, with nothing assigned.
+    /// Creates a consumer with its own connections and no assigned partitions.
     ///
-    /// Cancel-safe: nothing is left behind.
+    /// Cancel-safe: dropping the future has no side effects.
     ///
     /// # Errors
     /// [`Error::InvalidOption`].
@@ -149,11 +150,10 @@ impl Client {
         Ok(Consumer::start(self.clone(), options))
     }
 
-    /// A member of a group: the coordinator gives it partitions to read.
+    /// Creates a consumer that joins a group in the background. [`GroupConsumer::recv`] returns any
+    /// join error.
     ///
-    /// It joins in the background; what is refused comes from [`GroupConsumer::recv`].
-    ///
-    /// Cancel-safe: nothing is left behind.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// [`Error::InvalidOption`].
@@ -162,9 +162,9 @@ impl Client {
         Ok(GroupConsumer::start(self.clone(), options, None))
     }
 
-    /// As [`group_consumer`](Self::group_consumer), with a listener that is told when partitions come and go.
+    /// Like [`group_consumer`](Self::group_consumer), with a listener for assignment changes.
     ///
-    /// Cancel-safe: nothing is left behind.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// [`Error::InvalidOption`].
@@ -178,7 +178,7 @@ impl Client {
         Ok(GroupConsumer::start(self.clone(), options, Some(listener)))
     }
 
-    /// A topic and where its partitions are; from the cache if it is young enough.
+    /// Returns a topic's metadata, from the cache if it is fresh.
     ///
     /// Cancel-safe.
     ///
@@ -188,7 +188,7 @@ impl Client {
         Ok(self.topic(topic).await?.info.clone())
     }
 
-    /// Who is in the cluster, asked now.
+    /// Fetches the current broker list.
     ///
     /// Cancel-safe.
     ///
@@ -214,7 +214,7 @@ impl Client {
         &self.inner.options
     }
 
-    /// What is known of the topic may be wrong.
+    /// Marks the topic's cached metadata as possibly stale.
     pub(crate) fn doubt_topic(&self, name: &str) {
         self.inner.cache.doubt(name);
     }
@@ -224,29 +224,29 @@ impl Client {
         self.inner.cache.stamp_ms(own_ms)
     }
 
-    /// The topic was deleted.
+    /// Removes a deleted topic from the cache.
     pub(crate) fn forget_topic(&self, name: &str) {
         self.inner.cache.forget(name);
     }
 
-    /// The topic is like this now, whatever brokers say that have not heard of it yet.
+    /// Records a change to the topic, so that older metadata from lagging brokers is rejected.
     pub(crate) fn expect_topic(&self, info: &TopicInfo) {
         self.inner.cache.expect(info);
     }
 
-    /// Whether the topic was fetched longer than `age` ago, or never.
+    /// Whether the topic's cached metadata is missing or older than `age`.
     pub(crate) fn is_stale(&self, name: &str, age: Duration) -> bool {
         self.inner.cache.topic(name, age).is_none()
     }
 
-    /// The topic from the cache, if it is young enough.
+    /// Returns the cached metadata if it is fresh.
     pub(crate) fn cached_topic(&self, name: &str) -> Option<Arc<TopicView>> {
         self.inner
             .cache
             .topic(name, self.options().metadata_max_age)
     }
 
-    /// The topic from the cache, or asked for.
+    /// Returns the topic's metadata, fetching it if necessary.
     pub(crate) async fn topic(&self, name: &str) -> Result<Arc<TopicView>> {
         match self
             .inner
@@ -258,12 +258,13 @@ impl Client {
         }
     }
 
-    /// The topic, asked for now. `UNKNOWN_TOPIC` is final: it is not there.
+    /// Fetches the topic's metadata. `UNKNOWN_TOPIC` is definitive.
     pub(crate) async fn fetch_topic(&self, name: &str) -> Result<Arc<TopicView>> {
         self.fetch(name, 0).await
     }
 
-    /// The topic with this partition, from the cache if that has it. `UNKNOWN_PARTITION` comes when no broker knows it.
+    /// Returns metadata that includes `partition`, from the cache if possible. Fails with
+    /// `UNKNOWN_PARTITION` if no broker knows the partition.
     pub(crate) async fn topic_with(&self, name: &str, partition: i32) -> Result<Arc<TopicView>> {
         let view = self.topic(name).await?;
         match usize::try_from(partition) {
@@ -273,7 +274,7 @@ impl Client {
         }
     }
 
-    /// Asks for a topic that has at least so many partitions.
+    /// Fetches metadata with at least `partitions` partitions.
     async fn fetch(&self, name: &str, partitions: usize) -> Result<Arc<TopicView>> {
         let request = v1::GetMetadataRequest {
             topics: vec![by_name(name)],
@@ -306,7 +307,7 @@ impl Client {
         })
     }
 
-    /// Asks for the brokers.
+    /// Fetches the broker list.
     async fn ask(&self, connection: &Connection, patience: Duration) -> Result<()> {
         let request = v1::GetMetadataRequest {
             no_topics: true,
@@ -317,7 +318,7 @@ impl Client {
             .await
             .map_err(|_| timed_out("GetMetadata", patience))?;
         let answer = answer.map_err(|status| match status.code() {
-            // Every broker answers this.
+            // Every client listener implements this RPC.
             tonic::Code::Unimplemented => Error::Transport {
                 address: connection.address().to_owned(),
                 message: NOT_FOR_CLIENTS.to_owned(),
@@ -336,10 +337,10 @@ impl Client {
         failed.insert(address.to_owned(), Instant::now());
     }
 
-    /// A broker said that it leaves, is gone or seems cut off: it is asked nothing more for a while.
+    /// Temporarily avoids a broker that is shutting down, unreachable or apparently isolated.
     pub(crate) fn leave(&self, address: &str) {
         self.shun(address);
-        // Whoever holds the lock is looking for another connection already.
+        // If the lock is held, another task is already reconnecting.
         if let Ok(mut control) = self.inner.control.try_lock()
             && control.as_ref().is_some_and(|now| now.address() == address)
         {
@@ -347,8 +348,7 @@ impl Client {
         }
     }
 
-    /// Takes this connection for no further call, and its broker only after the others for a while. One that somebody else
-    /// has opened meanwhile stays.
+    /// Discards this connection and marks its address as failed. A newer connection is kept.
     async fn give_up(&self, connection: &Connection) {
         self.shun(connection.address());
         let mut control = self.inner.control.lock().await;
@@ -365,7 +365,7 @@ impl Client {
         }
     }
 
-    /// Addresses of all brokers heard of.
+    /// Returns the addresses of all known brokers.
     fn addresses(&self) -> Vec<String> {
         let mut addresses = self.inner.options.bootstrap.clone();
         for address in self.inner.cache.brokers() {
@@ -376,7 +376,7 @@ impl Client {
         addresses
     }
 
-    /// A connection to this broker and no other.
+    /// Returns a connection to the given broker.
     async fn leader(&self, address: &str) -> Result<Connection> {
         let known = self.inner.leaders.lock().await.get(address).cloned();
         if let Some(connection) = known.filter(|connection| !connection.is_closed()) {
@@ -391,7 +391,7 @@ impl Client {
         Ok(connection)
     }
 
-    /// Asks one broker and no other, once.
+    /// Calls a specific broker without retrying.
     pub(crate) async fn ask_broker<T, F>(
         &self,
         address: &str,
@@ -403,8 +403,8 @@ impl Client {
         self.ask_within(ANSWER_WITHIN, address, make).await
     }
 
-    /// As [`ask_broker`](Self::ask_broker), for one that is known to live: when it does not answer it may only be slow, and is
-    /// asked again with twice the patience.
+    /// Like [`ask_broker`](Self::ask_broker), but retries with a doubled timeout, because a live
+    /// broker may just be slow.
     pub(crate) async fn ask_live_broker<T, F>(
         &self,
         address: &str,
@@ -440,7 +440,7 @@ impl Client {
             let answer = make(connection.clone()).await;
             let answer = answer.map_err(|status| Error::from_status(address, &status));
             if matches!(&answer, Err(error) if error.reason() == Some(Reason::NotCoordinator)) {
-                // The address may lead to another broker by now.
+                // The address may now resolve to a different broker.
                 self.give_up(&connection).await;
             }
             Ok(answer?.into_inner())
@@ -451,7 +451,8 @@ impl Client {
         }
     }
 
-    /// The connection for calls: the one there is, or a new one to the first address that takes it.
+    /// Returns the shared connection for unary calls, connecting to the first reachable address if
+    /// needed.
     async fn control(&self) -> Result<Connection> {
         let mut control = self.inner.control.lock().await;
         if let Some(connection) = control
@@ -495,7 +496,7 @@ impl Client {
             };
             match result {
                 Some((address, Ok(connection))) => {
-                    // Those that say nothing are asked last for a while.
+                    // Unresponsive addresses are tried last for a while.
                     let silent = tried.into_iter().filter(|one| **one != address);
                     silent.for_each(|one| self.shun(one));
                     *control = Some(connection.clone());
@@ -521,16 +522,16 @@ impl Client {
     }
 }
 
-/// Who leads instead, as a refusal tells it.
+/// The current leader, as reported in a `NOT_LEADER` error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderHint {
     /// HOST:PORT.
     pub(crate) address: String,
-    /// Rises with every change of leader.
+    /// The leader epoch.
     pub(crate) epoch: i32,
 }
 
-/// The leader that a refusal names, if it does.
+/// Extracts the leader hint from an error, if present.
 pub(crate) fn leader_hint(error: &ApiError) -> Option<LeaderHint> {
     if error.reason != Some(Reason::NotLeader) {
         return None;
@@ -543,13 +544,14 @@ pub(crate) fn leader_hint(error: &ApiError) -> Option<LeaderHint> {
     })
 }
 
-/// Whether a broker that was dialed at `address` refuses, and names that same address as the leader's: the connection leads to another broker,
-/// because a name had an old IP address when it was made.
+/// Whether the broker at `address` names that same address as the leader. This means that stale DNS
+/// directed the connection to another broker.
 pub(crate) fn is_misdirected(error: &ApiError, address: &str) -> bool {
     leader_hint(error).is_some_and(|hint| hint.address == address)
 }
 
-/// Whether a broker knows neither a controller nor all leaders. Others may, if it is only this one that hears nothing of them.
+/// Whether the responding broker appears isolated: it knows no controller and is missing some
+/// leaders.
 fn seems_cut_off(answer: &v1::GetMetadataResponse) -> bool {
     let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
     let controller = answer.cluster.as_ref().and_then(|one| one.controller_id);

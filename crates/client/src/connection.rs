@@ -1,8 +1,7 @@
-//! One HTTP/2 connection to one broker, and the generated clients on it.
+//! An HTTP/2 connection to one broker, and the generated gRPC clients that use it.
 //!
-//! Made from hyper directly and not through tonic's channel: that one can't raise the frame size and hides
-//! whether a connection is alive behind reconnects of its own. Here a connection that broke stays broken, and who
-//! holds it opens another.
+//! Uses hyper directly because tonic's channel cannot raise the frame size and hides failures by
+//! reconnecting. A broken connection stays broken, and its owner opens a new one.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -32,14 +31,15 @@ use crate::refusal::{Listening, Refusal};
 
 /// Largest HTTP/2 frame accepted: a fetched chunk should not come in 16 KiB pieces.
 const FRAME_BYTES: u32 = 1 << 20;
-/// Bytes of one stream's outgoing messages that wait for the socket.
+/// The size of each stream's send buffer, in bytes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 const PRODUCE: &str = "/timberline.v1.ProducerService/Produce";
 const FETCH: &str = "/timberline.v1.ConsumerService/Fetch";
-/// The protocol version spoken.
+/// The protocol version that this client uses.
 pub(crate) const PROTOCOL_VERSION: i32 = 1;
 
-/// A connection; clones share it. It closes when the last clone and the last stream are gone.
+/// A connection, shared by its clones. It closes when the last clone and the last stream are
+/// dropped.
 #[derive(Clone)]
 pub(crate) struct Connection {
     requests: http2::SendRequest<Body>,
@@ -48,9 +48,9 @@ pub(crate) struct Connection {
     max_message_bytes: usize,
     traffic: Arc<Traffic>,
     refusal: Refusal,
-    /// What every request says of who makes it.
+    /// The `authorization` header sent with every request.
     login: Option<http::HeaderValue>,
-    /// By which name a broker's log finds it.
+    /// The `user-agent` header, which identifies the client in broker logs.
     software: Option<http::HeaderValue>,
 }
 
@@ -102,7 +102,8 @@ impl Connection {
                         options.connect_timeout
                     ))
                 })??;
-        // Ends by itself with the last sender and stream; errors reach the streams.
+        // The task exits when the last sender and stream are dropped. Errors propagate to the
+        // streams.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection ended");
@@ -120,7 +121,7 @@ impl Connection {
         })
     }
 
-    /// A way to see whether bytes come through.
+    /// Returns a monitor for the connection's traffic.
     pub(crate) fn watch(&self) -> Watch {
         Watch::new(&self.traffic)
     }
@@ -130,7 +131,7 @@ impl Connection {
         &self.address
     }
 
-    /// Whether both are clones of one.
+    /// Whether both handles refer to the same connection.
     pub(crate) fn is_same(&self, other: &Connection) -> bool {
         Arc::ptr_eq(&self.address, &other.address)
     }
@@ -145,7 +146,7 @@ impl Connection {
             .max_encoding_message_size(usize::MAX)
     }
 
-    /// Opens a stream that writes.
+    /// Opens a produce stream.
     pub(crate) async fn produce(
         &self,
         requests: impl Stream<Item = v1::ProduceRequest> + Send + Unpin + 'static,
@@ -159,7 +160,7 @@ impl Connection {
         uri.parse().map_err(|_| tonic::Status::internal(uri))
     }
 
-    /// Opens a stream that reads.
+    /// Opens a fetch stream.
     pub(crate) async fn fetch(
         &self,
         requests: impl Stream<Item = v1::FetchRequest> + Send + Unpin + 'static,
@@ -237,7 +238,7 @@ fn software(options: &ClientOptions) -> String {
     )
 }
 
-/// What this client says of itself at the start of every stream.
+/// Builds the handshake message that starts every stream.
 pub(crate) fn hello(options: &ClientOptions) -> v1::Hello {
     v1::Hello {
         software: software(options),

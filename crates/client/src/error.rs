@@ -1,40 +1,42 @@
-//! The one error type of this crate.
+//! The error type of this crate.
 
 use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_tls::TLS_FAILED;
 
-/// What an operation of this crate returns.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why an operation failed. Cheap enough to clone: all records of a failed batch get the same error.
+/// Why an operation failed. Cheap enough to clone: all records of a failed batch get the same
+/// error.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The broker refused, with a reason; [`Error::reason`] gives it.
+    /// The broker rejected the request. See [`Error::reason`].
     #[error("{}", explained(.0))]
     Api(Box<ApiError>),
 
-    /// No connection, or it broke. The outcome of a call that changes something is unknown.
+    /// The connection failed or was lost. A requested change may or may not have been applied.
     #[error(
         "cannot reach {address}: {message}. Check that the broker is running and that the address is correct"
     )]
     Transport {
         /// Address or addresses tried, HOST:PORT.
         address: String,
-        /// What the transport said.
+        /// The underlying transport error.
         message: String,
     },
 
-    /// No answer in time. The outcome of a call that changes something is unknown; it may be repeated.
+    /// The request timed out and may be retried. A requested change may or may not have been
+    /// applied.
     #[error(
         "{what} got no response within {after:?}. Check the broker's health, or raise the timeout"
     )]
     Timeout {
         /// The operation.
         what: String,
-        /// How long it was given.
+        /// The timeout that elapsed.
         after: Duration,
     },
 
@@ -42,13 +44,14 @@ pub enum Error {
     #[error("closed: no more operations are possible on this handle; create a new one")]
     Closed,
 
-    /// The producer's buffer is full. Only from [`crate::Producer::try_send`]; `send` waits instead.
+    /// The producer's buffer is full. Returned only by [`crate::Producer::try_send`]; `send` waits
+    /// instead.
     #[error(
         "the producer's buffer is full: wait for deliveries, use send(), or raise buffer_bytes"
     )]
     BufferFull,
 
-    /// The topic's metadata is not here yet. Only from [`crate::Producer::try_send`]; it is being fetched.
+    /// The topic's metadata is still being fetched. Returned only by [`crate::Producer::try_send`].
     #[error(
         "metadata of topic {topic} is not loaded yet: call prepare() or send() first, or retry shortly"
     )]
@@ -60,24 +63,27 @@ pub enum Error {
     /// A record was not acknowledged within the delivery timeout.
     #[error("not acknowledged within {after:?}: {}. Last problem: {last}", outcome(*.outcome_unknown))]
     DeliveryTimeout {
-        /// False: the record was certainly not written. True: it may have been.
+        /// If true, the record may have been written. If false, it was definitely not written.
         outcome_unknown: bool,
         /// The delivery timeout.
         after: Duration,
-        /// The last error seen for the batch or its partition, or what was waited for.
+        /// The last error for the batch or its partition, or the condition that the producer was
+        /// waiting for.
         last: String,
     },
 
-    /// A record sent before a sequence break could not be confirmed: it may or may not have been written.
+    /// A record sent before a sequence break could not be confirmed: it may or may not have been
+    /// written.
     #[error(
         "outcome unknown, the record may or may not have been written: {message}. Read the partition back to find out"
     )]
     OutcomeUnknown {
-        /// What happened.
+        /// A description of the cause.
         message: String,
     },
 
-    /// The record's transaction was aborted, or can't be committed any more: who reads committed records does not get it.
+    /// The record's transaction was aborted or can no longer commit. Read-committed consumers will
+    /// not see the record.
     #[error(
         "the transaction was aborted: it timed out, an administrator aborted it, or one of its records failed. Resend the records in a new transaction"
     )]
@@ -86,7 +92,7 @@ pub enum Error {
     /// The record cannot be sent as it is.
     #[error("invalid record: {message}")]
     InvalidRecord {
-        /// What is wrong with it, and the limit.
+        /// A description of the problem and the applicable limit.
         message: String,
     },
 
@@ -95,11 +101,11 @@ pub enum Error {
     InvalidOption {
         /// The option's name.
         option: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         message: String,
     },
 
-    /// A fetched batch fails its checksum or its structure is wrong. Seek to `to` to read on behind it.
+    /// A fetched batch is malformed or fails its checksum. Seek to `to` to skip it.
     #[error(
         "damaged batch in {topic}/{partition}, offsets [{from}, {to}): {message}. Seek to {to} to skip it"
     )]
@@ -110,13 +116,14 @@ pub enum Error {
         partition: i32,
         /// First offset of the range.
         from: i64,
-        /// One after its last offset.
+        /// The end offset of the range (exclusive).
         to: i64,
-        /// What is wrong with it.
+        /// A description of the problem.
         message: String,
     },
 
-    /// The broker has a damaged range here and no other copy of it. Seek to `to` to read on behind it.
+    /// This offset range is damaged on the broker, which has no other copy. Seek to `to` to skip
+    /// it.
     #[error(
         "{topic}/{partition} is damaged in offsets [{from}, {to}): {message}. Seek to {to} to skip it"
     )]
@@ -127,13 +134,13 @@ pub enum Error {
         partition: i32,
         /// First offset of the range.
         from: i64,
-        /// One after its last offset.
+        /// The end offset of the range (exclusive).
         to: i64,
-        /// What the broker said.
+        /// The broker's error message.
         message: String,
     },
 
-    /// The position is outside of the log and the consumer's policy is to say so.
+    /// The position is outside the log and the reset policy is `OffsetReset::Error`.
     #[error(
         "offset {offset} of {topic}/{partition} is out of range; the valid range is [{log_start}, {high_watermark}]. Seek to earliest, to latest or into this range"
     )]
@@ -142,11 +149,11 @@ pub enum Error {
         topic: String,
         /// The partition.
         partition: i32,
-        /// The position asked for.
+        /// The requested offset.
         offset: i64,
-        /// First offset there is.
+        /// The log start offset.
         log_start: i64,
-        /// One after the last offset there is.
+        /// The last readable offset plus one.
         high_watermark: i64,
     },
 
@@ -161,11 +168,12 @@ pub enum Error {
         partition: i32,
     },
 
-    /// The consumer has no partition to read from, so that waiting would never end.
+    /// The consumer has no assigned partitions, so the call would wait forever.
     #[error("no partition is assigned: call assign() before recv()")]
     NothingAssigned,
 
-    /// The group has committed nothing in this partition and the consumer's policy is to say so.
+    /// The group has no committed offset for this partition and the reset policy is
+    /// `OffsetReset::Error`.
     #[error(
         "group {group} has no committed offset in {topic}/{partition}. Seek to earliest, to latest or to an offset"
     )]
@@ -178,19 +186,19 @@ pub enum Error {
         partition: i32,
     },
 
-    /// Too many commits wait for their answers.
+    /// Too many commits are pending.
     #[error("{limit} commits are pending: await some of them, or commit less often")]
     TooManyCommits {
-        /// How many may wait.
+        /// The maximum number of pending commits.
         limit: usize,
     },
 
-    /// The peer broke the protocol.
+    /// The broker violated the protocol.
     #[error(
         "protocol violation by the broker: {message}. Check that client and broker have compatible versions"
     )]
     Protocol {
-        /// What was wrong.
+        /// A description of the violation.
         message: String,
     },
 }
@@ -204,8 +212,8 @@ impl Error {
         }
     }
 
-    /// Whether the same call may succeed later, unchanged. For a record whose outcome is unknown, sending it
-    /// again may write it twice.
+    /// Whether the same call may succeed later, unchanged. For a record whose outcome is unknown,
+    /// sending it again may write it twice.
     pub fn is_retriable(&self) -> bool {
         match self {
             Error::Api(error) => is_retriable(error),
@@ -219,7 +227,7 @@ impl Error {
         }
     }
 
-    /// Whether the record may have been written although this is an error.
+    /// Whether the record may have been written despite this error.
     pub fn outcome_unknown(&self) -> bool {
         match self {
             Error::DeliveryTimeout {
@@ -236,7 +244,7 @@ impl Error {
         }
     }
 
-    /// Reads a status of a call to `address`.
+    /// Converts the gRPC status of a call to `address`.
     pub(crate) fn from_status(address: &str, status: &tonic::Status) -> Error {
         let error = ApiError::from_status(status);
         let transport = matches!(
@@ -256,7 +264,7 @@ impl Error {
                 }
                 source = error.source();
             }
-            // What the other side has refused tells more than what became of it here.
+            // The peer's TLS rejection is more informative than the resulting local error.
             if let Some(at) = message.find(TLS_FAILED) {
                 message.drain(..at);
             }
@@ -269,7 +277,8 @@ impl Error {
     }
 }
 
-/// Whether the same request may succeed later; falls back on the code for reasons of newer brokers.
+/// Whether the same request may succeed later. Uses the status code if a newer broker returns an
+/// unknown reason.
 pub(crate) fn is_retriable(error: &ApiError) -> bool {
     use tonic::Code;
     match error.reason {
@@ -281,7 +290,8 @@ pub(crate) fn is_retriable(error: &ApiError) -> bool {
     }
 }
 
-/// Whether a broker says that there is no such topic or partition. It may be behind: only the metadata say so for good.
+/// Whether the error reports an unknown topic or partition. The broker may be lagging, so confirm
+/// with a metadata lookup.
 pub(crate) fn is_denial(error: &ApiError) -> bool {
     matches!(
         error.reason,

@@ -1,9 +1,9 @@
-//! Whether a broker that does not answer is dead, or far behind on a slow link.
+//! Distinguishes a dead broker from a slow link.
 //!
-//! HTTP/2 asks by a PING, which lies behind everything that was written before it, and its answer behind everything that the
-//! broker sends. So the time until an answer says nothing where the link is slow or full. What does is whether bytes
-//! still come through: those read here, and those that the other side's system has acknowledged. A proxy in between
-//! acknowledges what it has not handed on yet: large writes are given the time that a slow link takes for them.
+//! An HTTP/2 PING and its response queue after all earlier data, so their latency says little on a
+//! congested link. This module instead checks for progress: bytes read, and bytes acknowledged by
+//! the peer's TCP stack. Because a proxy may acknowledge data before forwarding it, large writes
+//! also get the time they would need on a slow link.
 
 use std::future::Future;
 use std::io::{self, IoSlice};
@@ -18,37 +18,39 @@ use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A connection with streams that was silent for so long is asked whether it lives.
+/// Idle time after which a connection with open streams sends a PING.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
-/// How long it may take to answer: a broker that is stopped keeps its connections and says nothing.
+/// Timeout for the PING response. A suspended broker keeps its connections open but does not
+/// respond.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
-/// How much longer, as long as bytes come through: what waits between the two may be on its way all that time.
+/// Extension of the timeout, granted repeatedly while data is still flowing.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(10);
-/// Fewer bytes than these are pings and the like, which the system of a broker that hangs acknowledges too.
+/// Minimum bytes that count as progress. A hung broker's kernel still acknowledges small frames
+/// such as pings.
 const MOVED_BYTES: u64 = 512;
 
-/// The slowest link that large records have to cross, bytes a millisecond: 128 kbit/s.
+/// The slowest link supported for large records, in bytes per millisecond (128 kbit/s).
 const SLOWEST: u64 = 16;
-/// What was written is given no more time than that: a record of a mebibyte takes less.
+/// Maximum assumed transit time of written data; enough for a 1 MiB record.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(90);
-/// A host that had something sent again so often, and acknowledged nothing, is gone.
+/// Number of unacknowledged retransmissions after which the host counts as dead.
 const RESENT_MAX: u64 = 2;
 
-/// The system's tables of connections, and when they were read. Where many are late, for example because this machine is busy, one
-/// look serves all.
+/// The kernel's TCP tables and when they were read. Cached so that many simultaneously late
+/// connections share one read.
 static TABLES: [Mutex<Option<ReadTable>>; 2] = [const { Mutex::new(None) }; 2];
 type ReadTable = (Instant, Arc<str>);
 const TABLE_LASTS: Duration = Duration::from_millis(100);
 
-/// What went over a connection.
+/// Traffic counters of a connection.
 #[derive(Debug)]
 pub(crate) struct Traffic {
     read: AtomicU64,
     written: AtomicU64,
     began: Instant,
-    /// Until then what was written may be on its way over the slowest link, in milliseconds from the beginning.
+    /// When written data would have crossed the slowest link, in milliseconds since `began`.
     under_way_until: AtomicU64,
-    /// Both ends, as the system's table of connections names them.
+    /// The local and remote addresses, for lookups in the kernel's TCP table.
     ends: Option<(SocketAddr, SocketAddr)>,
 }
 
@@ -67,13 +69,13 @@ impl Traffic {
         self.written.fetch_add(bytes, Ordering::Relaxed);
         let now = self.began.elapsed().as_millis() as u64;
         let most = now + UNDER_WAY_MAX.as_millis() as u64;
-        // One task writes.
+        // Only one task writes this value.
         let until = self.under_way_until.load(Ordering::Relaxed).max(now);
         let until = (until + bytes / SLOWEST).min(most);
         self.under_way_until.store(until, Ordering::Relaxed);
     }
 
-    /// Bytes that have arrived, here or there, and how often the system has sent the next ones again.
+    /// Returns the bytes delivered in both directions, and the current retransmission count.
     fn arrived(&self) -> (u64, u64) {
         let written = self.written.load(Ordering::Relaxed);
         let sending = self.ends.and_then(|(here, there)| sending(here, there));
@@ -88,7 +90,7 @@ impl Traffic {
     }
 }
 
-/// Looks at a connection now and then.
+/// Checks a connection for progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Watch {
     traffic: Arc<Traffic>,
@@ -96,8 +98,8 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// As if everything had arrived that was written. The system is asked only when an answer is late: its table is as long as there are
-    /// connections, and each of them is watched all the time.
+    /// Assumes that all written data has arrived. Reading the kernel's table is expensive, so it is
+    /// deferred until a response is late.
     pub(crate) fn new(traffic: &Arc<Traffic>) -> Watch {
         let [read, written] = [&traffic.read, &traffic.written];
         Watch {
@@ -106,8 +108,8 @@ impl Watch {
         }
     }
 
-    /// Whether the other side may be slow rather than dead: bytes came through since the last look, or those written may take
-    /// as long.
+    /// Whether the peer may be slow rather than dead: data moved since the last check, or may still
+    /// be in transit.
     pub(crate) fn is_slow(&mut self) -> bool {
         let (arrived, resent) = self.traffic.arrived();
         if arrived.saturating_sub(self.seen) >= MOVED_BYTES {
@@ -193,7 +195,7 @@ impl AsyncWrite for Counted {
     }
 }
 
-/// The clock of a connection's keepalive: its timeout waits as long as bytes come through.
+/// A keepalive timer that extends its timeout while data is flowing.
 #[derive(Clone)]
 pub(crate) struct PatientTimer(pub(crate) Arc<Traffic>);
 
@@ -203,7 +205,7 @@ impl Timer for PatientTimer {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        // The next PING is due within the interval; only an answer may take longer.
+        // Only the response timeout is longer than the PING interval.
         let is_timeout = deadline.saturating_duration_since(self.now()) > INTERVAL;
         Box::pin(PatientSleep {
             sleep: Box::pin(tokio::time::sleep_until(deadline.into())),
@@ -239,16 +241,16 @@ impl Future for PatientSleep {
     }
 }
 
-/// What the system still has to send.
+/// The state of a socket's kernel send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Sending {
-    /// Bytes that the other side's system has not acknowledged.
+    /// Bytes that the peer has not acknowledged.
     waiting: u64,
-    /// How often it has sent the first of them again.
+    /// Retransmissions of the oldest unacknowledged data.
     resent: u64,
 }
 
-/// `None` where the system does not tell: then what it has taken counts.
+/// Reads the send queue state. If it is unavailable, callers count all written bytes as delivered.
 fn sending(here: SocketAddr, there: SocketAddr) -> Option<Sending> {
     let (path, last) = match here {
         SocketAddr::V4(_) => ("/proc/self/net/tcp", &TABLES[0]),
@@ -267,7 +269,8 @@ fn sending(here: SocketAddr, there: SocketAddr) -> Option<Sending> {
     find(&table, here, there)
 }
 
-/// Looks a connection up in the table of proc(5): number, both ends, state, `tx_queue:rx_queue`, timer, retransmits.
+/// Finds a connection in the proc(5) TCP table. The columns are: number, local and remote address,
+/// state, `tx_queue:rx_queue`, timer, retransmits.
 fn find(table: &str, here: SocketAddr, there: SocketAddr) -> Option<Sending> {
     let ends = [end(here), end(there)];
     table.lines().find_map(|line| {
@@ -283,7 +286,7 @@ fn find(table: &str, here: SocketAddr, there: SocketAddr) -> Option<Sending> {
     })
 }
 
-/// As the table writes it: words in the machine's order.
+/// Formats an address as in `/proc/net/tcp`, with words in host byte order.
 fn end(address: SocketAddr) -> String {
     let octets = match address {
         SocketAddr::V4(v4) => v4.ip().octets().to_vec(),
@@ -307,14 +310,14 @@ mod tests {
     async fn bytes_that_nobody_takes_have_not_arrived() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(host).await else {
-                // No IPv6 here.
+                // IPv6 is not available on this host.
                 continue;
             };
             let socket = TcpStream::connect(listener.local_addr().unwrap());
             let mut here = Counted::new(socket.await.unwrap());
             let (mut there, _) = listener.accept().await.unwrap();
             let traffic = here.traffic();
-            // Until neither system takes any more.
+            // Write until both socket buffers are full.
             loop {
                 let write = here.write(&[0; 1 << 16]);
                 let write = tokio::time::timeout(Duration::from_millis(200), write);
@@ -369,7 +372,7 @@ mod tests {
         assert!(is_over(true, &read(30)).await, "pings are no progress");
         assert!(!is_over(true, &read(10_000)).await);
         assert!(is_over(false, &read(10_000)).await, "the next PING is due");
-        // All of it was taken at once, perhaps by a proxy.
+        // All data was acknowledged immediately, as a proxy might do.
         let wrote = |traffic: &Traffic| {
             traffic.wrote(1 << 20);
             traffic.written.store(0, Ordering::Relaxed);

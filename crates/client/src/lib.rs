@@ -1,11 +1,12 @@
-//! Producer, consumer and admin: the library applications use.
+//! The client library for applications: producer, consumer and admin client.
 //!
-//! A [`Client`] is a cheap handle on a cluster. From it come
-//! - a [`Producer`]: batches records per partition, sends them in order, retries them with the same sequence
-//!   numbers, and resolves a [`Delivery`] per record;
-//! - a [`Consumer`]: reads partitions assigned by hand, with prefetch bounded in bytes;
-//! - a [`GroupConsumer`]: reads the partitions that its group's coordinator gives it, and commits how far it is;
-//! - an [`Admin`]: topics, configuration, offsets, groups.
+//! A [`Client`] is a cheap handle to a cluster. It creates the following:
+//! - A [`Producer`] batches records per partition, sends them in order, retries them with the same
+//!   sequence numbers, and resolves a [`Delivery`] per record.
+//! - A [`Consumer`] reads manually assigned partitions, with a byte limit on prefetching.
+//! - A [`GroupConsumer`] reads the partitions that the group coordinator assigns to it and commits
+//!   offsets.
+//! - An [`Admin`] manages topics, configuration, offsets and groups.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), timberline_client::Error> {
@@ -23,9 +24,10 @@
 //! # }
 //! ```
 //!
-//! **Architecture invariants.** Nothing here knows the broker's internals: only `/proto` and the record batch
-//! format. No generated type is part of the public API. Every buffer has a bound that an option names.
-//! Every async function states its cancel-safety: what is left behind if its future is dropped half-way.
+//! **Architecture invariants.** This crate depends only on `/proto` and the record batch format,
+//! not on broker internals. No generated type is part of the public API. Every buffer is bounded by
+//! an option. Every async function documents its cancel safety: the effect of dropping its future
+//! before completion.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -88,7 +90,7 @@ pub use types::{
     TopicInfo, TrimOutcome,
 };
 
-/// The code in `docs/clients.md` compiles.
+/// Checks that the code in `docs/clients.md` compiles.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/clients.md")]
 struct ClientsPage;

@@ -1,8 +1,8 @@
-//! What is known of topics: identity, partitions, addresses of leaders. Old knowledge is asked for again when it
-//! is used; an error that says that it is wrong drops it.
+//! The cache of topic IDs, partitions and leader addresses. Entries are refreshed on use once they
+//! expire or an error invalidates them.
 //!
-//! Brokers may be behind: one that has just started, or was cut off. What was seen of a topic is remembered, and an answer that knows
-//! less is not taken in.
+//! A broker that has just started or was isolated may have stale metadata, so responses older than
+//! the cached state are rejected.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,36 +16,37 @@ use timberline_proto::v1;
 use crate::client::{by_name, no_partition};
 use crate::types::{ClusterInfo, PartitionInfo, TopicId, TopicInfo};
 
-/// Topics remembered; beyond, all are forgotten and asked for again.
+/// The cache is cleared when it reaches this many topics.
 const MAX_TOPICS: usize = 10_000;
-/// Brokers that know less than a client for so long are not behind: they were restored from something older.
+/// If brokers report older metadata for this long, assume that they were restored from a backup and
+/// accept it.
 const BEHIND_FOR: Duration = Duration::from_secs(30);
-/// Ids remembered that a name had before.
+/// Maximum number of former IDs kept per topic name.
 const FORMER_IDS_MAX: usize = 8;
 
-/// A clock that is farther behind the brokers' time than this is not gone by, ms.
+/// The local clock is ignored if it lags the brokers' time by more than this many milliseconds.
 const BEHIND_MS: i64 = 60_000;
 
 /// A topic with the addresses of the leaders of its partitions.
 #[derive(Debug)]
 pub(crate) struct TopicView {
     pub(crate) info: TopicInfo,
-    /// By the partition's number; `None`: no leader known.
+    /// Leader addresses by partition; `None` if unknown.
     pub(crate) leaders: Vec<Option<Arc<str>>>,
-    /// By the partition's number: who else could be read from.
+    /// Same-rack replicas by partition.
     pub(crate) near: Vec<Near>,
     fetched: Instant,
 }
 
-/// A replica in the client's rack, of a partition that is led elsewhere.
+/// A replica in the client's rack, for a partition whose leader is in another rack.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Near {
-    /// There is none, the leader is in this rack itself, or the client has no rack.
+    /// The rack has no replica, the rack contains the leader, or the client has no rack.
     #[default]
     None,
-    /// There is one, which is not in sync now.
+    /// The rack's replicas are out of sync or offline.
     Behind,
-    /// This broker has one that is in sync.
+    /// The address of an in-sync replica.
     At(Arc<str>),
 }
 
@@ -60,7 +61,7 @@ impl Near {
         }
         let serves = |id: &i32| partition.in_sync.contains(id) && !partition.offline.contains(id);
         let serving: Vec<i32> = here.into_iter().filter(serves).collect();
-        // Of several, partitions take turns.
+        // Spread partitions across the eligible replicas.
         let turn = usize::try_from(partition.partition).unwrap_or(0) % serving.len().max(1);
         let chosen = serving.get(turn).and_then(|&id| broker(id));
         chosen.map_or(Near::Behind, |one| Near::At(one.address.as_str().into()))
@@ -68,7 +69,8 @@ impl Near {
 }
 
 impl TopicView {
-    /// `None` when partitions are not numbered from 0 without gaps, or the id is not 16 bytes.
+    /// Returns `None` if the partitions are not numbered consecutively from 0 or the topic ID is
+    /// not 16 bytes long.
     fn new(topic: v1::TopicInfo, cluster: &ClusterInfo, rack: Option<&str>) -> Option<TopicView> {
         if topic.topic_id.len() != 16 {
             return None;
@@ -105,20 +107,21 @@ impl TopicView {
     }
 }
 
-/// A topic that there was when it was asked for.
+/// The newest known state of a topic.
 struct Seen {
     topic_id: TopicId,
     partitions: usize,
-    /// Ids of topics of this name that were deleted.
+    /// The IDs of deleted topics that had this name.
     former: VecDeque<TopicId>,
-    /// Since when brokers know less, and none as much.
+    /// When brokers started reporting only older metadata.
     contradicted: Option<Instant>,
-    /// `None`: something said that it is wrong.
+    /// `None` after invalidation.
     view: Option<Arc<TopicView>>,
 }
 
 impl Seen {
-    /// Whether an answer with this id and so many partitions is older than what is known. Partitions only ever become more.
+    /// Whether a response with this ID and partition count is stale. Partition counts never
+    /// decrease.
     fn is_newer_than(&mut self, topic_id: TopicId, partitions: usize) -> bool {
         let is_newer = match topic_id == self.topic_id {
             true => partitions < self.partitions,
@@ -133,20 +136,20 @@ impl Seen {
     }
 }
 
-/// The topics seen, and the brokers.
+/// Cached topic and broker metadata.
 pub(crate) struct MetadataCache {
-    /// The client's.
+    /// The client's rack.
     rack: Option<String>,
     topics: Mutex<HashMap<String, Seen>>,
     brokers: Mutex<Vec<String>>,
-    /// The brokers' time, and when they said it.
+    /// The brokers' time, and when it was received.
     time: Mutex<Option<(i64, Instant)>>,
-    /// A clock that shows less is far behind, whatever time went by since.
+    /// A local time below this value lags too far to be used.
     earliest_ms: AtomicI64,
 }
 
 impl MetadataCache {
-    /// An empty one, of a client in this rack.
+    /// Creates an empty cache for a client in `rack`.
     pub(crate) fn new(rack: Option<String>) -> MetadataCache {
         MetadataCache {
             rack: rack.filter(|rack| !rack.is_empty()),
@@ -165,15 +168,17 @@ impl MetadataCache {
             .cloned()
     }
 
-    /// Whether the topic was there once, as far as this client knows, and was not deleted.
+    /// Whether the client has seen the topic and does not know it to be deleted.
     pub(crate) fn has_seen(&self, name: &str) -> bool {
         self.topics.lock().contains_key(name)
     }
 
-    /// Checks that an answer tells of a topic with at least so many partitions, and no less than is known of it.
+    /// Checks that a response contains the topic with at least `partitions` partitions and is not
+    /// stale.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`; `NO_LEADER` if the broker is behind.
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `PERMISSION_DENIED`; `NO_LEADER` if the broker is
+    /// lagging.
     pub(crate) fn check(
         &self,
         answer: &v1::GetMetadataResponse,
@@ -207,7 +212,7 @@ impl MetadataCache {
         }
     }
 
-    /// Takes in an answer; returns how many of its topics made no sense.
+    /// Caches a response. Returns the number of invalid topics in it.
     pub(crate) fn update(&self, answer: v1::GetMetadataResponse) -> usize {
         if answer.time_ms > 0 {
             *self.time.lock() = Some((answer.time_ms, Instant::now()));
@@ -236,27 +241,27 @@ impl MetadataCache {
         bad
     }
 
-    /// What is known of a topic may be wrong: it is asked for before it is used.
+    /// Forces a refresh before the topic's next use.
     pub(crate) fn doubt(&self, name: &str) {
         if let Some(seen) = self.topics.lock().get_mut(name) {
             seen.view = None;
         }
     }
 
-    /// A change made the topic like this.
+    /// Records the state of a topic after a change by this client.
     pub(crate) fn expect(&self, info: &TopicInfo) {
         if !info.partitions.is_empty() {
             see(&mut self.topics.lock(), info, None);
         }
     }
 
-    /// Forgets a topic that is not there any more.
+    /// Removes a deleted topic.
     pub(crate) fn forget(&self, name: &str) {
         self.topics.lock().remove(name);
     }
 
-    /// What to stamp a record with: what this host's clock shows, unless that is far behind the brokers' time. Retention would
-    /// take such a record for an old one.
+    /// Returns the timestamp for a new record: the local time, or the brokers' time if the local
+    /// clock lags so far that retention could delete the record early.
     pub(crate) fn stamp_ms(&self, own_ms: i64) -> i64 {
         if own_ms >= self.earliest_ms.load(Ordering::Relaxed) {
             return own_ms;
@@ -267,13 +272,13 @@ impl MetadataCache {
         })
     }
 
-    /// Addresses of all brokers heard of.
+    /// Returns the addresses of all known brokers.
     pub(crate) fn brokers(&self) -> Vec<String> {
         self.brokers.lock().clone()
     }
 }
 
-/// Remembers what a topic is like, unless more is known.
+/// Stores a topic's state unless the cached state is newer.
 fn see(topics: &mut HashMap<String, Seen>, info: &TopicInfo, view: Option<Arc<TopicView>>) {
     let (name, topic_id) = (info.name.clone(), info.topic_id);
     let partitions = info.partitions.len();
@@ -306,7 +311,7 @@ fn see(topics: &mut HashMap<String, Seen>, info: &TopicInfo, view: Option<Arc<To
 mod tests {
     use super::*;
 
-    /// Broker n is in rack "a" for 1 and 2, "b" for 3, none for 4.
+    /// Brokers 1 and 2 are in rack "a", broker 3 is in rack "b", and broker 4 has no rack.
     fn cluster() -> ClusterInfo {
         let racks = ["a", "a", "b", ""];
         let brokers = racks
@@ -372,7 +377,7 @@ mod tests {
         assert_eq!(near(0, Some(1), &all, &[3], "b"), Near::Behind);
         assert_eq!(near(0, Some(1), &all, &[], "c"), Near::None, "no such rack");
         assert_eq!(near(0, Some(1), &all, &[], ""), Near::None, "no rack");
-        // Several: one each.
+        // Partitions are spread across the rack's replicas.
         assert_eq!(near(0, Some(3), &all, &[], "a"), at(1));
         assert_eq!(near(1, Some(3), &all, &[], "a"), at(2));
         assert_eq!(near(1, Some(3), &[3, 1], &[], "a"), at(1));
@@ -409,13 +414,13 @@ mod tests {
         assert_eq!(reason(answer(1, 2)), Err(Some(Reason::NoLeader)));
         cache.update(answer(1, 2));
         assert_eq!(known(), (1, 6));
-        // Deleted and made again: nobody goes back to the one before.
+        // After a topic is recreated, its former ID is rejected.
         assert_eq!(reason(answer(2, 1)), Ok(()));
         cache.update(answer(2, 1));
         assert_eq!(reason(answer(1, 6)), Err(Some(Reason::NoLeader)));
         cache.update(answer(1, 6));
         assert_eq!(known(), (2, 1));
-        // What may be wrong is asked for again, and what was seen stays seen.
+        // An invalidated topic must be refetched but still counts as seen.
         cache.doubt("t");
         assert!(cache.topic("t", Duration::MAX).is_none() && cache.has_seen("t"));
         let nothing = v1::GetMetadataResponse::default();

@@ -1,25 +1,25 @@
-//! Brokers' states, moves of replicas and leaders, and the work that outlasts the call that began it.
+//! Types for broker states, replica and leader moves, and long-running operations.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use crate::types::TopicId;
 
-/// Makes an enum of the wire one with names for people; values of newer brokers are `Unknown`.
+/// Mirrors a protocol enum with readable names. Values from newer brokers map to `Unknown`.
 macro_rules! named {
     ($(#[$doc:meta])* $name:ident: $wire:ident { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum $name {
-            /// One that this client does not know.
+            /// A value that this client does not recognize.
             #[default]
             Unknown,
             $($(#[$vdoc])* $variant,)*
         }
 
         impl $name {
-            /// As it is written for people and programs.
+            /// The lowercase name.
             pub fn as_str(self) -> &'static str {
                 match self {
                     $name::Unknown => "unknown",
@@ -40,123 +40,123 @@ macro_rules! named {
 }
 
 named! {
-    /// What a broker is for.
+    /// A broker's lifecycle state.
     BrokerState: BrokerState {
-        /// It holds and leads.
+        /// The broker hosts replicas and leads partitions.
         Active = "active",
-        /// It keeps its replicas, leads nothing and gets nothing new.
+        /// The broker keeps its replicas, transfers its leaderships and receives no new ones.
         Draining = "draining",
-        /// Its replicas move away; then it may be removed.
+        /// The broker's replicas are moving away so that it can be removed.
         Decommissioning = "decommissioning",
     }
 }
 
 named! {
-    /// What an operation does.
+    /// The kind of an operation.
     OperationKind: OperationKind {
-        /// Hands a broker's leaderships over.
+        /// Transfers leadership away from a broker.
         Drain = "drain",
-        /// Moves a broker's replicas to others.
+        /// Moves a broker's replicas to other brokers.
         Decommission = "decommission",
         /// Moves the replicas of one partition.
         Move = "move",
-        /// Levels replicas over brokers.
+        /// Balances replicas across brokers.
         Balance = "balance",
     }
 }
 
 named! {
-    /// How far an operation is.
+    /// The state of an operation.
     OperationState: OperationState {
-        /// It goes on.
+        /// In progress.
         Running = "running",
-        /// It came to its end.
+        /// Completed successfully.
         Done = "done",
-        /// Somebody ended it.
+        /// Cancelled by a user.
         Cancelled = "cancelled",
-        /// It can't come to its end; the message says why.
+        /// Failed; the operation's message gives the reason.
         Failed = "failed",
-        /// Another one about the same broker took its place.
+        /// Replaced by another operation on the same broker.
         Superseded = "superseded",
     }
 }
 
-/// Work that outlasts the call that began it.
+/// A long-running administrative operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operation {
     /// A UUID.
     pub operation_id: String,
-    /// What it does.
+    /// The kind of operation.
     pub kind: OperationKind,
-    /// How far it is.
+    /// The current state.
     pub state: OperationState,
-    /// The broker it is about.
+    /// The affected broker, if any.
     pub broker_id: Option<i32>,
-    /// The partition it is about.
+    /// The affected partition, if any.
     pub partition: Option<(TopicId, i32)>,
-    /// Milliseconds since the Unix epoch.
+    /// The start time in milliseconds since the Unix epoch.
     pub started_at_ms: i64,
-    /// `None` while it runs.
+    /// The end time; `None` while running.
     pub ended_at_ms: Option<i64>,
-    /// Leaderships of a drain, replicas of a decommission, moves otherwise.
+    /// Completed steps: leaderships for a drain, replicas for a decommission, otherwise moves.
     pub done: i64,
-    /// Of so many.
+    /// The total number of steps.
     pub total: i64,
-    /// For a person.
+    /// A human-readable status message.
     pub message: String,
 }
 
-/// A leadership that was handed over, or not.
+/// The result of a leadership transfer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LeaderMove {
     /// The topic.
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// Who led.
+    /// The previous leader's broker ID.
     pub from: i32,
-    /// Who leads.
+    /// The target leader's broker ID.
     pub to: i32,
-    /// Why it was not handed over.
+    /// The error, if the transfer failed.
     pub error: Option<ApiError>,
 }
 
-/// A replica that moves.
+/// A move of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaMove {
     /// The topic.
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// The broker that has it.
+    /// The source broker.
     pub from: i32,
-    /// The broker that gets it.
+    /// The destination broker.
     pub to: i32,
 }
 
-/// A change of replicas in flight.
+/// A partition reassignment in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reassignment {
     /// The topic.
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// Brokers of the replicas in force.
+    /// Broker IDs of the current replicas.
     pub replicas: Vec<i32>,
-    /// What they become.
+    /// Broker IDs of the target replicas.
     pub target: Vec<i32>,
-    /// The operation it belongs to; `None` when the cluster heals itself.
+    /// The owning operation; `None` for an automatic repair.
     pub operation_id: Option<String>,
 }
 
 /// Whether a broker can stop without a partition losing its majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CanStop {
-    /// It can.
+    /// Whether stopping the broker is safe.
     pub can_stop: bool,
-    /// Partitions that would be without one; at most the first 1,000.
+    /// The first 1,000 partitions that would lose their majority.
     pub at_risk: Vec<PartitionAtRisk>,
-    /// How many there are in all.
+    /// The total number of partitions at risk.
     pub at_risk_count: i32,
 }
 
@@ -167,20 +167,20 @@ pub struct PartitionAtRisk {
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// Voters in sync that would be left.
+    /// The number of in-sync voters that would remain.
     pub left: i32,
-    /// How many a majority needs.
+    /// The number of voters needed for a majority.
     pub needed: i32,
 }
 
 /// A rack whose loss would leave partitions without a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FragileRack {
-    /// The rack; `None`: the broker below, which has none.
+    /// The rack, or `None` for a single broker without a rack.
     pub rack: Option<String>,
     /// The broker, if it has no rack.
     pub broker_id: i32,
-    /// How many partitions.
+    /// The number of affected partitions.
     pub partitions: i32,
 }
 
@@ -264,55 +264,55 @@ impl From<v1::FragileRack> for FragileRack {
     }
 }
 
-/// One replica that is left of a partition whose majority is lost.
+/// A surviving replica of a partition that has lost its majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SurvivingReplica {
-    /// Its broker.
+    /// The broker ID.
     pub broker_id: i32,
-    /// Its id.
+    /// The replica ID.
     pub replica_id: u64,
-    /// Index of its last entry.
+    /// The index of the last log entry.
     pub last_index: u64,
-    /// Term of its last entry; the higher term, then the higher index has more.
+    /// The term of the last log entry. Replicas are ranked by term, then index.
     pub last_term: u64,
-    /// What it knows to be committed, as an index.
+    /// The highest index that the replica knows to be committed.
     pub commit_index: u64,
-    /// First offset that it keeps.
+    /// The log start offset.
     pub log_start: i64,
-    /// First offset that it does not know to be committed.
+    /// The first offset not known to be committed.
     pub high_watermark: i64,
-    /// First offset that it does not have.
+    /// The log end offset.
     pub end_offset: i64,
-    /// Bytes in its segments.
+    /// The total size of the segments, in bytes.
     pub bytes: i64,
-    /// The digest over all its entries.
+    /// The hash chain over all entries.
     pub chain: u64,
-    /// Why it can't be taken; empty: it can.
+    /// Why the replica cannot be used for recovery; empty if it can.
     pub unproven: String,
-    /// Ranges of offsets that are damaged.
+    /// The number of damaged offset ranges.
     pub damaged_ranges: i32,
-    /// Entries up to here were read and are whole.
+    /// The index up to which entries were read and verified.
     pub checked_index: u64,
 }
 
-/// How a partition goes on whose majority is lost for good, or would.
+/// The result of an unclean recovery or its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForcedRecovery {
-    /// What is left, the one that has most first. Empty when a change that was made is asked for again.
+    /// The surviving replicas, most complete first. Empty when an applied request is retried.
     pub survivors: Vec<SurvivingReplica>,
-    /// The broker whose replica goes on.
+    /// The broker whose replica is used for recovery.
     pub taken_broker_id: i32,
-    /// First leader epoch of the new incarnation; those of before are below.
+    /// The first leader epoch after recovery, higher than all earlier epochs.
     pub leader_epoch: i32,
-    /// Brokers whose replicas are given up.
+    /// The brokers whose replicas are abandoned.
     pub lost: Vec<i32>,
-    /// Everything below this offset some survivor knows to be committed.
+    /// At least one survivor knows all offsets below this to be committed.
     pub known_committed: i64,
-    /// Offsets from here on are gone, if there were any, and will be given to other records.
+    /// Any records at or after this offset are lost, and their offsets will be reused.
     pub end_offset: i64,
-    /// The last leader counted the replica that is taken as in sync.
+    /// Whether the last leader considered the chosen replica in sync.
     pub was_in_sync: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Options of client, producer and consumer: public fields with defaults, and a builder method for each.
+//! Options of client, producer and consumer: public fields with defaults, and a builder method for
+//! each.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,62 +27,67 @@ macro_rules! builders {
 }
 pub(crate) use builders;
 
-/// How a client reaches the cluster.
+/// Options for connecting to a cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Brokers to ask first, HOST:PORT; any that answers will do. Default: `127.0.0.1:7071`.
+    /// Bootstrap brokers as HOST:PORT. One reachable broker is enough. Default: `127.0.0.1:7071`.
     pub bootstrap: Vec<String>,
-    /// Name for the broker's logs. Default: the crate's name.
+    /// The client name shown in broker logs. Default: the crate's name.
     pub client_id: String,
-    /// The failure domain this client runs in. Consumers read each partition from a replica in their rack that is in sync, where
-    /// there is one, and from the leader otherwise. Default: none, everything is read from leaders.
+    /// The failure domain that this client runs in. Consumers read each partition from an in-sync
+    /// replica in their rack if there is one, and otherwise from the leader. By default no rack is
+    /// set and all reads go to leaders.
     pub rack: Option<String>,
-    /// For one TCP connection. Default 5 s.
+    /// Timeout for opening one connection. Default 5 s.
     pub connect_timeout: Duration,
-    /// How long [`Client::connect`](crate::Client::connect) asks on while no broker answers, for those who start with their brokers.
-    /// Default 0: each is asked once, and a wrong address is told at once.
+    /// How long [`Client::connect`](crate::Client::connect) retries while no broker responds, for
+    /// applications that start together with their brokers. Default 0: each address is tried once,
+    /// so a wrong address fails quickly.
     pub connect_patience: Duration,
-    /// Whether it also asks on while those that answer have no cluster yet, because they wait for other brokers. Default: true.
+    /// Whether `connect` also retries while the brokers are still waiting to form a cluster.
+    /// Default: true.
     pub awaits_cluster: bool,
-    /// For one call, its retries included; also how long a stream with work outstanding may be silent. Default 30 s.
+    /// Timeout for a call including retries, and for a stream with outstanding requests and no
+    /// responses. Default 30 s.
     pub request_timeout: Duration,
-    /// First pause before a call or a connection is tried again; it grows from there. Default 20 ms.
+    /// Initial delay before retrying a call or connection. Default 20 ms.
     pub retry_backoff: Duration,
-    /// Longest such pause. Default 1 s.
+    /// Maximum retry delay. Default 1 s.
     pub retry_backoff_max: Duration,
     /// Metadata older than this is fetched again when it is used. Default 60 s.
     pub metadata_max_age: Duration,
-    /// Largest message accepted from a broker, in bytes. It must hold the largest batch. Default 64 MiB.
+    /// Largest message accepted from a broker, in bytes. It must hold the largest batch. Default 64
+    /// MiB.
     pub max_message_bytes: usize,
     /// HTTP/2 flow-control window of a stream, in bytes. Default 8 MiB.
     pub stream_window_bytes: u32,
     /// HTTP/2 flow-control window of a connection, in bytes. Default 16 MiB.
     pub connection_window_bytes: u32,
-    /// Whom to trust, for brokers that take TLS. Default: none, connections are plain.
+    /// TLS configuration. Default: none (plaintext).
     pub tls: Option<ClientTls>,
-    /// User and password, or a token, for brokers that ask for a login. It is sent over TLS only. Default: none.
+    /// Credentials for brokers that require authentication. Requires TLS. Default: none.
     pub login: Option<Login>,
 }
 
-/// A user and its password, or a token.
+/// Credentials: a username and password, or a token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// Empty: the token says who it is.
+    /// Empty for token authentication.
     user: String,
     /// The password, or the token.
     secret: String,
 }
 
 impl std::fmt::Debug for Login {
-    /// Without the password.
+    /// Omits the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Login({})", self.user)
     }
 }
 
 impl Login {
-    /// As whom to log in.
+    /// Creates credentials from a username and password.
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Login {
         Login {
             user: user.into(),
@@ -89,7 +95,8 @@ impl Login {
         }
     }
 
-    /// With a token that somebody has signed whom the brokers trust. It is not renewed: make another client before its time is over.
+    /// Creates credentials from a token signed by an issuer that the brokers trust. The token is
+    /// not refreshed: create a new client before it expires.
     pub fn token(token: impl Into<String>) -> Login {
         Login {
             user: String::new(),
@@ -97,7 +104,7 @@ impl Login {
         }
     }
 
-    /// The value of the header `authorization` (RFC 7617), for requests of one's own over TLS.
+    /// Returns the `authorization` header value (RFC 7617), for making your own requests over TLS.
     pub fn authorization(&self) -> String {
         if self.user.is_empty() {
             return format!("Bearer {}", self.secret);
@@ -153,7 +160,7 @@ impl ClientOptions {
         login: Option<Login>,
     }
 
-    /// Sets [`bootstrap`](Self#structfield.bootstrap). An entry may itself be a list with commas.
+    /// Sets [`bootstrap`](Self#structfield.bootstrap). Each entry may be a comma-separated list.
     #[must_use]
     pub fn bootstrap<S: AsRef<str>>(mut self, addresses: impl IntoIterator<Item = S>) -> Self {
         self.bootstrap = addresses
@@ -215,45 +222,53 @@ impl ClientOptions {
     }
 }
 
-/// Bytes of a batch, if nobody says otherwise.
+/// The default batch size.
 const BATCH_BYTES: usize = 256 << 10;
-/// They grow with the distance and the rate up to this; topics take no larger ones by default.
+/// Upper bound for adaptive batch sizes, equal to the default topic limit.
 const BATCH_BYTES_GROWN: usize = 1 << 20;
-/// What batches of one partition are to carry over any distance.
+/// Target throughput of one partition at any round-trip time.
 const BYTES_PER_SECOND: f64 = 100e6;
-/// A batch grows to what its broker acknowledges in this time: a record of another partition waits no longer behind it.
+/// A batch grows to the bytes that its broker acknowledges in this time, which bounds how long it
+/// delays other partitions.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
-/// How a producer batches, retries and gives up.
+/// Producer options for batching, retries and timeouts.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ProducerOptions {
-    /// A batch is sent when it has this many bytes, before compression. A larger record goes alone. Default 256 KiB, and up to 1 MiB
-    /// where the leader is so far away that smaller ones would not fill the connection, or acknowledges more than 26 MB/s.
+    /// The uncompressed size at which a batch is sent. A larger record is sent alone. Default 256
+    /// KiB, growing to at most 1 MiB if latency is too high to fill the connection or the leader
+    /// acknowledges more than 26 MB/s.
     pub batch_bytes: usize,
-    /// How long a record waits for company; longer while its partition awaits an answer. Default 5 ms.
+    /// How long a batch waits for more records. It may wait longer while the partition has a batch
+    /// in flight. Default 5 ms.
     pub linger: Duration,
     /// Unacknowledged batches per partition, 1 to 5. Default 5.
     pub max_in_flight_per_partition: usize,
-    /// Bytes of all records not acknowledged yet; `send` waits beyond. Default 64 MiB.
+    /// Maximum bytes of unacknowledged records. `send` waits when the buffer is full. Default 64
+    /// MiB.
     pub buffer_bytes: usize,
     /// Compression of batches. Default none.
     pub codec: Codec,
-    /// Every record is written at most once, in order, also over retries and restarts of the broker. Default true.
+    /// Whether each record is written at most once and in order, even across retries and broker
+    /// restarts. Default true.
     pub idempotent: bool,
-    /// From `send` to the acknowledgement, all retries included; a record can have its own. Default 120 s.
+    /// Timeout from `send` to acknowledgement, including retries. A record can override it. Default
+    /// 120 s.
     pub delivery_timeout: Duration,
-    /// How records that name no partition get one. Default: as Kafka's clients choose it.
+    /// Chooses the partition of records that do not specify one. Default: compatible with Kafka's
+    /// clients.
     pub partitioner: Partitioning,
-    /// Who is told of batches. Default: nobody.
+    /// Receives batch events. Default: none.
     pub observer: Observer,
-    /// Who says which span a record is sent by. Default: nobody; a header `traceparent` of a record is sent as it is.
+    /// Supplies the current span for each record. Default: none. An existing `traceparent` header
+    /// is sent unchanged.
     pub trace: TraceSource,
-    /// First pause before a refused batch is sent again; it grows from there. Default 20 ms.
+    /// Initial delay before resending a rejected batch. Default 20 ms.
     pub retry_backoff: Duration,
-    /// Longest such pause. Default 1 s.
+    /// Maximum retry delay. Default 1 s.
     pub retry_backoff_max: Duration,
-    /// Of a producer that writes in transactions only.
+    /// Set only for a transactional producer.
     pub(crate) transactional_id: Option<Arc<str>>,
 }
 
@@ -293,15 +308,16 @@ impl ProducerOptions {
         retry_backoff_max: Duration,
     }
 
-    /// Bytes of a batch for a leader whose quickest answer takes so long, and that acknowledges so much (ADR 0040). Only the
-    /// default size grows, also where the application names that size itself.
+    /// Returns the batch size for a leader's minimum round-trip time and acknowledgement rate (ADR
+    /// 0040). Only the default size adapts, even if it was set explicitly.
     pub(crate) fn batch_bytes_for(&self, round_trip: Duration, bytes_per_second: f64) -> usize {
         if self.batch_bytes != BATCH_BYTES {
             return self.batch_bytes;
         }
         let carried = BYTES_PER_SECOND * round_trip.as_secs_f64();
         let for_distance = carried as usize / self.max_in_flight_per_partition;
-        // A topic may refuse a larger batch, and without sequences others would overtake it.
+        // A topic may reject a larger batch, and without sequence numbers later batches would
+        // overtake it.
         let for_rate = match self.idempotent {
             true => (bytes_per_second * BATCH_TIME.as_secs_f64()) as usize,
             false => 0,
@@ -349,24 +365,25 @@ impl ProducerOptions {
     }
 }
 
-/// Which records of transactions a consumer sees.
+/// Which transactional records a consumer receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// All committed to the log.
+    /// All records below the high watermark, including open and aborted transactions.
     #[default]
     ReadUncommitted,
-    /// Only those of committed transactions.
+    /// Only non-transactional records and records of committed transactions.
     ReadCommitted,
 }
 
 /// What to do when a position is outside of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OffsetReset {
-    /// Go on at the first record there is.
+    /// Reset to the start of the log.
     Earliest,
-    /// Go on behind the last record there is.
+    /// Reset to the end of the log.
     Latest,
-    /// Return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) and let the caller decide.
+    /// Return [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) and let the caller
+    /// decide.
     #[default]
     Error,
 }
@@ -375,17 +392,19 @@ pub enum OffsetReset {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConsumerOptions {
-    /// Bytes of batches fetched ahead of the application, per broker read from; one batch may overrun. Default 16 MiB.
+    /// The maximum number of bytes prefetched per broker, which may be exceeded by one batch.
+    /// Default 16 MiB.
     pub prefetch_bytes: usize,
-    /// Bytes of batches in one message from the broker; a larger batch comes alone. Default 1 MiB.
+    /// The maximum size of the batches in one broker message, in bytes. A larger batch is sent in
+    /// its own message. Default 1 MiB.
     pub max_response_bytes: usize,
-    /// Which records of transactions to see. Default: all committed to the log.
+    /// The transaction isolation level. Default: read uncommitted.
     pub isolation: Isolation,
-    /// What to do when a position is outside of the log. Default: say so.
+    /// The policy for an out-of-range position. Default: return an error.
     pub offset_reset: OffsetReset,
     /// Check the checksum of every batch. Default true.
     pub verify_crc: bool,
-    /// Bound of the records of one batch after decompression, in bytes. Default 128 MiB.
+    /// Maximum decompressed size of a batch in bytes. Default 128 MiB.
     pub max_decompressed_bytes: usize,
 }
 
@@ -428,7 +447,7 @@ impl ConsumerOptions {
     }
 }
 
-/// What is no HOST:PORT at all would only be told as unreachable.
+/// Rejects malformed addresses, which would otherwise be reported as unreachable.
 fn check_address(address: &str) -> Result<()> {
     let message = match (address.split_once("://"), address.rsplit_once(':')) {
         (Some((scheme, rest)), _) => {
@@ -438,7 +457,7 @@ fn check_address(address: &str) -> Result<()> {
         (None, Some((host, port))) if !host.is_empty() && port.parse::<u16>().is_ok() => {
             return Ok(());
         }
-        // Colons in the host are those of an IPv6 address.
+        // Colons in the host indicate an IPv6 address.
         (None, Some((host, port))) if !port.is_empty() && !host.contains(':') => {
             format!("`{address}` is not HOST:PORT")
         }

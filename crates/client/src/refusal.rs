@@ -1,5 +1,5 @@
-//! What a broker says that takes no such connection: it wants TLS, or a certificate. It says so below HTTP/2, which makes "connection closed" of
-//! it.
+//! Detects that a broker rejected a connection because it requires TLS or a client certificate.
+//! HTTP/2 would otherwise report only "connection closed".
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,15 +9,15 @@ use std::task::{Context, Poll, ready};
 use timberline_tls::{Outgoing, TLS_FAILED, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes of an answer that are looked at after a write has failed.
+/// Bytes of the peer's response to inspect after a failed write.
 const ANSWER_BYTES: usize = 512;
 
-/// Why the other side takes no requests here, once it has said so.
+/// The peer's reason for rejecting the connection, once known.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refusal(Arc<OnceLock<String>>);
 
 impl Refusal {
-    /// The refusal in place of what became of it.
+    /// Returns the rejection if there is one, otherwise `error`.
     pub(crate) fn or(
         &self,
         error: hyper::Error,
@@ -34,11 +34,11 @@ impl Refusal {
     }
 }
 
-/// A connection that listens for a refusal.
+/// A stream wrapper that detects a rejection.
 pub(crate) struct Listening<S> {
     stream: Outgoing<S>,
     refusal: Refusal,
-    /// The other side has said nothing yet.
+    /// Whether nothing has been received yet.
     is_new: bool,
 }
 
@@ -79,7 +79,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Who refuses hangs up: what it said before lies there, and tells more than that nothing more can be written.
+    /// After a failed write, reads any rejection that the peer sent before closing, which is the
+    /// more useful error.
     fn written<T>(
         &mut self,
         context: &mut Context<'_>,

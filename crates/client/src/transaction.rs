@@ -1,10 +1,11 @@
-//! Transactions: records, and a group's offsets, that are committed together or not at all.
+//! Transactions: atomic commits of records and group offsets.
 //!
-//! A [`TransactionalProducer`] has one transaction at a time. The partitions' leaders add them to it when the first batch comes, so that
-//! nothing is asked before. Each transaction has an epoch of its own: what still comes of an older one is refused.
+//! A [`TransactionalProducer`] runs one transaction at a time. Leaders add their partitions to it
+//! on the first batch, so the client needs no extra request. Each transaction has its own epoch,
+//! which fences late batches from earlier ones.
 //!
-//! Whoever does not know how a transaction ended takes the producer's identity anew, which the coordinator grants only when it has ended, and not at
-//! all to a producer that was replaced.
+//! If an outcome is unknown, the producer reacquires its identity. The coordinator grants it only
+//! after the transaction has ended, and never to a fenced producer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,11 +21,12 @@ use crate::options::{ProducerOptions, builders, ensure};
 use crate::producer::core::Epoch;
 use crate::producer::{Producer, ProducerRecord};
 
-/// How a producer writes in transactions.
+/// Options of a transactional producer.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransactionOptions {
-    /// A transaction that is open for longer is aborted. At most the brokers' `transactions.max_timeout`. Default 60 s.
+    /// The time after which an open transaction is aborted. Must not exceed the brokers'
+    /// `transactions.max_timeout`. Default 60 s.
     pub timeout: Duration,
     /// How records are batched, sent and retried.
     pub producer: ProducerOptions,
@@ -66,21 +68,21 @@ pub struct TransactionalProducer {
     id: Arc<str>,
     timeout: Duration,
     epoch: Epoch,
-    /// Something may have been sent under this epoch.
+    /// Whether anything may have been sent in this epoch.
     is_used: Arc<AtomicBool>,
-    /// It is not known how the last transaction ended, or that it did.
+    /// Whether the last transaction's outcome is unknown.
     is_unsure: bool,
 }
 
 impl Client {
-    /// A producer that writes in transactions, under an id that stays the same over restarts of the application. What an earlier one has left
-    /// open is aborted, and that one is refused from then on.
+    /// Creates a transactional producer. Use the same `id` across application restarts: the
+    /// previous producer with that ID is fenced and its open transaction is aborted.
     ///
-    /// Cancel-safe: an earlier producer may have been replaced.
+    /// Cancel-safe, but the previous producer may already be fenced.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`]; `INVALID_ARGUMENT` for a timeout that is too long, `UNSUPPORTED_VERSION` while a broker is of an older version,
-    /// `PERMISSION_DENIED`, and those of every call.
+    /// [`Error::InvalidOption`]; `INVALID_ARGUMENT` if the timeout is too long;
+    /// `UNSUPPORTED_VERSION` if a broker is too old; `PERMISSION_DENIED`; or the request fails.
     pub async fn transactional_producer(
         &self,
         id: impl Into<String>,
@@ -155,12 +157,13 @@ fn granted(producer: Option<v1::ProducerIdentity>) -> Result<Epoch> {
 }
 
 impl TransactionalProducer {
-    /// Begins a transaction. Costs nothing, unless it is not known how the last one ended.
+    /// Begins a transaction. Sends no request unless the previous transaction's outcome is unknown.
     ///
     /// Cancel-safe.
     ///
     /// # Errors
-    /// `PRODUCER_FENCED`: another producer has the transactional id now, and this one can write no more. Those of every call.
+    /// `PRODUCER_FENCED` if another producer has taken over the transactional ID, or the request
+    /// fails.
     pub async fn transaction(&mut self) -> Result<Transaction<'_>> {
         if self.is_unsure || self.is_used.load(Ordering::Acquire) {
             self.is_unsure = true;
@@ -179,7 +182,7 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    /// Ends the transaction, if there is anything in it.
+    /// Ends the transaction unless it is empty.
     async fn end(&mut self, commits: bool) -> Result<()> {
         if !self.is_used.load(Ordering::Acquire) {
             return Ok(());
@@ -189,12 +192,12 @@ impl TransactionalProducer {
         self.go_on(ended).await
     }
 
-    /// Ends the streams.
+    /// Closes the producer's streams.
     ///
-    /// Cancel-safe: the closing goes on.
+    /// Cancel-safe.
     ///
     /// # Errors
-    /// None now; a transaction that was dropped has been aborted, or will be when its time is over.
+    /// Currently none. A dropped transaction has been aborted, or will be at its timeout.
     pub async fn close(self) -> Result<()> {
         let _ = self.producer.close().await;
         Ok(())
@@ -214,7 +217,7 @@ async fn end(client: &Client, id: &str, epoch: Epoch, commits: bool) -> Result<E
     granted(asked.await?.producer)
 }
 
-/// A transaction that is open. Dropped, it is aborted.
+/// An open transaction. Dropping it aborts it.
 pub struct Transaction<'a> {
     producer: &'a mut TransactionalProducer,
 }
@@ -222,7 +225,8 @@ pub struct Transaction<'a> {
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
         let producer = &self.producer;
-        // Readers of committed records would wait for its timeout. The next transaction makes sure that it has ended.
+        // Abort now so that read-committed consumers need not wait for the timeout. The next
+        // transaction confirms the abort.
         if producer.is_used.load(Ordering::Acquire)
             && !producer.is_unsure
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -239,50 +243,54 @@ impl Drop for Transaction<'_> {
 }
 
 impl Transaction<'_> {
-    /// Puts a record into the batch of its partition, as [`Producer::send`]. [`commit`](Self::commit) waits for its acknowledgement.
+    /// Appends a record to its partition's batch, like [`Producer::send`]. [`commit`](Self::commit)
+    /// waits for the acknowledgement.
     ///
-    /// Cancel-safe: dropped before it completes, the record was not taken.
+    /// Cancel-safe: if the future is dropped before it completes, the record is not sent.
     ///
     /// # Errors
-    /// As [`Producer::send`].
+    /// The same as for [`Producer::send`].
     pub async fn send(&self, record: ProducerRecord) -> Result<()> {
         drop(self.producer.producer.send(record).await?);
-        // A record that was refused is no part of it.
+        // A rejected record is not part of the transaction.
         self.producer.is_used.store(true, Ordering::Release);
         Ok(())
     }
 
-    /// Waits until all records so far are acknowledged. Readers of uncommitted records can read them then.
+    /// Waits until all records sent so far are acknowledged and visible to read-uncommitted
+    /// consumers.
     ///
-    /// Cancel-safe: the sending goes on.
+    /// Cancel-safe: sending continues.
     ///
     /// # Errors
-    /// The first failure: the transaction can't be committed any more.
+    /// The first failure, after which the transaction cannot commit.
     pub async fn flush(&self) -> Result<()> {
         let shared = self.producer.producer.shared();
         let flushed = shared.flush().await;
         shared.failure().map_or(flushed, Err)
     }
 
-    /// Commits with the transaction what the consumer has handed out so far: the group goes on behind it, if the transaction is committed.
+    /// Adds the consumer's current positions to the transaction. If it commits, the group resumes
+    /// after the records returned so far.
     ///
-    /// The consumer must not commit by itself ([`auto_commit`](crate::GroupOptions#structfield.auto_commit)), and should read committed records only.
-    /// After a transaction that was not committed, [`GroupConsumer::rewind`] brings back what was handed out.
+    /// The consumer must disable [`auto_commit`](crate::GroupOptions#structfield.auto_commit) and
+    /// should use read-committed isolation. After an abort, call [`GroupConsumer::rewind`] to
+    /// receive the records again.
     ///
-    /// Cancel-safe: the offsets may be part of the transaction.
+    /// Cancel-safe, but the offsets may have been added.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for a consumer that commits by itself; `MEMBER_FENCED`, `NOT_ASSIGNED`: partitions have gone to another member, and
-    /// the transaction is to be aborted. Those of every call.
+    /// [`Error::InvalidOption`] if auto-commit is enabled; `MEMBER_FENCED` or `NOT_ASSIGNED` if
+    /// partitions were reassigned, in which case abort the transaction; or the request fails.
     pub async fn commit_offsets(&mut self, consumer: &GroupConsumer) -> Result<()> {
         let offsets = consumer.commit_request(None)?;
         self.add_offsets(offsets).await
     }
 
-    /// As [`commit_offsets`](Self::commit_offsets), of these positions.
+    /// Like [`commit_offsets`](Self::commit_offsets), with explicit offsets.
     ///
     /// # Errors
-    /// As [`commit_offsets`](Self::commit_offsets), and [`Error::NotAssigned`].
+    /// Those of [`commit_offsets`](Self::commit_offsets), and [`Error::NotAssigned`].
     pub async fn commit_these_offsets(
         &mut self,
         consumer: &GroupConsumer,
@@ -293,13 +301,14 @@ impl Transaction<'_> {
         self.add_offsets(offsets).await
     }
 
-    /// As [`commit_these_offsets`](Self::commit_these_offsets), from a task that does not have the consumer: `member` is what
-    /// [`GroupConsumer::membership`] says now.
+    /// Like [`commit_these_offsets`](Self::commit_these_offsets), for a task without access to the
+    /// consumer. `member` is the current value of [`GroupConsumer::membership`].
     ///
-    /// Cancel-safe: the offsets may be part of the transaction.
+    /// Cancel-safe, but the offsets may have been added.
     ///
     /// # Errors
-    /// `MEMBER_FENCED`, `NOT_ASSIGNED`: the member does not hold the partitions, and the transaction is to be aborted. Those of every call.
+    /// `MEMBER_FENCED` or `NOT_ASSIGNED` if the member does not own the partitions, in which case
+    /// abort the transaction; or the request fails.
     pub async fn commit_member_offsets(
         &mut self,
         group: &str,
@@ -345,25 +354,27 @@ impl Transaction<'_> {
         match refused {
             None => Ok(()),
             Some(error) => {
-                // Without them the records must not be committed.
+                // The records must not be committed without their offsets.
                 producer.producer.shared().note_failure(&error);
                 Err(error)
             }
         }
     }
 
-    /// Waits until all records are acknowledged, and commits them together with the offsets. Whoever reads committed records can read them then; if a
-    /// partition has no leader at that moment, soon after.
+    /// Flushes all records and commits them together with the offsets. They are then visible to
+    /// read-committed consumers, with a delay on partitions that have no leader.
     ///
-    /// Not cancel-safe: dropped before it completes, the transaction may have been committed or not.
+    /// Not cancel-safe: after cancellation, the transaction may or may not be committed.
     ///
     /// # Errors
-    /// Why a record or the offsets failed: everything is aborted. `INVALID_TRANSACTION_STATE`: the transaction took too long and was aborted.
-    /// `PRODUCER_FENCED`: another producer has the transactional id now. [`Error::OutcomeUnknown`]: no broker told how it ended; a group's committed
-    /// offsets do.
+    /// - The error of a failed record or offset commit. The transaction is aborted.
+    /// - `INVALID_TRANSACTION_STATE`: the transaction timed out and was aborted.
+    /// - `PRODUCER_FENCED`: another producer has taken over the transactional ID.
+    /// - [`Error::OutcomeUnknown`]: no broker reported the outcome. The group's committed offsets
+    ///   reveal it.
     pub async fn commit(self) -> Result<()> {
         if let Err(failed) = self.flush().await {
-            // Whatever becomes of that, it is not committed.
+            // Even if the abort fails, the transaction is not committed.
             let aborted = self.producer.end(false).await;
             return Err(match aborted {
                 Err(error) if error.reason() == Some(Reason::ProducerFenced) => error,
@@ -381,12 +392,12 @@ impl Transaction<'_> {
         )
     }
 
-    /// Gives up all records and offsets.
+    /// Aborts the transaction, discarding its records and offsets.
     ///
-    /// Cancel-safe: the next transaction makes sure that this one has ended.
+    /// Cancel-safe: the next transaction ensures that this one has ended.
     ///
     /// # Errors
-    /// `PRODUCER_FENCED`, and those of every call. Nothing is committed all the same.
+    /// `PRODUCER_FENCED`, or the request fails. Nothing is committed in either case.
     pub async fn abort(self) -> Result<()> {
         self.producer.end(false).await
     }

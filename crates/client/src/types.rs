@@ -1,4 +1,4 @@
-//! What the API talks about, as plain structs. The generated types stay inside.
+//! Plain data types of the public API, which hide the generated protobuf types.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use timberline_proto::v1;
 
 use crate::operations::{BrokerState, FragileRack};
 
-/// Identity of a topic; a topic made again under the same name has another one.
+/// A topic's unique ID. A recreated topic gets a new ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicId(pub [u8; 16]);
 
@@ -26,7 +26,7 @@ impl fmt::Debug for TopicId {
 }
 
 impl TopicId {
-    /// `None` when there are not 16 bytes.
+    /// Returns `None` unless `bytes` is 16 bytes long.
     pub(crate) fn from_wire(bytes: &[u8]) -> Option<TopicId> {
         bytes.try_into().ok().map(TopicId)
     }
@@ -35,127 +35,133 @@ impl TopicId {
 /// The cluster and its brokers, as clients see them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterInfo {
-    /// Chosen when the cluster was founded.
+    /// The ID chosen when the cluster was bootstrapped.
     pub cluster_id: String,
     /// The broker that leads the metadata log, if known.
     pub controller_id: Option<i32>,
     /// All brokers.
     pub brokers: Vec<BrokerInfo>,
-    /// What all brokers can do; it rises when an operator says so.
+    /// The cluster's feature level, which all brokers support. An operator raises it.
     pub feature_level: u32,
 }
 
 /// One broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerInfo {
-    /// The broker's id.
+    /// The broker ID.
     pub broker_id: i32,
-    /// Its failure domain, if configured.
+    /// The broker's rack, if configured.
     pub rack: Option<String>,
-    /// HOST:PORT of the listener this client came by.
+    /// The advertised HOST:PORT of the listener that this client uses.
     pub address: String,
-    /// Version of its software.
+    /// The broker's software version.
     pub version: String,
-    /// HOST:PORT of probes and metrics; empty if there is none.
+    /// The HOST:PORT that serves health probes and metrics, or empty if there is none.
     pub http_address: String,
-    /// What it is for.
+    /// The broker's lifecycle state.
     pub state: BrokerState,
-    /// Connected, as far as the broker that answered knows.
+    /// Whether the responding broker considers this broker connected.
     pub live: bool,
-    /// Replicas that are on it.
+    /// The number of replicas on the broker.
     pub replicas: i32,
 }
 
 /// The cluster with the state of its brokers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterStatus {
-    /// Who is in it.
+    /// The cluster's identity and brokers.
     pub cluster: ClusterInfo,
     /// Number of topics.
     pub topics: i32,
     /// Number of partitions of all topics.
     pub partitions: i32,
-    /// Every broker that answered.
+    /// The status of each broker that responded.
     pub brokers: Vec<BrokerStatus>,
     /// Partitions without a leader.
     pub leaderless: i32,
     /// Partitions with replicas that are not in sync.
     pub under_replicated: i32,
-    /// Partitions whose spread over racks could be better.
+    /// The number of partitions whose replicas could be spread better across racks.
     pub rack_violations: i32,
-    /// Whether the loss of any one rack now would leave every partition a majority; a broker without a rack is one.
+    /// Whether every partition would keep a majority after losing any one rack. A broker without a
+    /// rack counts as its own rack.
     pub rack_loss_survivable: bool,
-    /// The racks whose loss would not.
+    /// The racks whose loss would leave a partition without a majority.
     pub fragile: Vec<FragileRack>,
-    /// Brokers whose host's clock is seconds off the time that the brokers go by.
+    /// Brokers whose host clock differs from cluster time by seconds or more.
     pub clocks_off: Vec<i32>,
-    /// Version of the protocol between brokers that all of them speak; 0 for a broker that is alone.
+    /// The inter-broker protocol version that all brokers support; 0 for a standalone broker.
     pub protocol: u32,
-    /// The newest version that the broker speaks that answered. It is higher while a cluster is upgraded.
+    /// The newest version that the responding broker supports. It exceeds `protocol` during an
+    /// upgrade.
     pub protocol_newest: u32,
-    /// Pairs of brokers that live and are not connected to each other.
+    /// Pairs of live brokers that are not connected to each other.
     pub unconnected: Vec<(i32, i32)>,
 }
 
 /// The state of one broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokerStatus {
-    /// Which one.
+    /// The broker's identity and addresses.
     pub broker: BrokerInfo,
     /// Free bytes on the file system of its data directory.
     pub disk_free_bytes: i64,
     /// Size of that file system in bytes.
     pub disk_total_bytes: i64,
-    /// Bytes its logs take.
+    /// The total size of the broker's logs in bytes.
     pub log_size_bytes: i64,
-    /// Since its start.
+    /// Time since the broker started.
     pub uptime: Duration,
-    /// False after a failed sync: reads go on, writes are refused until a restart.
+    /// False after a failed sync. The broker then serves reads but rejects writes until it
+    /// restarts.
     pub writable: bool,
-    /// Partitions whose replica there lacks records that were acknowledged; 0 from a broker that does not tell.
+    /// The number of local replicas that are missing acknowledged records; 0 if not reported.
     pub damaged_partitions: i32,
-    /// Groups that it coordinates and that wait for [`Admin::repair_group`](crate::Admin::repair_group); the first hundred.
+    /// Up to 100 groups on this coordinator that need
+    /// [`Admin::repair_group`](crate::Admin::repair_group).
     pub damaged_groups: Vec<String>,
-    /// Partitions of the groups' topic that it leads and can't read: their groups have no coordinator.
+    /// Partitions of the internal groups topic that the broker leads but cannot read. Their groups
+    /// have no coordinator.
     pub unreadable_group_partitions: Vec<i32>,
-    /// Producers that partitions which it led have forgotten since its start before their time, because there were too many: a batch that
-    /// one of them repeats is written again. 0 when that was more than ten minutes ago.
+    /// Producers whose state was evicted early since startup because a partition led by this broker
+    /// had too many. Their retries may write duplicates. 0 if the last eviction was over ten
+    /// minutes ago.
     pub producers_forgotten: i64,
 }
 
-/// A topic and where its partitions are.
+/// A topic and its partition placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicInfo {
-    /// Its name.
+    /// The topic name.
     pub name: String,
-    /// Its identity.
+    /// The topic ID.
     pub topic_id: TopicId,
-    /// In the order of their numbers, from 0.
+    /// The partitions, sorted by number.
     pub partitions: Vec<PartitionInfo>,
-    /// Copies of each partition.
+    /// The number of replicas per partition.
     pub replication_factor: i32,
-    /// Whether the cluster keeps it for itself.
+    /// Whether this is an internal topic.
     pub internal: bool,
 }
 
-/// Where one partition is.
+/// A partition's leader and replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionInfo {
-    /// Its number.
+    /// The partition number.
     pub partition: i32,
-    /// The broker that leads it, if known.
+    /// The leader's broker ID, if known.
     pub leader_id: Option<i32>,
-    /// Rises with every change of leader.
+    /// Increases with every leader change.
     pub leader_epoch: i32,
-    /// Brokers that hold a copy.
+    /// Broker IDs of the replicas.
     pub replicas: Vec<i32>,
-    /// Those of them that are up to date.
+    /// The in-sync replicas.
     pub in_sync: Vec<i32>,
-    /// Those of them that are not connected, or that lost the replica with their disk.
+    /// Replicas whose broker is disconnected or has lost its disk.
     pub offline: Vec<i32>,
-    /// While replicas move: brokers that get one.
+    /// Replicas being added by a reassignment.
     pub adding: Vec<i32>,
-    /// While replicas move: brokers whose replica goes.
+    /// Replicas being removed by a reassignment.
     pub removing: Vec<i32>,
 }
 
@@ -166,11 +172,11 @@ pub struct NewTopic {
     pub name: String,
     /// Number of partitions, at least 1.
     pub partitions: i32,
-    /// Copies of each partition; 0: the cluster's default.
+    /// The number of replicas per partition, or 0 for the cluster default.
     pub replication_factor: i32,
-    /// Kafka's keys, e.g. `retention.ms`.
+    /// Topic configuration with Kafka's keys, such as `retention.ms`.
     pub config: BTreeMap<String, String>,
-    /// Check only, change nothing.
+    /// Whether to validate the request without creating the topic.
     pub validate_only: bool,
 }
 
@@ -184,7 +190,7 @@ impl NewTopic {
         }
     }
 
-    /// Sets the number of copies; 0: the cluster's default.
+    /// Sets the replication factor. 0 selects the cluster default.
     #[must_use]
     pub fn replication_factor(mut self, replicas: i32) -> NewTopic {
         self.replication_factor = replicas;
@@ -198,7 +204,7 @@ impl NewTopic {
         self
     }
 
-    /// Check only, change nothing.
+    /// Validates the request without creating the topic.
     #[must_use]
     pub fn validate_only(mut self, yes: bool) -> NewTopic {
         self.validate_only = yes;
@@ -211,26 +217,26 @@ impl NewTopic {
 pub struct TopicDescription {
     /// The topic.
     pub topic: TopicInfo,
-    /// In the order of the partitions' numbers.
+    /// The partition states, sorted by number.
     pub partitions: Vec<PartitionState>,
-    /// Every configuration key in force.
+    /// The effective configuration.
     pub config: Vec<ConfigEntry>,
 }
 
 /// The state of one partition on its leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
-    /// Its number.
+    /// The partition number.
     pub partition: i32,
-    /// First offset there is.
+    /// The first retained offset.
     pub log_start_offset: i64,
-    /// One after the last committed offset.
+    /// The last committed offset plus one.
     pub high_watermark: i64,
     /// Bytes on disk.
     pub size_bytes: i64,
-    /// Segment files.
+    /// The number of segments.
     pub segments: i32,
-    /// Epoch of its leader.
+    /// The leader epoch.
     pub leader_epoch: i32,
     /// Damaged ranges that are not served.
     pub quarantined: Vec<OffsetRange>,
@@ -241,7 +247,7 @@ pub struct PartitionState {
 pub struct OffsetRange {
     /// The first offset.
     pub from: i64,
-    /// One after the last.
+    /// The end offset (exclusive).
     pub to: i64,
 }
 
@@ -260,27 +266,27 @@ pub enum ConfigSource {
     Topic,
 }
 
-/// One configuration key in force.
+/// A configuration key and its effective value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// E.g. `retention.ms`.
+    /// The key, such as `retention.ms`.
     pub key: String,
-    /// Its value.
+    /// The effective value.
     pub value: String,
     /// Where the value comes from.
     pub source: ConfigSource,
-    /// What it would be if it were not set.
+    /// The value that applies if the key is unset.
     pub default_value: String,
-    /// What it does, for a person.
+    /// A description of the key.
     pub documentation: String,
 }
 
 /// One change of a topic's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
-    /// E.g. `retention.ms`.
+    /// The key, such as `retention.ms`.
     pub key: String,
-    /// `None`: back to the default.
+    /// The new value, or `None` to restore the default.
     pub value: Option<String>,
 }
 
@@ -293,7 +299,7 @@ impl ConfigChange {
         }
     }
 
-    /// Takes a key back to its default.
+    /// Resets a key to its default.
     pub fn reset(key: impl Into<String>) -> ConfigChange {
         ConfigChange {
             key: key.into(),
@@ -302,25 +308,25 @@ impl ConfigChange {
     }
 }
 
-/// Answer to a question for an offset.
+/// The result of an offset lookup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OffsetInfo {
     /// The partition.
     pub partition: i32,
-    /// The offset; for a time behind the last record, the high watermark.
+    /// The offset. For a timestamp after the last record, this is the high watermark.
     pub offset: i64,
     /// Timestamp of the record found, milliseconds since the Unix epoch.
     pub timestamp_ms: Option<i64>,
-    /// Epoch of the leader that answered.
+    /// The epoch of the responding leader.
     pub leader_epoch: i32,
 }
 
-/// What trimming did to one partition.
+/// The result of trimming one partition.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrimOutcome {
     /// The partition.
     pub partition: i32,
-    /// Its log start now, or why it was not moved.
+    /// The new log start offset, or the error.
     pub result: Result<i64, ApiError>,
 }
 

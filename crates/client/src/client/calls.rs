@@ -1,4 +1,4 @@
-//! Calls that any broker can answer: made again, elsewhere, while that may help.
+//! Unary calls that any broker can serve, with retries and failover.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -12,22 +12,23 @@ use crate::backoff::Backoff;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 
-/// A topic that there was is taken for deleted when it was denied for so long…
+/// How long brokers must report a previously seen topic as unknown before it counts as deleted.
 const DENIED_FOR: Duration = Duration::from_secs(5);
-/// …and so often, by another broker each time if there is one: any of them may be behind.
+/// How many such reports are needed. Each retry goes to another broker if possible, because any
+/// broker may be lagging.
 const DENIALS_MIN: u32 = 3;
 
-/// What is asked, and how a broker is waited for.
+/// A call's name and retry policy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
     name: &'static str,
-    /// A broker answers it at once: one that does not is soon left for another.
+    /// Whether the call is cheap and fails over after a short timeout.
     is_soon: bool,
     topic: Option<&'a str>,
 }
 
 impl<'a> Call<'a> {
-    /// One that may take as long as the request timeout.
+    /// A call that may take the full request timeout.
     pub(crate) fn long(name: &'static str) -> Call<'a> {
         Call {
             name,
@@ -36,7 +37,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// One that costs a broker nothing.
+    /// A cheap call with a short initial timeout.
     pub(crate) fn soon(name: &'static str) -> Call<'a> {
         Call {
             is_soon: true,
@@ -44,7 +45,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// It asks about this topic. If this client has seen it, a single broker is not believed that it is not there.
+    /// Sets the call's topic. If the client has seen the topic, a single `UNKNOWN_TOPIC` error is
+    /// not trusted.
     pub(crate) fn about(self, topic: &'a str) -> Call<'a> {
         Call {
             topic: Some(topic),
@@ -53,11 +55,11 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The answer is kept by whoever asks.
+/// The result of one attempt. The caller stores the response.
 type Asked = std::result::Result<(), tonic::Status>;
 type Ask<'a> = dyn Fn(Connection) -> BoxFuture<'a, Asked> + Sync + 'a;
 
-/// How often, and since when, brokers said that a topic is not there.
+/// Tracks how often and for how long brokers have reported a topic as unknown.
 #[derive(Debug, Default)]
 struct Denials {
     count: u32,
@@ -65,7 +67,7 @@ struct Denials {
 }
 
 impl Denials {
-    /// Counts one more; true if that is enough.
+    /// Records a report. Returns true once the topic counts as deleted.
     fn add(&mut self) -> bool {
         self.count += 1;
         let since = *self.since.get_or_insert_with(Instant::now);
@@ -74,7 +76,7 @@ impl Denials {
 }
 
 impl Client {
-    /// Makes a call on whichever broker answers, and again while that may help, for the request timeout.
+    /// Calls any available broker, retrying until the request timeout.
     pub(crate) async fn call<T, F>(
         &self,
         what: &'static str,
@@ -84,11 +86,11 @@ impl Client {
         T: Send,
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        // A call that takes long is told from a broker that hangs by the connection's keep-alive.
+        // The keepalive distinguishes a slow call from a hung broker.
         self.make_call(Call::long(what), make).await
     }
 
-    /// As [`call`](Self::call), for what a broker answers at once: one that does not is soon left for another.
+    /// Like [`call`](Self::call), for cheap requests: fails over after a short timeout.
     pub(crate) async fn call_soon<T, F>(
         &self,
         what: &'static str,
@@ -101,7 +103,7 @@ impl Client {
         self.make_call(Call::soon(what), make).await
     }
 
-    /// Makes a call as it says.
+    /// Makes a call with the given retry policy.
     pub(crate) async fn make_call<T, F>(
         &self,
         call: Call<'_>,
@@ -126,7 +128,7 @@ impl Client {
         })
     }
 
-    /// One function for the calls of all kinds.
+    /// The non-generic retry loop shared by all calls.
     fn repeat<'a>(&'a self, call: Call<'a>, ask: &'a Ask<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(self.repeat_unboxed(call, ask))
     }
@@ -139,12 +141,12 @@ impl Client {
             false => options.request_timeout,
         };
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
-        // Others are asked at once, each in turn; only then is there a pause.
+        // Try each other broker once before backing off.
         let mut others = self.addresses().len() - 1;
-        // The broker that a refusal named.
+        // The broker named by the last leader hint.
         let mut named: Option<String> = None;
         let mut denials = Denials::default();
-        // Why brokers refused it before: that tells more than that time is up.
+        // The last broker error, which is more informative than a timeout.
         let mut refused: Option<String> = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -169,7 +171,7 @@ impl Client {
                 Err(_) => (timed_out(call.name, left.min(patience)), None),
             };
             let goes_on = error.is_retriable() || self.doubts(call, &error, &mut denials);
-            // Another broker may know better, or be there at all.
+            // Another broker may be reachable or have newer metadata.
             if let Some(connection) = asked.filter(|_| goes_on) {
                 self.give_up(&connection).await;
             }
@@ -207,8 +209,8 @@ impl Client {
         }
     }
 
-    /// Whether an error says that a topic is not there that this client has seen, or not a partition that may have been added, and others
-    /// are to be asked before that is believed.
+    /// Whether an unknown-topic or unknown-partition error may come from a lagging broker and
+    /// should be confirmed with others.
     fn doubts(&self, call: Call<'_>, error: &Error, denials: &mut Denials) -> bool {
         let Some(topic) = call.topic else {
             return false;

@@ -1,4 +1,5 @@
-//! Where positions of partitions are. Their leaders are asked, all at once; a partition without one keeps no other waiting.
+//! Resolves positions to offsets. Leaders are queried concurrently, so a leaderless partition does
+//! not delay the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,33 +17,34 @@ use crate::error::{Error, Result, is_denial};
 use crate::metadata::TopicView;
 use crate::types::OffsetInfo;
 
-/// Rounds in any case: who is known to lead is asked, and then who leads instead.
+/// Minimum attempts: one for the cached leader and one for its successor.
 const ROUNDS_MIN: usize = 2;
 
-/// Questions for offsets of one topic, some of which may be open.
+/// An offset lookup in progress for one topic.
 pub(crate) struct Finding<'a> {
     client: &'a Client,
     topic: &'a str,
-    /// Which topic of this name is meant.
+    /// Identifies the topic in requests, by name or ID.
     by: v1::TopicRef,
     items: &'a [(i32, Position)],
     view: Arc<TopicView>,
-    /// Places in `items` that have no answer, and what was said last.
+    /// Indexes of unresolved items, each with its last error.
     open: BTreeMap<usize, Option<Error>>,
-    /// Leaders that refusals named, by partition.
+    /// Leader hints by partition.
     hints: HashMap<i32, String>,
-    /// How long a leader is waited for.
+    /// Timeout for each request to a leader.
     patience: Duration,
 }
 
-/// An item's place, and its offset or why there is none.
+/// An item's index and its result.
 pub(crate) type LocatedOffset = (usize, Result<OffsetInfo>);
 
 impl<'a> Finding<'a> {
-    /// The topic is named for the way to its leaders; `by` says which one is meant.
+    /// Starts a lookup. `topic` is used to find the leaders, and `by` identifies the topic in
+    /// requests.
     ///
     /// # Errors
-    /// Those of fetching metadata.
+    /// Fetching metadata fails.
     pub(crate) async fn begin(
         client: &'a Client,
         topic: &'a str,
@@ -61,12 +63,12 @@ impl<'a> Finding<'a> {
         })
     }
 
-    /// Whether there is something to ask for.
+    /// Whether any item is unresolved.
     pub(crate) fn is_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// Asks for what is open; gives what is answered for good.
+    /// Requests all unresolved items and returns the final results.
     pub(crate) async fn round(&mut self) -> Vec<LocatedOffset> {
         let mut by_leader: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
         for &at in self.open.keys() {
@@ -74,7 +76,7 @@ impl<'a> Finding<'a> {
             let known = usize::try_from(partition).ok();
             let known = known.and_then(|number| self.view.leaders.get(number)?.as_deref());
             let hint = self.hints.get(&partition).map(String::as_str);
-            // Without a leader, whoever answers says why.
+            // Without a leader, any broker can report the error.
             let leader = hint.or(known).map(str::to_owned);
             by_leader.entry(leader).or_default().push(at);
         }
@@ -102,7 +104,7 @@ impl<'a> Finding<'a> {
         found
     }
 
-    /// The answer, if it is the last one. `known`: see [`Finding::is_denied`].
+    /// Returns the result if it is final. For `known`, see [`Finding::is_denied`].
     async fn judge(
         &mut self,
         at: usize,
@@ -131,8 +133,9 @@ impl<'a> Finding<'a> {
         None
     }
 
-    /// Who is asked for a partition may have heard less of it than others. Only the metadata say for good that it is not there.
-    /// `known`: how many partitions they have, by an answer since the round began; 0 without the topic.
+    /// Checks the metadata to confirm that a partition does not exist, because the queried broker
+    /// may be lagging. `known` caches the partition count for this attempt (0 if the topic is
+    /// missing).
     async fn is_denied(&self, partition: i32, known: &mut Option<usize>) -> bool {
         let number = usize::try_from(partition).unwrap_or(usize::MAX);
         match *known {
@@ -155,15 +158,15 @@ impl<'a> Finding<'a> {
         }
     }
 
-    /// An answer that was the last one is not believed.
+    /// Marks an item as unresolved again, despite a final error.
     pub(crate) fn ask_again(&mut self, at: usize, answer: Error) {
         self.open.insert(at, Some(answer));
     }
 
-    /// Makes the next round ask those who lead by now.
+    /// Refreshes the leaders for the next attempt.
     ///
     /// # Errors
-    /// Those of fetching metadata.
+    /// Fetching metadata fails.
     pub(crate) async fn look_again(&mut self) -> Result<()> {
         let is_slow = |error: &Option<Error>| matches!(error, Some(Error::Timeout { .. }));
         if self.open.values().any(is_slow) {
@@ -176,7 +179,7 @@ impl<'a> Finding<'a> {
         Ok(())
     }
 
-    /// What was said last of what is open.
+    /// Drains the unresolved items with their last errors.
     pub(crate) fn problems(&mut self) -> impl Iterator<Item = (usize, Error)> {
         let open = std::mem::take(&mut self.open).into_iter();
         open.map(|(at, error)| {
@@ -185,7 +188,7 @@ impl<'a> Finding<'a> {
         })
     }
 
-    /// Asks one broker for the offsets of these items; `None`: whichever answers.
+    /// Requests these items from `leader`, or from any broker if `None`.
     async fn ask(&self, leader: Option<&str>, places: &[usize]) -> Result<Vec<Result<OffsetInfo>>> {
         let client = self.client;
         let items = places.iter().map(|&at| self.items[at]);
@@ -238,10 +241,11 @@ impl<'a> Finding<'a> {
 }
 
 impl Client {
-    /// The offset of a position. The topic is named for the way to its leaders; `by` says which one is meant.
+    /// Resolves one position. `topic` is used to find the leader, and `by` identifies the topic in
+    /// the request.
     ///
     /// # Errors
-    /// As [`Client::offsets_of`].
+    /// See [`Client::offsets_of`].
     pub(crate) async fn offset_of(
         &self,
         topic: &str,
@@ -258,11 +262,10 @@ impl Client {
         })
     }
 
-    /// The offsets of positions, in their order. Each partition's leader is asked, again for as long as `patience` lasts while it can't
-    /// tell yet or is somebody else.
+    /// Resolves positions to offsets, in order, retrying until the timeout.
     ///
     /// # Errors
-    /// The first that can't be retried; otherwise what was said last of a partition.
+    /// The first non-retriable error, or else the last error of an unresolved partition.
     pub(crate) async fn offsets_of(
         &self,
         topic: &str,
@@ -274,10 +277,10 @@ impl Client {
         outcomes.await?.into_iter().collect()
     }
 
-    /// As [`Client::offsets_of`]; each item has an outcome of its own.
+    /// Like [`Client::offsets_of`], with a separate result per item.
     ///
     /// # Errors
-    /// Those of fetching metadata.
+    /// Fetching metadata fails.
     pub(crate) async fn offsets_each(
         &self,
         topic: &str,
@@ -288,7 +291,7 @@ impl Client {
         self.find_offsets(topic, by, items, patience, false).await
     }
 
-    /// `all` are needed: the first that is refused for good is all that is told.
+    /// Runs a lookup. If `all` is set, stops at the first permanent error and returns only that.
     async fn find_offsets(
         &self,
         topic: &str,

@@ -1,4 +1,4 @@
-//! What a consumer hands out.
+//! The records and batches that consumers return.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::types::TopicId;
 pub struct ConsumedRecord {
     /// The topic's name.
     pub topic: Arc<str>,
-    /// Tells the topic from one of the same name that was made later.
+    /// Distinguishes the topic from a recreated topic of the same name.
     pub topic_id: TopicId,
     /// The partition.
     pub partition: i32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
     /// Milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
@@ -26,13 +26,13 @@ pub struct ConsumedRecord {
     pub key: Option<Bytes>,
     /// `None` is a null value.
     pub value: Option<Bytes>,
-    /// In order, duplicates possible. Bytes of a key that are not UTF-8 are replaced; [`BatchRecord::headers`]
-    /// has them as they are.
+    /// The headers in order. Keys may repeat. Invalid UTF-8 in keys is replaced;
+    /// [`BatchRecord::headers`] returns the raw bytes.
     pub headers: Vec<(String, Option<Bytes>)>,
 }
 
 impl ConsumedRecord {
-    /// The span that sent it, if it says so: of several headers `traceparent` the first counts.
+    /// Parses the first `traceparent` header, if any.
     pub fn traceparent(&self) -> Option<TraceParent> {
         let mut headers = self.headers.iter();
         let (_, value) = headers.find(|(key, _)| key == TraceParent::KEY)?;
@@ -64,13 +64,13 @@ impl ConsumedRecord {
     }
 }
 
-/// All records of one fetched batch that are at or behind the position asked for.
+/// The records of one fetched batch, starting at the requested position.
 #[derive(Clone, Debug)]
 pub struct RecordBatch {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: i32,
     pub(crate) batch: Batch,
-    /// Records below are not handed out.
+    /// Records below this offset are skipped.
     pub(crate) from: i64,
     pub(crate) limits: Limits,
 }
@@ -79,7 +79,7 @@ pub struct RecordBatch {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BatchRecord {
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
     /// Milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
@@ -102,7 +102,7 @@ impl BatchRecord {
         }
     }
 
-    /// The headers in order, duplicates possible. Keys are UTF-8 by convention only.
+    /// Returns the headers in order. Keys may repeat and are UTF-8 by convention only.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.headers
             .iter()
@@ -121,12 +121,12 @@ impl RecordBatch {
         self.partition
     }
 
-    /// No record below this offset is handed out; the first one may lie behind it.
+    /// A lower bound on the returned offsets. The first record may have a higher offset.
     pub fn first_offset(&self) -> i64 {
         self.from.max(self.batch.header().base_offset)
     }
 
-    /// One after the last offset of the batch: the position behind it. Offsets may have gaps.
+    /// The batch's last offset plus one. Offsets may have gaps.
     pub fn next_offset(&self) -> i64 {
         self.batch.header().next_offset()
     }
@@ -136,17 +136,16 @@ impl RecordBatch {
         self.batch.bytes().len()
     }
 
-    /// Whether it says how a transaction ended. Then it has an offset, but no record.
+    /// Whether this is a transaction marker, which occupies an offset but yields no record.
     pub(crate) fn ends_transaction(&self) -> bool {
         self.batch.header().is_control()
     }
 
-    /// The records, read in place; a compressed batch is decompressed once per call. There are none in a batch that ends a transaction,
-    /// nor in one that only takes its reader over offsets without records.
+    /// Iterates over the records in place, decompressing once per call. Transaction markers and
+    /// batches that only cover an offset gap yield no records.
     ///
     /// # Errors
-    /// An item is [`Error::CorruptBatch`] when the batch can't be decompressed or the structure is wrong there; it
-    /// is the last one then.
+    /// Ends with [`Error::CorruptBatch`] if the batch is malformed or cannot be decompressed.
     pub fn records(&self) -> impl Iterator<Item = Result<BatchRecord>> {
         let (records, failed) = match self.open() {
             _ if self.ends_transaction() => (None, None),

@@ -1,9 +1,9 @@
-//! The partition consumer.
+//! The consumer for manually assigned partitions.
 //!
-//! One task, the `driver`, keeps a fetch stream to each broker that leads an assigned partition, grants it bytes as the
-//! application consumes, checks what comes and queues it; the `reader` takes it from there, for [`Consumer::recv`] and for
-//! the consumer of a group. After a lost stream reading resumes behind the last batch received, so nothing is missed and
-//! nothing comes twice. Nothing here knows of groups.
+//! The `driver` task keeps a fetch stream to each leader, grants flow-control credit as the
+//! application consumes, and validates and queues batches. The `reader` drains that queue for
+//! [`Consumer::recv`] and the group consumer. If a stream fails, fetching resumes after the last
+//! batch received, without gaps or duplicates. This module is independent of groups.
 
 mod batch;
 pub(crate) mod driver;
@@ -27,27 +27,27 @@ pub use shared::Outage;
 /// Where to read from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
-    /// The first record there is.
+    /// The start of the log.
     Earliest,
-    /// Behind the last record there is.
+    /// The end of the log.
     Latest,
     /// This offset.
     Offset(i64),
-    /// The first record with this timestamp or a later one, milliseconds since the Unix epoch.
+    /// The first record at or after this timestamp, in milliseconds since the Unix epoch.
     Timestamp(i64),
 }
 
-/// How long [`Consumer::assign`] waits for the leader of a partition: longer than an election takes. Partitions that are assigned one after
-/// the other are waited for together.
+/// How long [`Consumer::assign`] waits for a leader; longer than an election. Consecutive calls
+/// share one deadline.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
-/// A wait that was so long ago was for another election.
+/// After this time, an expired deadline is assumed to belong to an earlier election.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
-/// Reads partitions assigned by hand. Dropping it ends its streams.
+/// Reads manually assigned partitions. Dropping the consumer closes its streams.
 pub struct Consumer {
     client: Client,
     reader: Reader,
-    /// Until when a leader was waited for in vain last.
+    /// The deadline of the last unsuccessful wait for a leader.
     waited_until: Option<Instant>,
 }
 
@@ -60,13 +60,14 @@ impl Consumer {
         }
     }
 
-    /// Starts reading a partition, or moves one that is assigned already. One that has no leader for longer than an election takes is
-    /// assigned all the same: it begins there as soon as it has one, and keeps no other partition waiting.
+    /// Assigns a partition, or repositions one that is already assigned. A leaderless partition is
+    /// assigned after a short wait and starts once it has a leader, without blocking other
+    /// partitions.
     ///
-    /// Cancel-safe: dropped before it completes, nothing has changed.
+    /// Cancel-safe: a cancelled call changes nothing.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, and those of every call.
+    /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, or a request fails.
     pub async fn assign(&mut self, topic: &str, partition: i32, from: Position) -> Result<()> {
         let view = self.client.topic_with(topic, partition).await?;
         let topic_id = view.info.topic_id.0;
@@ -81,7 +82,7 @@ impl Consumer {
         from: Position,
     ) -> Result<()> {
         let from = self.find(&topic, topic_id, partition, from).await?;
-        // From here on nothing waits: the change is made as a whole.
+        // There is no await after this point, so the change is atomic.
         self.reader.begin([Begin {
             topic,
             topic_id,
@@ -92,7 +93,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// The offset of a position; the position itself while nobody can tell.
+    /// Resolves a position to an offset, or returns it unchanged if no leader is available.
     async fn find(
         &mut self,
         topic: &str,
@@ -121,7 +122,7 @@ impl Consumer {
         }
     }
 
-    /// Stops reading a partition. Records of it that were fetched ahead are dropped.
+    /// Stops reading a partition and discards its prefetched records.
     ///
     /// # Errors
     /// [`Error::NotAssigned`].
@@ -131,20 +132,20 @@ impl Consumer {
         Ok(())
     }
 
-    /// Goes on elsewhere in a partition, also in one that is paused. Records of it that were fetched ahead are dropped.
+    /// Moves to a new position, discards prefetched records and resumes the partition if paused.
     ///
-    /// Cancel-safe: dropped before it completes, nothing has changed.
+    /// Cancel-safe: a cancelled call changes nothing.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`], and those of every call.
+    /// [`Error::NotAssigned`], or a request fails.
     pub async fn seek(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
         let slot = self.assigned(topic, partition)?;
         let (topic, topic_id) = (slot.topic.clone(), slot.topic_id);
         self.start_at(topic, topic_id, partition, to).await
     }
 
-    /// Hands out nothing of a partition until [`resume`](Self::resume). Records of it that were fetched ahead are dropped and
-    /// fetched again then, so that a paused partition takes no room from the others.
+    /// Pauses a partition until [`resume`](Self::resume). Prefetched records are discarded to free
+    /// buffer space, and fetched again on resume.
     ///
     /// # Errors
     /// [`Error::NotAssigned`].
@@ -154,7 +155,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Goes on where a partition was paused, by [`pause`](Self::pause) or by an error.
+    /// Resumes a partition paused by [`pause`](Self::pause) or by an error.
     ///
     /// # Errors
     /// [`Error::NotAssigned`].
@@ -164,19 +165,20 @@ impl Consumer {
         Ok(())
     }
 
-    /// Whether a partition is paused, by [`pause`](Self::pause) or by an error. `None` when it is not assigned.
+    /// Whether a partition is paused, by [`pause`](Self::pause) or by an error. `None` when it is
+    /// not assigned.
     pub fn is_paused(&self, topic: &str, partition: i32) -> Option<bool> {
         self.reader.is_paused(topic, partition)
     }
 
-    /// The next record of any assigned partition; waits for one.
+    /// Waits for the next record from any assigned partition.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.
     ///
     /// # Errors
-    /// [`Error::NothingAssigned`], [`Error::OffsetOutOfRange`], [`Error::DataDamaged`], [`Error::CorruptBatch`] and
-    /// refusals that can't be retried. An error is about one partition, which is paused until
-    /// [`seek`](Self::seek); the others go on with the next call.
+    /// [`Error::NothingAssigned`], [`Error::OffsetOutOfRange`], [`Error::DataDamaged`],
+    /// [`Error::CorruptBatch`] and non-retriable broker errors. The affected partition is paused
+    /// until [`seek`](Self::seek); other partitions continue.
     pub async fn recv(&mut self) -> Result<ConsumedRecord> {
         loop {
             if let Some(next) = self.reader.next_record() {
@@ -187,13 +189,14 @@ impl Consumer {
         }
     }
 
-    /// The next batch of any assigned partition; waits for one. Its records are read in place, without an
-    /// allocation per record. After [`recv`](Self::recv) left off inside of a batch, the rest of it comes first.
+    /// Waits for the next batch from any assigned partition. Its records are read in place, without
+    /// an allocation per record. If [`recv`](Self::recv) has consumed part of a batch, the
+    /// remainder is returned first.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.
     ///
     /// # Errors
-    /// As [`recv`](Self::recv).
+    /// The same as for [`recv`](Self::recv).
     pub async fn recv_batch(&mut self) -> Result<RecordBatch> {
         if let Some(rest) = self.reader.rest_of_batch() {
             return Ok(rest);
@@ -209,25 +212,25 @@ impl Consumer {
         }
     }
 
-    /// The offset that comes next: one after the last record handed out, or where reading began.
-    /// `None` when the partition is not assigned, or has had no leader since that could tell where reading begins.
+    /// Returns the next offset to consume. `None` if the partition is not assigned or its start
+    /// position is not resolved yet.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
         Some(self.reader.slot(topic, partition)?.position).filter(|&offset| offset >= 0)
     }
 
-    /// The high watermark last heard of: one after the last readable offset. `None` before the first news.
+    /// Returns the last reported high watermark, or `None` before the first fetch response.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.reader.slot(topic, partition)?.high_watermark()
     }
 
-    /// Records from the position to the high watermark last heard of. `None` before the first news.
+    /// Returns the last reported high watermark minus the position, or `None` if either is unknown.
     pub fn lag(&self, topic: &str, partition: i32) -> Option<i64> {
         self.reader.slot(topic, partition)?.lag()
     }
 
-    /// Tells when a broker that is needed goes out of reach or a partition stays without a leader (`Some`), and when all are there again
-    /// (`None`); the longest outage, if there are several. The consumer reads the other partitions, and waits however long that takes:
-    /// who will not, watches this beside [`recv`](Self::recv).
+    /// Watches the longest current outage: an unreachable broker or a leaderless partition. The
+    /// consumer keeps reading other partitions and retries indefinitely. To enforce a timeout,
+    /// watch this alongside [`recv`](Self::recv).
     pub fn outages(&self) -> watch::Receiver<Option<Outage>> {
         self.reader.outages()
     }

@@ -1,7 +1,7 @@
-//! Reads partitions that somebody else decides on: where it stands in each, what comes next.
+//! Tracks the position in each assigned partition and yields fetched records.
 //!
-//! Under both the consumer that is assigned by hand and that of a group. It belongs to one task, and what it knows of a partition is
-//! exact: nothing of a partition comes out once it was removed. It resolves nothing and decides nothing.
+//! Used by both the manual and the group consumer, which decide the assignment. A single task owns
+//! the reader, so a removed partition never yields another record.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,28 +18,28 @@ use crate::consumer::shared::{Item, Outage, Progress, Shared, Wanted};
 use crate::error::{Error, Result};
 use crate::options::ConsumerOptions;
 
-/// A partition to read, from a position on.
+/// A partition and its start position.
 #[derive(Clone, Debug)]
 pub(crate) struct Begin {
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: [u8; 16],
     pub(crate) partition: i32,
-    /// Anything but an offset is found out once the partition has a leader.
+    /// A symbolic position is resolved once the partition has a leader.
     pub(crate) from: Position,
-    /// Where it shows how far it is, unless the partition is read already.
+    /// Shared progress counters. Ignored if the partition is already assigned.
     pub(crate) progress: Arc<Progress>,
 }
 
 /// A partition as the application sees it.
 pub(crate) struct Slot {
-    /// Of the assignment it is fetched by; `None` while it is paused.
+    /// The fetch assignment ID; `None` while paused.
     id: Option<u64>,
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: [u8; 16],
     pub(crate) partition: i32,
-    /// The offset that comes next; −1 while it is not known.
+    /// The next offset to read, or -1 while it is unknown.
     pub(crate) position: i64,
-    /// What has to be found out for it.
+    /// The position that remains to be resolved.
     from: Option<Position>,
     pub(crate) progress: Arc<Progress>,
 }
@@ -56,13 +56,13 @@ pub(crate) struct Reader {
     shared: Arc<Shared>,
     items: mpsc::UnboundedReceiver<Item>,
     slots: Vec<Slot>,
-    /// Index in `slots`, by assignment id.
+    /// Maps assignment IDs to indexes in `slots`.
     by_id: HashMap<u64, usize>,
     by_topic: HashMap<Arc<str>, HashMap<i32, usize>>,
     next_id: u64,
-    /// The batch that records are taken from.
+    /// The batch that is being consumed.
     current: Option<Current>,
-    /// The slot that the application has something of in hand.
+    /// The slot whose records the application is processing.
     in_hand: Option<usize>,
 }
 
@@ -112,9 +112,9 @@ impl Reader {
         self.shared.outage.subscribe()
     }
 
-    // Which partitions.
+    // Assignment.
 
-    /// Reads these from now on, each from its offset; those that are read already go on there. All at once.
+    /// Atomically starts reading these partitions, repositioning any that are already assigned.
     pub(crate) fn begin(&mut self, all: impl IntoIterator<Item = Begin>) {
         let (mut removed, mut added) = (Vec::new(), Vec::new());
         for begin in all {
@@ -154,14 +154,14 @@ impl Reader {
         self.shared.change(&removed, added);
     }
 
-    /// Takes note of a partition of which nothing is to be read before a seek.
+    /// Adds a partition that stays paused until a seek.
     pub(crate) fn begin_paused(&mut self, begin: Begin) {
         let (topic, partition) = (begin.topic.clone(), begin.partition);
         self.begin([begin]);
         self.pause(&topic, partition);
     }
 
-    /// Reads these no more. What was fetched ahead of them is dropped.
+    /// Removes these partitions and discards their prefetched records.
     pub(crate) fn remove<'a>(&mut self, all: impl IntoIterator<Item = (&'a str, i32)>) {
         let mut removed = Vec::new();
         for (topic, partition) in all {
@@ -182,7 +182,7 @@ impl Reader {
                     self.by_topic.remove(topic);
                 }
             }
-            // The last one is in its place now.
+            // `swap_remove` moved the last slot to this index.
             if let Some(moved) = self.slots.get(at) {
                 if let Some(id) = moved.id {
                     self.by_id.insert(id, at);
@@ -199,7 +199,7 @@ impl Reader {
         self.shared.change(&removed, Vec::new());
     }
 
-    /// Takes nothing of the partition until it is resumed; what was fetched ahead is dropped. Whether it is read at all.
+    /// Pauses a partition and discards its prefetched records. Returns whether it is assigned.
     pub(crate) fn pause(&mut self, topic: &str, partition: i32) -> bool {
         let Some(at) = self.find(topic, partition) else {
             return false;
@@ -214,7 +214,7 @@ impl Reader {
         }
     }
 
-    /// Goes on where the partition was paused. Whether it is read at all.
+    /// Resumes a partition. Returns whether it is assigned.
     pub(crate) fn resume(&mut self, topic: &str, partition: i32) -> bool {
         let Some(at) = self.find(topic, partition) else {
             return false;
@@ -231,7 +231,7 @@ impl Reader {
         self.slot(topic, partition).map(|slot| slot.id.is_none())
     }
 
-    /// Ends the assignment that a slot is fetched by.
+    /// Ends a slot's fetch assignment.
     fn stop(&mut self, at: usize) -> Option<u64> {
         let id = self.slots[at].id.take()?;
         self.by_id.remove(&id);
@@ -258,16 +258,16 @@ impl Reader {
         (id, wanted)
     }
 
-    // What comes.
+    // Receiving.
 
-    /// The application comes back for more: it is done with what it had in hand.
+    /// Marks the previously returned records as processed.
     pub(crate) fn settle(&mut self) {
         if let Some(at) = self.in_hand.take() {
             self.slots[at].settle();
         }
     }
 
-    /// The next record that is here already. An error is about one partition, which is paused.
+    /// Returns the next record of the current batch. An error pauses the partition.
     pub(crate) fn next_record(&mut self) -> Option<Result<ConsumedRecord>> {
         let current = self.current.as_mut()?;
         let slot = &mut self.slots[current.at];
@@ -297,7 +297,7 @@ impl Reader {
         }
     }
 
-    /// What is left of the batch that records were taken from.
+    /// Takes the remainder of the partly consumed batch.
     pub(crate) fn rest_of_batch(&mut self) -> Option<RecordBatch> {
         let current = self.current.take()?;
         let slot = &mut self.slots[current.at];
@@ -311,7 +311,8 @@ impl Reader {
         Some(rest)
     }
 
-    /// Waits for the next batch and opens it for [`next_record`](Self::next_record). Cancel-safe: waits only for the queue.
+    /// Waits for the next batch and opens it for [`next_record`](Self::next_record). Cancel-safe:
+    /// waits only for the queue.
     pub(crate) async fn open_next(&mut self) -> Result<()> {
         let (at, batch) = loop {
             let next = self.next_batch().await?;
@@ -340,7 +341,7 @@ impl Reader {
         }
     }
 
-    /// Waits for the next batch and hands it out as a whole. Cancel-safe: waits only for the queue.
+    /// Waits for the next batch and returns all of it. Cancel-safe: the only await is on the queue.
     pub(crate) async fn take_next(&mut self) -> Result<RecordBatch> {
         let (at, batch) = self.next_batch().await?;
         self.slots[at].position = batch.next_offset();
@@ -348,7 +349,7 @@ impl Reader {
         Ok(batch)
     }
 
-    /// The next batch out of the queue that is still wanted, and its slot.
+    /// Returns the next queued batch whose assignment is still active, and its slot.
     async fn next_batch(&mut self) -> Result<(usize, RecordBatch)> {
         loop {
             let item = self.items.recv().await.ok_or(Error::Closed)?;
@@ -401,18 +402,18 @@ impl Reader {
 }
 
 impl Slot {
-    /// What came before the position is done with.
+    /// Marks all records before the position as processed.
     fn settle(&self) {
         self.progress.done.store(self.position, Ordering::Release);
     }
 
-    /// One after the last readable offset, as last heard.
+    /// The last reported high watermark.
     pub(crate) fn high_watermark(&self) -> Option<i64> {
         let heard = self.progress.high_watermark.load(Ordering::Relaxed);
         Some(heard).filter(|&offset| offset >= 0)
     }
 
-    /// Records from the position to the high watermark, as last heard.
+    /// The last reported high watermark minus the position.
     pub(crate) fn lag(&self) -> Option<i64> {
         let position = Some(self.position).filter(|&offset| offset >= 0)?;
         Some((self.high_watermark()? - position).max(0))

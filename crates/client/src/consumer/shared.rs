@@ -1,4 +1,4 @@
-//! What a consumer and its driver share: the partitions wanted, what was fetched, and the bytes given back.
+//! State shared by a consumer and its driver: requested partitions, fetched data and credit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use tokio::sync::{Notify, watch};
 use crate::consumer::Position;
 use crate::error::Error;
 
-/// A partition that the application wants, from a position on. Each move of it is a new one with a new id.
+/// A partition and start position requested by the application. Each seek creates a new assignment
+/// ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
     pub(crate) topic: Arc<str>,
@@ -22,14 +23,14 @@ pub(crate) struct Wanted {
     pub(crate) progress: Arc<Progress>,
 }
 
-/// How far a partition is, for those who look from outside; −1 before the first news.
+/// A partition's progress, readable from other tasks. Offsets are -1 until known.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    /// One after the last readable offset, as last heard.
+    /// The last reported high watermark.
     pub(crate) high_watermark: AtomicI64,
-    /// The application is done with what comes before.
+    /// All records before this offset have been processed.
     pub(crate) done: AtomicI64,
-    /// The application went back on purpose: the next commit may be lower than the one before.
+    /// Set by a seek, to allow the next commit to lower the offset.
     pub(crate) rewound: AtomicBool,
 }
 
@@ -43,17 +44,17 @@ impl Default for Progress {
     }
 }
 
-/// Bytes of one stream's batches on their way to the application.
+/// Flow-control accounting for one stream.
 #[derive(Debug, Default)]
 pub(crate) struct Credit {
-    /// In the queue.
+    /// Bytes in the queue.
     pub(crate) queued: AtomicUsize,
-    /// Taken out of it, not granted again yet.
+    /// Bytes dequeued but not yet granted back to the broker.
     pub(crate) returned: AtomicUsize,
 }
 
-/// What the driver hands to the application, in order. The queue is bounded by the bytes granted, and by one entry
-/// per assignment for what is not data.
+/// An entry in the ordered queue from the driver to the application. Data entries are bounded by
+/// the granted credit; other entries are limited to one per assignment.
 #[derive(Debug)]
 pub(crate) enum Item {
     Data {
@@ -61,32 +62,33 @@ pub(crate) enum Item {
         batch: Batch,
         credit: Arc<Credit>,
     },
-    /// The position was found, or moved by the reset policy.
+    /// The position was resolved, or changed by the reset policy.
     Moved { assignment: u64, offset: i64 },
     /// The partition is paused.
     Failed { assignment: u64, error: Error },
 }
 
-/// A broker that leads assigned partitions is out of reach, or one of them has no leader. The consumer goes on trying.
+/// The leader of an assigned partition is unreachable, or the partition has no leader. The consumer
+/// keeps retrying.
 #[derive(Clone, Debug)]
 pub struct Outage {
-    /// Since when.
+    /// When the outage began.
     pub since: Instant,
-    /// What happened last.
+    /// The most recent error.
     pub error: Error,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// By assignment id. At most one per partition.
+    /// The requested assignments by ID, at most one per partition.
     pub(crate) wanted: Mutex<BTreeMap<u64, Wanted>>,
     pub(crate) wanted_changed: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Wakes the driver.
     pub(crate) wake: Notify,
-    /// The longest outage there is now.
+    /// The longest current outage.
     pub(crate) outage: watch::Sender<Option<Outage>>,
-    /// Bytes returned that the driver was not woken for yet.
+    /// Bytes of credit returned since the driver was last woken for credit.
     unsaid: AtomicUsize,
 }
 
@@ -102,7 +104,8 @@ impl Shared {
         self.wake.notify_one();
     }
 
-    /// The application took a batch out of the queue. The driver is woken every `threshold` bytes.
+    /// Returns the credit for a batch that the application has dequeued. Wakes the driver every
+    /// `threshold` bytes.
     pub(crate) fn give_back(&self, credit: &Credit, bytes: usize, threshold: usize) {
         credit.queued.fetch_sub(bytes, Ordering::Relaxed);
         credit.returned.fetch_add(bytes, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! One `Fetch` stream: connects, shakes hands, and passes on what the broker says until it ends.
+//! One `Fetch` stream: connects, performs the handshake and forwards responses to the driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use crate::connection::{Connection, hello};
 use crate::error::{Error, Result};
 use crate::options::{ConsumerOptions, Isolation};
 
-/// Where a stream goes to, for its news.
+/// Identifies the stream that an event came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreamId {
     pub(crate) route: usize,
-    /// Tells a stream from the one before it to the same broker.
+    /// Distinguishes successive streams to the same broker.
     pub(crate) generation: u64,
 }
 
 #[derive(Debug)]
 pub(crate) enum News {
-    /// Partitions may be assigned. The queue is unbounded as such; in it are assignments, at most a few per partition,
-    /// and grants, at most one per quarter of the prefetched bytes.
+    /// The stream accepts assignments. The channel is unbounded, but holds at most a few
+    /// assignments per partition and one grant per quarter of the prefetch limit.
     Ready(mpsc::UnboundedSender<v1::FetchRequest>),
     Said(Down),
-    /// It is over; nothing follows.
+    /// The stream has ended. This is its last event.
     Ended(Error),
 }
 
-/// Runs one stream to its end, beginning after `pause`.
+/// Waits for `pause`, then runs one stream until it ends.
 pub(crate) async fn run(
     client: Client,
     options: Arc<ConsumerOptions>,
@@ -49,7 +49,7 @@ pub(crate) async fn run(
         },
         Err(error) => error,
     };
-    // Without a driver nobody wants to know.
+    // The driver may already have stopped.
     let _ = events.send((id, News::Ended(ended))).await;
 }
 
@@ -75,7 +75,7 @@ async fn talk(
             max_response_bytes: options.max_response_bytes as i64,
         })),
     };
-    // The receiver is right here.
+    // Cannot fail: the receiver is still in scope.
     let _ = requests.send(greeting);
     let shake_hands = async {
         let outgoing = UnboundedReceiverStream::new(outgoing);

@@ -1,7 +1,8 @@
-//! Commits on their way, without I/O: one request at a time; what comes meanwhile collects, newest position per partition.
+//! Tracks pending offset commits, without I/O. One request is in flight at a time; later commits
+//! are coalesced to the newest offset per partition.
 //!
-//! So commits of a partition never overtake each other, however often they are sent again. Every call gets one answer: the first
-//! error among its partitions, or that all were committed.
+//! Retries therefore never reorder a partition's commits. Each call gets one result: success, or
+//! the first error among its partitions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -13,7 +14,7 @@ use super::core::Tp;
 use crate::backoff::Backoff;
 use crate::error::Error;
 
-/// What is to be committed for one partition.
+/// The offset and metadata to commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) offset: i64,
@@ -23,7 +24,7 @@ pub(crate) struct Entry {
 
 struct Item {
     entry: Entry,
-    /// Who waits for it.
+    /// IDs of the calls waiting for this commit.
     calls: Vec<u64>,
 }
 
@@ -39,7 +40,7 @@ pub(crate) struct Commits {
     under_way: Option<BTreeMap<Tp, Item>>,
     calls: HashMap<u64, Call>,
     next_call: u64,
-    /// What the group has, as far as this member knows.
+    /// The last known committed offsets.
     committed: HashMap<Tp, i64>,
     backoff: Backoff,
     not_before: Option<Instant>,
@@ -58,12 +59,12 @@ impl Commits {
         }
     }
 
-    /// What the group is known to have committed.
+    /// Returns the last known committed offset.
     pub(crate) fn committed(&self, tp: &Tp) -> Option<i64> {
         self.committed.get(tp).copied()
     }
 
-    /// What the group has, heard of elsewhere; `None`: nothing is known.
+    /// Records a committed offset learned elsewhere. `None` clears it.
     pub(crate) fn know(&mut self, tp: Tp, offset: Option<i64>) {
         match offset {
             Some(offset) => self.committed.insert(tp, offset),
@@ -71,14 +72,14 @@ impl Commits {
         };
     }
 
-    /// Commits without anybody who waits.
+    /// Queues commits that no caller waits for.
     pub(crate) fn add(&mut self, entries: impl IntoIterator<Item = (Tp, Entry)>) {
         for (tp, entry) in entries {
             self.queue(tp, entry, None);
         }
     }
 
-    /// Commits for a caller, who hears of it by the deadline.
+    /// Queues commits and replies to the caller by the deadline.
     pub(crate) fn call(&mut self, mut entries: Vec<(Tp, Entry)>, reply: Reply, deadline: Instant) {
         entries.retain(|(tp, entry)| !self.is_known(tp, entry));
         if entries.is_empty() {
@@ -98,7 +99,7 @@ impl Commits {
         }
     }
 
-    /// The group stands there, and nothing else is on its way.
+    /// Whether this offset is already committed and no other commit is pending.
     fn is_known(&self, tp: &Tp, entry: &Entry) -> bool {
         let same = self.committed(tp) == Some(entry.offset);
         same && entry.metadata.is_empty() && self.is_clear(std::iter::once(tp))
@@ -107,7 +108,7 @@ impl Commits {
     fn queue(&mut self, tp: Tp, entry: Entry, call: Option<u64>) {
         match self.queued.get_mut(&tp) {
             Some(item) => {
-                // Who went back and forth went back: the first of both may be what the group has.
+                // Keep the rewind flag: the newer offset may still be below the committed one.
                 let rewind = entry.rewind || item.entry.rewind;
                 item.entry = Entry { rewind, ..entry };
                 item.calls.extend(call);
@@ -119,7 +120,7 @@ impl Commits {
         }
     }
 
-    /// Whether nothing of these waits or is under way.
+    /// Whether none of these partitions has a queued or in-flight commit.
     pub(crate) fn is_clear<'a>(&self, mut parts: impl Iterator<Item = &'a Tp>) -> bool {
         let under_way = self.under_way.as_ref();
         parts.all(|tp| {
@@ -127,7 +128,7 @@ impl Commits {
         })
     }
 
-    /// The moment at which there is something to do, while there is somebody to send to or not.
+    /// Returns the next call deadline or, if `can_send`, retry time.
     pub(crate) fn next_wake(&self, can_send: bool) -> Option<Instant> {
         let deadline = self.calls.values().map(|call| call.deadline).min();
         let waits = can_send && self.under_way.is_none() && !self.queued.is_empty();
@@ -135,7 +136,8 @@ impl Commits {
         deadline.into_iter().chain(retry).min()
     }
 
-    /// What to send now, if anything; the answer comes by [`answered`](Self::answered) or [`failed`](Self::failed).
+    /// Returns the next request, if any. Report its result with [`answered`](Self::answered) or
+    /// [`failed`](Self::failed).
     pub(crate) fn next_request(&mut self, now: Instant) -> Option<Vec<(Tp, Entry)>> {
         let waits = self.not_before.is_some_and(|at| at > now);
         if waits || self.under_way.is_some() || self.queued.is_empty() {
@@ -148,7 +150,7 @@ impl Commits {
         Some(request)
     }
 
-    /// The request was answered, item by item.
+    /// Handles the per-partition results of the in-flight request.
     pub(crate) fn answered(&mut self, results: Vec<(Tp, Option<ApiError>)>) {
         self.backoff.reset();
         self.not_before = None;
@@ -178,7 +180,7 @@ impl Commits {
         }
     }
 
-    /// The request failed as a whole.
+    /// Handles the failure of a whole commit request.
     pub(crate) fn failed(&mut self, now: Instant, error: &Error) {
         let items = self.under_way.take().unwrap_or_default();
         if !error.is_retriable() {
@@ -201,7 +203,7 @@ impl Commits {
         }
     }
 
-    /// These are not this member's any more.
+    /// Fails the pending commits of partitions that the member no longer owns.
     pub(crate) fn forget<'a>(&mut self, parts: impl IntoIterator<Item = &'a Tp>, why: &Error) {
         for tp in parts {
             self.committed.remove(tp);
@@ -230,7 +232,7 @@ impl Commits {
         }
     }
 
-    /// Answers the calls whose time is over; what they asked for goes on.
+    /// Times out overdue calls. Their commits remain pending.
     pub(crate) fn expire(&mut self, now: Instant, timed_out: &Error) {
         let late = self.calls.iter().filter(|(_, call)| call.deadline <= now);
         for id in late.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -345,7 +347,7 @@ mod tests {
         assert_eq!(test.request().len(), 1);
         test.commits.failed(test.now, &fenced);
         assert_eq!(third.try_recv().unwrap(), Err(fenced));
-        // What the group knows is not sent.
+        // An offset that is already committed is not sent.
         assert_eq!(test.call(&[(0, 6)]).try_recv().unwrap(), Ok(()));
         assert!(test.request().is_empty());
         assert_eq!(test.commits.committed(&tp(0)), Some(6));
@@ -361,7 +363,7 @@ mod tests {
         test.commits.forget(&[tp(0)], &why);
         assert_eq!(first.try_recv().unwrap(), Err(why.clone()));
         assert!(test.commits.is_clear([tp(0)].iter()));
-        // Answered late: nobody minds.
+        // A late response is ignored.
         test.commits.answered(vec![(tp(0), None)]);
         assert_eq!(test.commits.committed(&tp(0)), None);
         assert!(second.try_recv().is_err());

@@ -1,4 +1,4 @@
-//! Commits from outside of the consumer.
+//! A handle for committing offsets from other tasks.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use super::shared::{Command, Commands};
 use super::types::OffsetCommit;
 use crate::error::{Error, Result};
 
-/// Commits without an answer that one member may have.
+/// Maximum number of pending commits per member.
 const PENDING_MAX: usize = 10_000;
 
-/// Commits positions for a member of a group, from whichever task. Clones share it.
+/// A cloneable handle that commits offsets for a group member from any task.
 #[derive(Clone, Debug)]
 pub struct Committer {
     commands: Commands,
@@ -34,18 +34,19 @@ impl Committer {
         &self.commands
     }
 
-    /// Commits these positions, and waits for the answer.
+    /// Commits the given offsets and waits for the response.
     ///
-    /// Cancel-safe: the commit goes on when the future is dropped.
+    /// Cancel-safe: the commit continues if the future is dropped.
     ///
     /// # Errors
-    /// As [`GroupConsumer::commit_offsets`](crate::GroupConsumer::commit_offsets); [`Error::Closed`] after its consumer is gone.
+    /// See [`GroupConsumer::commit_offsets`](crate::GroupConsumer::commit_offsets). Returns
+    /// [`Error::Closed`] after the consumer has closed.
     pub async fn commit(&self, offsets: impl IntoIterator<Item = OffsetCommit>) -> Result<()> {
         self.commit_async(offsets).await
     }
 
-    /// Commits these positions; returns at once. The result need not be waited for. Of several commits of one partition that
-    /// wait for their turn only the last is sent, and answers all.
+    /// Starts committing the given offsets. Awaiting the result is optional. If several commits of
+    /// a partition are queued, only the last is sent, and all share its result.
     pub fn commit_async(&self, offsets: impl IntoIterator<Item = OffsetCommit>) -> PendingCommit {
         if self.pending.fetch_add(1, Ordering::Relaxed) >= PENDING_MAX {
             self.pending.fetch_sub(1, Ordering::Relaxed);
@@ -67,7 +68,7 @@ impl Committer {
     }
 }
 
-/// The answer to a commit that is under way. Awaiting it waits for the answer; dropping it changes nothing.
+/// A future for the result of a commit. Dropping it does not cancel the commit.
 #[derive(Debug)]
 #[must_use = "the commit runs in the background; await this to learn whether it succeeded"]
 pub struct PendingCommit {
@@ -94,7 +95,7 @@ impl Future for PendingCommit {
     }
 }
 
-/// Where an answer goes to. While it is there the commit counts as one without an answer.
+/// The sender of a commit's result. The commit counts as pending until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reply {
     sender: Option<oneshot::Sender<Result<()>>>,
@@ -102,7 +103,7 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    /// For one that is counted in `pending` already.
+    /// The caller must already have incremented `pending`.
     pub(crate) fn new(pending: Arc<AtomicUsize>) -> (Reply, oneshot::Receiver<Result<()>>) {
         let (sender, answer) = oneshot::channel();
         let sender = Some(sender);
@@ -111,7 +112,7 @@ impl Reply {
 
     pub(crate) fn send(mut self, answer: Result<()>) {
         if let Some(sender) = self.sender.take() {
-            // Who does not wait does not want to know.
+            // The caller may have dropped the receiver.
             let _ = sender.send(answer);
         }
     }

@@ -1,19 +1,26 @@
-//! Membership in a group, without I/O and without a clock: events and the time go in, [`Action`]s come out.
+//! The group membership state machine. It takes events and the current time, emits [`Action`]s, and
+//! performs no I/O.
 //!
-//! **The rules** (what the coordinator does in turn is in `docs/groups.md`):
+//! **Rules** (see `docs/groups.md` for the coordinator's side):
 //!
-//! 1. A partition is *held* from its [`Action::Start`] until it was released or lost. Nothing else may be read or committed.
-//! 2. An assignment is applied as a whole: first all that it does not name is released ([`Action::Release`]: stopped, its last
-//!    position committed, the commit answered), then what is new is started and its epoch is acknowledged. What is held and named
-//!    does not notice.
-//! 3. When the stream is lost, or the coordinator moves, reading goes on. What came on that stream and was not applied is
-//!    forgotten; a release that is under way goes on. The member comes back with its id and names what it holds at that moment.
-//! 4. An answer to a heartbeat confirms the session as of when that heartbeat was *sent*. When the session that was confirmed last
-//!    is over, others may read: all is lost ([`Action::Lost`]), and the member comes back holding nothing.
-//! 5. Who is fenced loses all and joins as a new member. What else can't be retried ends the membership; that topics are not there
-//!    which were there when it joined, only after some seconds: a broker may be behind.
-//! 6. A coordinator that leaves a heartbeat unanswered for a third of the session is looked for elsewhere.
-//! 7. To leave is to release all, then to say so, on this stream or the next, until a deadline.
+//! 1. A partition is *held* from [`Action::Start`] until it is released or lost. Only held
+//!    partitions may be read or committed.
+//! 2. To apply an assignment, the member first releases revoked partitions ([`Action::Release`]:
+//!    stop, commit, await the response), then starts new ones and acknowledges the epoch. Retained
+//!    partitions are unaffected.
+//! 3. If the stream fails or the coordinator moves, consumption and ongoing releases continue, but
+//!    an unapplied assignment is discarded. The member reconnects with its ID and the partitions it
+//!    holds.
+//! 4. A heartbeat response renews the session from the time the heartbeat was *sent*. When the
+//!    session expires, all partitions are lost ([`Action::Lost`]) and the member reconnects without
+//!    any.
+//! 5. A fenced member loses its partitions and joins as a new member. Other non-retriable errors
+//!    end the membership. After a successful join, `UNKNOWN_TOPIC` is retried for a few seconds,
+//!    because a broker may be lagging.
+//! 6. If a heartbeat gets no response for a third of the session timeout, the member rediscovers
+//!    the coordinator.
+//! 7. To leave, the member releases all partitions and sends a leave message, reconnecting if
+//!    necessary until a deadline.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,44 +32,44 @@ use crate::backoff::Backoff;
 use crate::error::{Error, is_retriable};
 use crate::types::TopicId;
 
-/// A partition of a topic, whatever its name is.
+/// A partition identified by topic ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Tp {
     pub(crate) topic: TopicId,
     pub(crate) partition: i32,
 }
 
-/// Where the group stands in a partition.
+/// The group's committed offset for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Committed {
     At(i64),
     Nothing,
-    /// The coordinator did not say.
+    /// The coordinator did not report the offset.
     Unknown,
 }
 
-/// What the coordinator is told of the member that comes.
+/// The member state sent in the join handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Greeting {
-    /// Id and epoch of a member that comes back.
+    /// The ID and epoch of a reconnecting member.
     pub(crate) member: Option<(String, i64)>,
     pub(crate) owned: Vec<Tp>,
 }
 
-/// What the member says on the stream.
+/// A message from the member to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Up {
     Heartbeat {
         applied: Option<i64>,
     },
-    /// The subscription as it is now.
+    /// The current subscription.
     Subscription,
     Leave {
         will_return: bool,
     },
 }
 
-/// Who the member is, and the intervals that count.
+/// The coordinator's handshake response: the member ID and effective timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Welcome {
     pub(crate) member: String,
@@ -71,7 +78,7 @@ pub(crate) struct Welcome {
     pub(crate) rebalance: Duration,
 }
 
-/// What the coordinator says.
+/// A message from the coordinator to the member.
 #[derive(Clone, Debug)]
 pub(crate) enum Down {
     Welcome(Welcome),
@@ -85,39 +92,40 @@ pub(crate) enum Down {
     GoAway,
 }
 
-/// What the rules ask for.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Ask who coordinates the group, after this pause (of which the driver may take off a part).
+    /// Find the coordinator after this delay, which the driver may shorten with jitter.
     Locate { pause: Duration },
-    /// Open a stream there, in place of any other.
+    /// Open a stream to this address, replacing any existing stream.
     Connect {
         address: Arc<str>,
         greeting: Greeting,
     },
-    /// Put this on the stream.
+    /// Send this message.
     Say(Up),
     /// Drop the stream.
     HangUp,
-    /// Stop reading these, commit, and say so with [`Core::released`]; the application has until then.
+    /// Stop reading these partitions, commit, and call [`Core::released`]. `until` is the
+    /// application's deadline.
     Release { parts: Vec<Tp>, until: Instant },
-    /// Read these.
+    /// Start reading these partitions.
     Start(Vec<(Tp, Committed)>),
-    /// Others may read these: stop now, and commit nothing.
+    /// Other members may own these partitions: stop immediately without committing.
     Lost { parts: Vec<Tp>, why: Error },
-    /// The membership is over; nothing is held.
+    /// The membership has ended, and no partitions are assigned.
     Ended(Error),
-    /// The member has left; nothing is held.
+    /// The member has left the group, and no partitions are assigned.
     Left,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
-    /// Not a member, and does nothing to become one.
+    /// Not a member and not trying to join.
     Ended,
-    /// Asks for the coordinator, or waits to ask again.
+    /// Finding the coordinator, or waiting to retry.
     Locating,
-    /// Its hello is on the way, since then.
+    /// Waiting for the response to the handshake sent at this time.
     Connecting(Instant),
     Joined,
 }
@@ -135,46 +143,46 @@ struct Leaving {
     said: bool,
 }
 
-/// The options that the rules need.
+/// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
     pub(crate) backoff: Backoff,
 }
 
-/// Heartbeats without an answer; more are a coordinator that does not answer.
+/// Number of unacknowledged heartbeats at which the coordinator counts as unresponsive.
 const UNANSWERED_MAX: usize = 256;
-/// Least time that a hello may go without an answer: it waits for a commit of the group's log.
+/// Minimum handshake timeout. The response waits for a commit to the group's log.
 const WELCOME_WITHIN: Duration = Duration::from_secs(2);
 
-/// For so long a member that has joined before does not believe that its topics are not there.
+/// How long a previously joined member retries `UNKNOWN_TOPIC`.
 const DENIED_FOR: Duration = Duration::from_secs(5);
 
 /// The state of one member.
 pub(crate) struct Core {
     phase: Phase,
     backoff: Backoff,
-    /// Since the last answered heartbeat.
+    /// Failures since the last heartbeat response.
     failures: u32,
     member: Option<String>,
-    /// Of the last assignment that was applied.
+    /// The epoch of the last applied assignment.
     epoch: i64,
-    /// Of the coordinator heard of last; what names an older one is out of date.
+    /// The highest known coordinator epoch. Hints with a lower epoch are stale.
     coordinator_epoch: i64,
     held: BTreeSet<Tp>,
-    /// Of those: on the way to be released.
+    /// The held partitions that are being released.
     releasing: BTreeSet<Tp>,
     pending: Option<Pending>,
-    /// Applied on this stream.
+    /// The last epoch applied on the current stream.
     applied: Option<i64>,
     heartbeat: Duration,
     session: Duration,
     rebalance: Duration,
-    /// The session runs from here.
+    /// When the session was last renewed.
     confirmed_at: Option<Instant>,
-    /// When the heartbeats were sent that have no answer.
+    /// Send times of unacknowledged heartbeats.
     unanswered: VecDeque<Instant>,
     next_beat: Instant,
-    /// Since when coordinators say that its topics are not there.
+    /// When coordinators started returning `UNKNOWN_TOPIC`.
     denied_since: Option<Instant>,
     leaving: Option<Leaving>,
     actions: VecDeque<Action>,
@@ -212,7 +220,7 @@ impl Core {
         self.actions.pop_front()
     }
 
-    /// Id and epoch for commits of what is held.
+    /// Returns the member ID and epoch to use in commits.
     pub(crate) fn identity(&self) -> Option<(&str, i64)> {
         Some((self.member.as_deref()?, self.epoch))
     }
@@ -225,7 +233,7 @@ impl Core {
         self.phase == Phase::Joined
     }
 
-    /// The moment at which [`tick`](Self::tick) has something to do.
+    /// Returns the time at which [`tick`](Self::tick) must next be called.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let beat = (self.phase == Phase::Joined).then_some(self.next_beat);
         let leave = self.leaving.as_ref().map(|leaving| leaving.until);
@@ -235,13 +243,13 @@ impl Core {
             .min()
     }
 
-    /// While anything is held: until when nobody else can hold it.
+    /// When exclusive ownership of the held partitions expires. `None` if none is held.
     fn confirmed_until(&self) -> Option<Instant> {
         let confirmed = self.confirmed_at.filter(|_| !self.held.is_empty());
         confirmed.map(|at| at + self.session)
     }
 
-    /// Until when the coordinator may be silent.
+    /// The deadline for the coordinator's next response.
     fn silent_until(&self) -> Option<Instant> {
         let patience = self.session / 3;
         match self.phase {
@@ -265,7 +273,7 @@ impl Core {
             );
             self.lose(why.into());
             if matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {
-                // What is under way on this stream names what was lost.
+                // Messages in flight on this stream still refer to the lost partitions.
                 return self.look_elsewhere();
             }
         }
@@ -288,9 +296,9 @@ impl Core {
             .push_back(Action::Say(Up::Heartbeat { applied }));
     }
 
-    // The way to the coordinator.
+    // Coordinator discovery.
 
-    /// The answer to [`Action::Locate`]: address, and epoch of the coordinator.
+    /// Handles the result of [`Action::Locate`]: the coordinator's address and epoch.
     pub(crate) fn located(&mut self, now: Instant, found: Result<(Arc<str>, i64), Error>) {
         if self.phase != Phase::Locating {
             return;
@@ -307,7 +315,7 @@ impl Core {
 
     fn locate(&mut self, at_least: Duration) {
         self.phase = Phase::Locating;
-        // What breaks once is looked for at once.
+        // Retry the first failure immediately.
         let pause = match self.failures {
             0 => Duration::ZERO,
             _ => self.backoff.next_exact(),
@@ -329,7 +337,7 @@ impl Core {
         });
     }
 
-    /// What only counts on one stream.
+    /// Clears the per-stream state.
     fn forget_stream(&mut self) {
         self.unanswered.clear();
         self.pending = None;
@@ -345,7 +353,7 @@ impl Core {
         self.locate(Duration::ZERO);
     }
 
-    /// The stream is over: by itself and in order, or not.
+    /// Handles the end of the stream, whether graceful or not.
     pub(crate) fn broken(&mut self, in_order: bool) {
         if !matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {
             return;
@@ -357,7 +365,7 @@ impl Core {
         self.locate(Duration::ZERO);
     }
 
-    // What the coordinator says.
+    // Coordinator messages.
 
     pub(crate) fn heard(&mut self, now: Instant, said: Down) {
         match (self.phase, said) {
@@ -406,13 +414,14 @@ impl Core {
         if self.leaving.is_some() {
             return;
         }
-        // Of what is on its way to be released, the group does not know yet where it stands.
+        // Start offsets of partitions still held are stale, because their final commit may be
+        // pending.
         pending.starts.retain(|tp, _| !self.held.contains(tp));
         let revoked = self.held.difference(&pending.partitions);
         let revoked = revoked.filter(|tp| !self.releasing.contains(tp));
         let revoked: Vec<Tp> = revoked.copied().collect();
         self.pending = Some(pending);
-        // The commit behind it takes its time as well.
+        // Reserve a quarter of the timeout for the final commit.
         self.release(revoked, now + self.rebalance * 3 / 4);
         self.apply(now);
     }
@@ -424,7 +433,7 @@ impl Core {
         }
     }
 
-    /// These are read no more, and where they stand is committed.
+    /// Reports that these partitions are stopped and their offsets committed.
     pub(crate) fn released(&mut self, now: Instant, parts: &[Tp]) {
         for tp in parts {
             if self.releasing.remove(tp) {
@@ -435,7 +444,7 @@ impl Core {
         self.say_leave();
     }
 
-    /// Applies what is pending, once all that must go has gone.
+    /// Applies the pending assignment once all revoked partitions are released.
     fn apply(&mut self, now: Instant) {
         if !self.releasing.is_empty() {
             return;
@@ -447,7 +456,8 @@ impl Core {
         let start = |tp: &Tp| match pending.starts.get(tp) {
             Some(Some(offset)) => (*tp, Committed::At(*offset)),
             Some(None) => (*tp, Committed::Nothing),
-            // Released, and given again before the coordinator heard of it.
+            // The partition was reassigned to this member before the coordinator learned of its
+            // release.
             None => (*tp, Committed::Unknown),
         };
         let new: Vec<_> = new.map(start).collect();
@@ -474,7 +484,7 @@ impl Core {
                 self.locate(Duration::ZERO);
             }
             _ if is_retriable(&error) => match coordinator_hint(&error) {
-                // Epochs rise, so no two brokers can send it back and forth.
+                // Epochs only increase, so redirects cannot loop.
                 Some((address, epoch)) if epoch > self.coordinator_epoch => {
                     self.coordinator_epoch = epoch;
                     self.connect(now, address);
@@ -491,7 +501,7 @@ impl Core {
         self.confirmed_at.is_some() && now.saturating_duration_since(since) < DENIED_FOR
     }
 
-    /// Others may have what was held.
+    /// Marks all held partitions as lost.
     fn lose(&mut self, why: Error) {
         let parts: Vec<Tp> = std::mem::take(&mut self.held).into_iter().collect();
         self.releasing.clear();
@@ -512,7 +522,7 @@ impl Core {
         }
     }
 
-    // What the application wants.
+    // Application requests.
 
     /// Joins again after the membership ended, as a new member.
     pub(crate) fn join_again(&mut self) {
@@ -523,14 +533,14 @@ impl Core {
         }
     }
 
-    /// The subscription has changed; a hello names it by itself.
+    /// Sends the changed subscription if joined. Otherwise the next handshake includes it.
     pub(crate) fn subscribed(&mut self) {
         if self.phase == Phase::Joined {
             self.actions.push_back(Action::Say(Up::Subscription));
         }
     }
 
-    /// Releases all and leaves; what is not done until then is given up.
+    /// Releases all partitions and leaves the group. Steps unfinished at `until` are abandoned.
     pub(crate) fn leave(&mut self, until: Instant, will_return: bool) {
         if self.phase == Phase::Ended {
             return self.actions.push_back(Action::Left);
@@ -560,7 +570,7 @@ impl Core {
                     .push_back(Action::Say(Up::Leave { will_return }));
             }
         } else if self.member.is_none() && self.phase == Phase::Locating {
-            // Nobody knows of it.
+            // The member has not joined, so there is no coordinator to notify.
             self.left();
         }
     }
@@ -577,7 +587,7 @@ impl Core {
     }
 }
 
-/// Who coordinates instead, as a refusal tells it.
+/// Extracts the coordinator's address and epoch from a `NOT_COORDINATOR` error.
 fn coordinator_hint(error: &ApiError) -> Option<(Arc<str>, i64)> {
     if error.reason != Some(Reason::NotCoordinator) {
         return None;

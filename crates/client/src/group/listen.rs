@@ -1,4 +1,4 @@
-//! The task that calls the application's listener: one call after the other, each within its time.
+//! The task that runs the rebalance listener's callbacks sequentially, each with a timeout.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::types::{AssignedPartition, RebalanceListener, Revocation, TopicPartition};
 
-/// How long a listener may take over what is new or lost; what goes to others has the rebalance timeout.
+/// Timeout for the `assigned` and `lost` callbacks. `revoked` is bounded by the rebalance timeout.
 pub(super) const LISTEN_WITHIN: Duration = Duration::from_secs(30);
 
 enum Call {
@@ -19,7 +19,8 @@ enum Call {
     Lost(Vec<TopicPartition>),
 }
 
-/// Where calls go. The task ends with the last of these. The queue is unbounded as such: an assignment is under way at a time.
+/// A handle to the listener task, which ends when the last handle is dropped. The channel is
+/// unbounded, but only one assignment is in progress at a time.
 #[derive(Clone)]
 pub(crate) struct Listening {
     calls: mpsc::UnboundedSender<Call>,
@@ -32,7 +33,7 @@ impl Listening {
         Listening { calls: sender }
     }
 
-    /// Hands back the partitions as the listener leaves them; the sender is dropped when it took too long.
+    /// Replies with the partitions as modified by the listener, or drops `reply` on timeout.
     pub(crate) fn assigned(
         &self,
         partitions: Vec<AssignedPartition>,
@@ -41,7 +42,7 @@ impl Listening {
         let _ = self.calls.send(Call::Assigned(partitions, reply));
     }
 
-    /// Answered, or dropped, when the listener is finished or its time is over.
+    /// The returned receiver resolves when the listener finishes or times out.
     pub(crate) fn revoked(&self, revocation: Revocation) -> oneshot::Receiver<()> {
         let (reply, told) = oneshot::channel();
         let _ = self.calls.send(Call::Revoked(revocation, reply));

@@ -1,9 +1,10 @@
-//! The consumer of a group: its members share topics, each partition is read by one of them at a time.
+//! The group consumer. Each partition is read by one member at a time.
 //!
-//! - `core`: the rules of membership, without I/O; `simulation` tries to break them. `commits`: commits on their way, likewise.
-//! - `driver`: the task that does what the rules ask for; `stream`, `starts`, `listen`: what it does it with.
-//! - here: what the application sees. Records come from a reader of partitions ([`consumer`](crate::Consumer) has the same one), which
-//!   knows nothing of groups; `shared` is how the driver has it changed.
+//! - `core` is the membership state machine, tested by `simulation`, and `commits` tracks pending
+//!   commits. Neither performs I/O.
+//! - `driver` executes the state machine's actions using `stream`, `starts` and `listener`.
+//! - This module is the public API. Records come from the same reader as in
+//!   [`Consumer`](crate::Consumer); the driver changes its assignment through `shared`.
 
 mod commits;
 mod committer;
@@ -43,19 +44,20 @@ use listen::Listening;
 use options::check_subscription;
 use shared::{Command, Commands, Mailbox, Start};
 
-/// What a member knows of its membership.
+/// A member's view of its group membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberState {
-    /// The id that the coordinator gave it; `None` before it has joined, and after it was put out.
+    /// The ID assigned by the coordinator; `None` before joining and after removal from the group.
     pub member_id: Option<String>,
-    /// Of its assignment; rises with each.
+    /// The member epoch, which increases with each assignment.
     pub epoch: i64,
-    /// Whether it is with the coordinator now. Reading goes on while it is not, for the session timeout.
+    /// Whether the member is connected to the coordinator. A disconnected member keeps consuming
+    /// until the session timeout.
     pub connected: bool,
 }
 
-/// A member of a group: reads the partitions that the group's coordinator gives it.
+/// A consumer that reads the partitions assigned by its group's coordinator.
 ///
 /// ```no_run
 /// # async fn run(client: timberline_client::Client) -> Result<(), timberline_client::Error> {
@@ -71,32 +73,34 @@ pub struct MemberState {
 /// # }
 /// ```
 ///
-/// **Delivery.** Every record is handed out at least once, to one member or another. With auto-commit (the default) a record is done
-/// with when the application comes back for the next one; what it had in hand when it died is handed out again, to whoever gets the
-/// partition. Without, it is done with when the application commits a position behind it.
+/// **Delivery.** Every record is delivered to the group at least once. With auto-commit (the
+/// default), a record counts as processed when the application requests the next one, so a record
+/// in progress during a crash is redelivered. Without auto-commit, the application commits offsets
+/// itself.
 ///
-/// **Rebalancing.** While partitions move, those that stay are read on. A partition that goes to another member is let go when the
-/// application comes back for more, its [`RebalanceListener`] has finished and what is to be committed is committed, at the latest when
-/// three quarters of the rebalance timeout are over. So an application that handles each record before it asks for the next has nothing
-/// to do; one that hands records to others lets the listener wait for them.
+/// **Rebalancing.** Partitions that do not move are consumed without interruption. A revoked
+/// partition is released once the application polls again, the [`RebalanceListener`] returns and
+/// offsets are committed, or after three quarters of the rebalance timeout. An application that
+/// passes records to other tasks should wait for them in the listener.
 ///
-/// **Failures.** A coordinator or a leader that dies, restarts or moves is followed; the application sees latency. A member that is cut
-/// off for longer than its session loses its partitions ([`RebalanceListener::lost`]) and joins again by itself.
+/// **Failures.** Coordinator and leader changes only add latency. A member disconnected for longer
+/// than its session timeout loses its partitions ([`RebalanceListener::lost`]) and rejoins
+/// automatically.
 ///
-/// Dropping it leaves the group in the background, without what the application had in hand being done with;
-/// [`close`](Self::close) leaves in order.
+/// Dropping the consumer leaves the group in the background without marking the last returned
+/// records as processed. Use [`close`](Self::close) for a graceful shutdown.
 pub struct GroupConsumer {
     client: Client,
     group: String,
-    /// It commits by itself.
+    /// Whether auto-commit is enabled.
     commits: bool,
     reader: Option<Reader>,
     mailbox: Arc<Mailbox>,
     committer: Committer,
     state: watch::Receiver<MemberState>,
-    /// Partitions that are held and not read yet.
+    /// Assigned partitions whose start position is not resolved yet.
     starting: BTreeMap<Tp, TopicPartition>,
-    /// About single partitions, to be told.
+    /// Per-partition errors not yet returned to the application.
     failures: VecDeque<Error>,
     ended: Option<Ended>,
 }
@@ -156,19 +160,22 @@ impl GroupConsumer {
 
     // Records.
 
-    /// The next record of any partition that the member holds; waits for one, and while it holds none.
+    /// Waits for the next record from any assigned partition. Also waits while none is assigned.
     ///
-    /// To call it says that the application is done with what it got before. An application that does not call it for the maximum
-    /// poll interval is put out of the group.
+    /// Each call marks previously returned records as processed. A member that does not call it
+    /// within the maximum poll interval is removed from the group.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.
     ///
     /// # Errors
-    /// - [`Error::NoCommittedOffset`], [`Error::OffsetOutOfRange`], [`Error::DataDamaged`], [`Error::CorruptBatch`] and refusals that
-    ///   can't be retried are about one partition, which is paused until [`seek`](Self::seek); the others go on with the next call.
-    /// - `POLL_TIMEOUT`: the application took too long and was put out; the next call joins again.
-    /// - `INSTANCE_FENCED`, `GROUP_FULL`, `INCONSISTENT_ASSIGNOR`, `INVALID_PATTERN`, `UNKNOWN_TOPIC` and other refusals of the
-    ///   membership are final: every further call gives the same.
+    /// - [`Error::NoCommittedOffset`], [`Error::OffsetOutOfRange`], [`Error::DataDamaged`],
+    ///   [`Error::CorruptBatch`] and non-retriable fetch errors pause the affected partition until
+    ///   [`seek`](Self::seek). Other partitions continue.
+    /// - `POLL_TIMEOUT`: the member exceeded the poll interval and was removed. The next call
+    ///   rejoins.
+    /// - `INSTANCE_FENCED`, `GROUP_FULL`, `INCONSISTENT_ASSIGNOR`, `INVALID_PATTERN`,
+    ///   `UNKNOWN_TOPIC` and other membership errors are fatal: every later call returns the same
+    ///   error.
     pub async fn recv(&mut self) -> Result<ConsumedRecord> {
         self.come_back()?;
         loop {
@@ -180,13 +187,14 @@ impl GroupConsumer {
         }
     }
 
-    /// The next batch of any partition that the member holds, as [`recv`](Self::recv). Its records are read in place, without an
-    /// allocation per record. After `recv` left off inside of a batch, the rest of it comes first.
+    /// Like [`recv`](Self::recv), but returns the next batch from any assigned partition. Its
+    /// records are read in place, without an allocation per record. If `recv` has consumed part of
+    /// a batch, the remainder is returned first.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.
     ///
     /// # Errors
-    /// As [`recv`](Self::recv).
+    /// The same as for [`recv`](Self::recv).
     pub async fn recv_batch(&mut self) -> Result<RecordBatch> {
         self.come_back()?;
         loop {
@@ -201,8 +209,8 @@ impl GroupConsumer {
         }
     }
 
-    /// Records as a stream that ends only when it is dropped; an error does not end it. Each item asked for is a
-    /// [`recv`](Self::recv).
+    /// Returns an endless stream that calls [`recv`](Self::recv) for each item. Errors do not end
+    /// the stream.
     pub fn records(&mut self) -> impl Stream<Item = Result<ConsumedRecord>> + '_ {
         futures::stream::unfold(self, |consumer| async move {
             let next = consumer.recv().await;
@@ -210,7 +218,7 @@ impl GroupConsumer {
         })
     }
 
-    /// Batches as a stream, as [`records`](Self::records).
+    /// Like [`records`](Self::records), but returns a stream of batches.
     pub fn batches(&mut self) -> impl Stream<Item = Result<RecordBatch>> + '_ {
         futures::stream::unfold(self, |consumer| async move {
             let next = consumer.recv_batch().await;
@@ -218,7 +226,7 @@ impl GroupConsumer {
         })
     }
 
-    /// The application asks for more.
+    /// Records a poll and marks previously returned records as processed.
     fn come_back(&mut self) -> Result<()> {
         self.mailbox.polls.begin();
         self.reader()?.settle();
@@ -233,7 +241,7 @@ impl GroupConsumer {
         Ok(())
     }
 
-    /// Does what the membership asks for; the errors that this has to tell.
+    /// Applies the driver's assignment changes and returns any pending error.
     fn follow(&mut self) -> Result<()> {
         if let Some(mail) = self.mailbox.take() {
             let reader = self.reader.as_mut().ok_or(Error::Closed)?;
@@ -274,7 +282,7 @@ impl GroupConsumer {
         }
     }
 
-    /// Waits for the reader, or for news of the membership: then `None`.
+    /// Waits for the reader. Returns `None` if the membership changes first.
     async fn wait<T>(
         &mut self,
         next: impl AsyncFnOnce(&mut Reader) -> Result<T>,
@@ -282,7 +290,7 @@ impl GroupConsumer {
         let reader = self.reader.as_mut().ok_or(Error::Closed)?;
         let _waiting = self.mailbox.polls.wait();
         tokio::select! {
-            // Who is revoked hands out nothing more.
+            // Check membership first, so that revoked partitions yield no more records.
             biased;
             () = self.mailbox.wake.notified() => Ok(None),
             item = next(reader) => item.map(Some),
@@ -291,29 +299,33 @@ impl GroupConsumer {
 
     // Commits.
 
-    /// Commits all that was handed out, and waits for the answer. Only what moved is sent.
+    /// Commits the offsets of all returned records and waits for the response. Only changed offsets
+    /// are sent.
     ///
-    /// Cancel-safe: the commit goes on when the future is dropped.
+    /// Cancel-safe: the commit continues if the future is dropped.
     ///
     /// # Errors
-    /// `MEMBER_FENCED`, `NOT_ASSIGNED`: a partition has gone to another member, who begins at the position committed before.
-    /// [`Error::Timeout`]: the coordinator did not answer; it is asked on, and may have committed it. Otherwise the first error
-    /// of a partition; others may be committed.
+    /// - `MEMBER_FENCED`, `NOT_ASSIGNED`: a partition moved to another member, which starts from
+    ///   the previous commit.
+    /// - [`Error::Timeout`]: the coordinator did not respond. The commit is still retried and may
+    ///   succeed.
+    /// - Otherwise the first partition error. Other partitions may have been committed.
     pub async fn commit(&mut self) -> Result<()> {
         self.commit_async().await
     }
 
-    /// Commits all that was handed out; returns at once. The result need not be waited for.
+    /// Starts committing the offsets of all returned records. Awaiting the result is optional.
     pub fn commit_async(&mut self) -> PendingCommit {
         self.committer.commit_async(self.positions())
     }
 
-    /// Commits these positions, and waits for the answer.
+    /// Commits the given offsets and waits for the response.
     ///
-    /// Cancel-safe: the commit goes on when the future is dropped.
+    /// Cancel-safe: the commit continues if the future is dropped.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit), and [`Error::NotAssigned`] for what this member does not hold; nothing is committed then.
+    /// See [`commit`](Self::commit). If the member does not own a partition, returns
+    /// [`Error::NotAssigned`] and commits nothing.
     pub async fn commit_offsets(
         &self,
         offsets: impl IntoIterator<Item = OffsetCommit>,
@@ -321,7 +333,7 @@ impl GroupConsumer {
         self.committer.commit(offsets).await
     }
 
-    /// Commits these positions; returns at once. The result need not be waited for.
+    /// Starts committing the given offsets. Awaiting the result is optional.
     pub fn commit_offsets_async(
         &self,
         offsets: impl IntoIterator<Item = OffsetCommit>,
@@ -329,12 +341,12 @@ impl GroupConsumer {
         self.committer.commit_async(offsets)
     }
 
-    /// A handle that commits for this member from elsewhere. Clones share it.
+    /// Returns a cloneable handle for committing from other tasks.
     pub fn committer(&self) -> Committer {
         self.committer.clone()
     }
 
-    /// A commit of these positions, or of all that was handed out, for a transaction.
+    /// Builds a transactional commit of `offsets`, or of the current positions if `None`.
     pub(crate) fn commit_request(
         &self,
         offsets: Option<Vec<OffsetCommit>>,
@@ -361,7 +373,7 @@ impl GroupConsumer {
         })
     }
 
-    /// The positions behind all that was handed out.
+    /// Returns the current position of each partition.
     fn positions(&self) -> Vec<OffsetCommit> {
         let slots = self.slots().iter().filter(|slot| slot.position >= 0);
         let position = |slot: &Slot| {
@@ -382,7 +394,7 @@ impl GroupConsumer {
         self.reader.as_ref()?.slot(topic, partition)
     }
 
-    /// The partitions that are read now. Changes are taken in by [`recv`](Self::recv).
+    /// Returns the partitions being consumed. Updated by [`recv`](Self::recv).
     pub fn assignment(&self) -> Vec<TopicPartition> {
         let name = |slot: &Slot| TopicPartition::new(slot.topic.clone(), slot.partition);
         let mut all: Vec<TopicPartition> = self.slots().iter().map(name).collect();
@@ -390,37 +402,37 @@ impl GroupConsumer {
         all
     }
 
-    /// The partitions that the member holds and does not read yet: where to begin is still to be told by their leaders, or by
-    /// the listener. Changes are taken in by [`recv`](Self::recv).
+    /// Returns assigned partitions that are waiting for a start position from their leader or the
+    /// listener. Updated by [`recv`](Self::recv).
     pub fn starting(&self) -> Vec<TopicPartition> {
         let mut all: Vec<TopicPartition> = self.starting.values().cloned().collect();
         all.sort();
         all
     }
 
-    /// The offset that comes next: one after the last record handed out, or where reading began.
-    /// `None` when the partition is not assigned, or its position is not known.
+    /// Returns the next offset to consume. `None` if the partition is not assigned or its position
+    /// is unknown.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
         Some(self.slot(topic, partition)?.position).filter(|&offset| offset >= 0)
     }
 
-    /// The high watermark last heard of: one after the last readable offset. `None` before the first news.
+    /// Returns the last reported high watermark, or `None` before the first fetch response.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.slot(topic, partition)?.high_watermark()
     }
 
-    /// Records from the position to the high watermark last heard of. `None` before the first news.
+    /// Returns the last reported high watermark minus the position, or `None` if either is unknown.
     pub fn lag(&self, topic: &str, partition: i32) -> Option<i64> {
         self.slot(topic, partition)?.lag()
     }
 
-    /// Goes on elsewhere in a partition, also in one that is paused. Records of it that were fetched ahead are dropped. The
-    /// position is committed like every other, also if the group was further.
+    /// Moves to a new position, discards prefetched records and resumes the partition if paused.
+    /// The position is committed as usual, even if it is below the committed offset.
     ///
-    /// Cancel-safe: dropped before it completes, nothing has changed.
+    /// Cancel-safe: a cancelled call changes nothing.
     ///
     /// # Errors
-    /// [`Error::NotAssigned`], and those of every call.
+    /// [`Error::NotAssigned`], or a request fails.
     pub async fn seek(&mut self, topic: &str, partition: i32, to: Position) -> Result<()> {
         let slot = self.slot(topic, partition);
         let slot = slot.ok_or_else(|| not_assigned(topic, partition))?;
@@ -446,13 +458,14 @@ impl GroupConsumer {
         Ok(())
     }
 
-    /// Goes back to where the group stands, in all partitions that are read: what was handed out behind that comes again. For a transaction that was
-    /// to commit the offsets and was not committed.
+    /// Seeks all assigned partitions to their committed offsets, so that later records are
+    /// redelivered. Use it after aborting a transaction that included the offsets.
     ///
-    /// Cancel-safe: dropped before it completes, some partitions may have gone back.
+    /// Cancel-safe, but a cancelled call may have rewound some partitions.
     ///
     /// # Errors
-    /// `CONCURRENT_TRANSACTIONS` while a transaction with offsets of these partitions has not ended; those of every call.
+    /// `CONCURRENT_TRANSACTIONS` while an open transaction has offsets for these partitions, or a
+    /// request fails.
     pub async fn rewind(&mut self) -> Result<()> {
         let read: Vec<([u8; 16], Arc<str>, i32)> = self
             .slots()
@@ -480,7 +493,7 @@ impl GroupConsumer {
             async move { connection.group().fetch_offsets(request).await }
         });
         let answer = match asked.await {
-            // It has never committed anything.
+            // The group has never committed.
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => Default::default(),
             answer => answer?,
         };
@@ -494,8 +507,8 @@ impl GroupConsumer {
         Ok(())
     }
 
-    /// Hands out nothing of a partition until [`resume`](Self::resume), or until it goes to another member. Records of it that
-    /// were fetched ahead are dropped and fetched again then, so that a paused partition takes no room from the others.
+    /// Pauses a partition until [`resume`](Self::resume) or until it is reassigned. Prefetched
+    /// records are discarded to free buffer space, and fetched again on resume.
     ///
     /// # Errors
     /// [`Error::NotAssigned`].
@@ -506,8 +519,8 @@ impl GroupConsumer {
         }
     }
 
-    /// Goes on where a partition was paused, by [`pause`](Self::pause) or by an error. One without a position needs a
-    /// [`seek`](Self::seek).
+    /// Resumes a partition paused by [`pause`](Self::pause) or by an error. A partition without a
+    /// position needs [`seek`](Self::seek) instead.
     ///
     /// # Errors
     /// [`Error::NotAssigned`].
@@ -518,18 +531,19 @@ impl GroupConsumer {
         }
     }
 
-    /// Whether a partition is paused, by [`pause`](Self::pause) or by an error. `None` when it is not assigned.
+    /// Whether a partition is paused, by [`pause`](Self::pause) or by an error. `None` when it is
+    /// not assigned.
     pub fn is_paused(&self, topic: &str, partition: i32) -> Option<bool> {
         self.reader.as_ref()?.is_paused(topic, partition)
     }
 
     // Membership.
 
-    /// Reads these topics, and what matches the pattern, from now on, in place of what was subscribed before. The coordinator
-    /// gives out partitions anew; [`recv`](Self::recv) takes them in. A topic that does not exist ends the membership.
+    /// Replaces the subscription and triggers a rebalance, which [`recv`](Self::recv) applies.
+    /// Subscribing to a nonexistent topic ends the membership.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] without a topic and without a pattern.
+    /// [`Error::InvalidOption`] if there is neither a topic nor a pattern.
     pub fn subscribe<S: Into<String>>(
         &mut self,
         topics: impl IntoIterator<Item = S>,
@@ -545,14 +559,13 @@ impl GroupConsumer {
         Ok(())
     }
 
-    /// What the member knows of its membership, and when that changes.
+    /// Watches the membership state.
     pub fn membership(&self) -> watch::Receiver<MemberState> {
         self.state.clone()
     }
 
-    /// Tells when a broker that is read from goes out of reach or a partition stays without a leader (`Some`), and when all are there
-    /// again (`None`); the longest outage, if there are several. The consumer reads the other partitions, and waits however long that
-    /// takes.
+    /// Watches the longest current outage: an unreachable broker or a leaderless partition. The
+    /// consumer keeps reading other partitions and retries indefinitely.
     pub fn outages(&self) -> watch::Receiver<Option<Outage>> {
         match &self.reader {
             Some(reader) => reader.outages(),
@@ -560,21 +573,21 @@ impl GroupConsumer {
         }
     }
 
-    /// Leaves the group in order: all that was handed out is done with, the listener is told, positions are committed (with
-    /// auto-commit, or those under way), and the partitions go to others at once. A static member's wait for its return, until its
-    /// session is over. Waits for that, for the leave timeout at most; then the session ends the rest.
+    /// Leaves the group gracefully: marks all returned records as processed, calls the listener,
+    /// completes automatic and pending commits, and releases the partitions. A static member's
+    /// partitions stay reserved until its session expires. Waits at most the leave timeout.
     ///
-    /// Cancel-safe: it is left all the same when the future is dropped.
+    /// Cancel-safe: the member still leaves if the future is dropped.
     ///
     /// # Errors
-    /// None at present: a leave that nobody heard of is one that the session timeout makes.
+    /// Currently none. If the coordinator is unreachable, the session timeout removes the member.
     pub async fn close(mut self) -> Result<()> {
         if let Some(mut reader) = self.reader.take() {
             reader.settle();
         }
         let (reply, left) = oneshot::channel();
         let _ = self.committer.commands().send(Command::Close { reply });
-        // Without a driver there is nothing to leave.
+        // If the driver has exited, there is no membership to end.
         left.await.unwrap_or(Ok(()))
     }
 }

@@ -1,27 +1,29 @@
-//! How a consumer takes part in a group.
+//! Group consumer options.
 
 use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::options::{ConsumerOptions, OffsetReset, builders, ensure};
 
-/// Who gets which partitions; the members of a group use the same one.
+/// The partition assignment strategy. All members of a group must use the same one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Assignor {
-    /// What the group has; for a new group `Sticky`.
+    /// The group's current strategy, or `Sticky` for a new group.
     #[default]
     OfGroup,
-    /// Levels the number of partitions and moves as few as that needs.
+    /// Balances partition counts while moving as few partitions as possible.
     Sticky,
-    /// Gives each member a contiguous range of each topic, so that equal keys of topics with equally many partitions meet.
+    /// Gives each member a contiguous range of each topic, so that equal keys of co-partitioned
+    /// topics reach the same member.
     Range,
-    /// As `Sticky`; among equally level assignments it prefers members in a rack that has a replica of the partition.
+    /// Like `Sticky`, but among equally balanced assignments prefers members in a rack with a
+    /// replica of the partition.
     RackAware,
 }
 
 impl Assignor {
-    /// Its name on the wire.
+    /// The name used in the protocol.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Assignor::OfGroup => "",
@@ -32,44 +34,47 @@ impl Assignor {
     }
 }
 
-/// How a consumer takes part in a group.
+/// Options of a group consumer.
 ///
-/// Durations that are zero are left to the broker, whose configuration has defaults for them.
+/// A zero session timeout, rebalance timeout or poll interval selects the broker's default.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct GroupOptions {
-    /// The group's id, 1 to 249 bytes.
+    /// The group ID, 1 to 249 bytes.
     pub group: String,
     /// Topics to read, by name; they must exist.
     pub topics: Vec<String>,
-    /// A regular expression that a topic's whole name must match; topics that come later are read from their start. Syntax is
-    /// that of the Rust `regex` crate.
+    /// A regular expression that must match the whole topic name, in the syntax of the Rust `regex`
+    /// crate. Topics created later are read from the beginning.
     pub topic_pattern: Option<String>,
-    /// Makes a static member: whoever joins with this id takes the place, and the partitions, of who had it, and a restart within
-    /// the session moves nothing.
+    /// Enables static membership. A member that joins with this ID replaces its predecessor and
+    /// inherits its partitions, so a restart within the session timeout causes no rebalance.
     pub instance_id: Option<String>,
-    /// Who gets which partitions. Default: what the group has.
+    /// The assignment strategy. Default: the group's current strategy.
     pub assignor: Assignor,
-    /// How long the member may be silent before its partitions go to others. 0.5 s to 30 min; default: the broker's.
+    /// How long the member may go without a heartbeat before its partitions are reassigned. 0.5 s
+    /// to 30 min; default: the broker's setting.
     pub session_timeout: Duration,
-    /// How long the member may take to let go of partitions; the application gets three quarters of it. 1 s to 1 h; default: the broker's.
+    /// Time allowed for releasing partitions, of which the application gets three quarters. 1 s to
+    /// 1 h; default: the broker's setting.
     pub rebalance_timeout: Duration,
-    /// How long the application may go without [`recv`](crate::GroupConsumer::recv). 1 s to 24 h; default: the broker's.
+    /// The maximum time between calls to [`recv`](crate::GroupConsumer::recv), from 1 s to 24 h.
+    /// Defaults to the broker's setting.
     pub max_poll_interval: Duration,
-    /// How often what the application is done with is committed by itself: all that was handed out before its last call of
-    /// `recv`. `None`: only when it says so. Default 1 s.
+    /// Interval for automatically committing the records returned before the latest `recv` call.
+    /// `None` disables auto-commit. Default 1 s.
     pub auto_commit: Option<Duration>,
-    /// Where to begin in a partition in which the group has committed nothing. Partitions and topics that are added while this
-    /// member is there are read from their start whatever is said here. Default: at the first record there is.
+    /// Where to start a partition without a committed offset. Partitions and topics added after the
+    /// member joined are always read from the start. Default: earliest.
     pub offset_reset: OffsetReset,
-    /// How to fetch. Its own `offset_reset` is not used.
+    /// Fetch options. Their `offset_reset` is ignored.
     pub fetch: ConsumerOptions,
     /// How long [`close`](crate::GroupConsumer::close) may take. Default 5 s.
     pub leave_timeout: Duration,
 }
 
 impl GroupOptions {
-    /// Options for a member of this group, with nothing subscribed.
+    /// Creates options for a member of `group`, with no subscriptions.
     pub fn new(group: impl Into<String>) -> GroupOptions {
         GroupOptions {
             group: group.into(),

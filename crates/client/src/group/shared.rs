@@ -1,7 +1,8 @@
-//! What a group's consumer and its driver share: changes of what is read, and whether the application asks for records.
+//! State shared by a group consumer and its driver: assignment changes and poll activity.
 //!
-//! The reader belongs to the application's side alone. The driver puts what is to change into the mailbox, and the consumer looks
-//! there before it hands anything out; so nothing of a partition comes out once the driver knows that its stop was seen.
+//! Only the consumer accesses the reader. The driver posts changes to a mailbox, which the consumer
+//! checks before returning records. A partition therefore yields no records after its stop is
+//! acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +16,7 @@ use super::types::{OffsetCommit, TopicPartition};
 use crate::consumer::reader::Begin;
 use crate::error::{Error, Result};
 
-/// What the application's side asks of the driver.
+/// A request from the consumer to the driver.
 #[derive(Debug)]
 pub(crate) enum Command {
     Commit {
@@ -26,40 +27,40 @@ pub(crate) enum Command {
         topics: Vec<String>,
         pattern: Option<String>,
     },
-    /// The stops with this ticket were seen.
+    /// Acknowledges the stops with this ticket.
     Stopped(u64),
-    /// Become a member again, after the membership ended.
+    /// Rejoin the group after the membership has ended.
     JoinAgain,
-    /// Leave; nothing is read any more.
+    /// Stop reading and leave the group.
     Close { reply: oneshot::Sender<Result<()>> },
 }
 
 pub(crate) type Commands = mpsc::UnboundedSender<Command>;
 
-/// What is to change about one partition: first it is stopped, then it is started.
+/// A change to one partition. The stop is applied before the start.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
     pub(crate) stop: Option<TopicPartition>,
     pub(crate) start: Option<Start>,
 }
 
-/// How a partition is started that the member was given.
+/// The start position of a newly assigned partition.
 #[derive(Debug)]
 pub(crate) enum Start {
-    /// Where to begin is still to be told.
+    /// The position is still being resolved.
     Awaited(TopicPartition),
     At(Begin),
-    /// Nobody can tell where to begin: nothing is read before a seek.
+    /// The position could not be resolved. The partition stays paused until a seek.
     Undecided(Begin, Error),
 }
 
-/// Bounded by the partitions that the member was told of.
+/// Pending changes, bounded by the number of partitions assigned to the member.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
     pub(crate) changes: BTreeMap<Tp, Change>,
-    /// To be answered once the changes are made.
+    /// Tickets to acknowledge once the changes are applied.
     pub(crate) tickets: Vec<u64>,
-    /// The membership is over.
+    /// The error that ended the membership, if any.
     pub(crate) ended: Option<Error>,
 }
 
@@ -67,7 +68,7 @@ pub(crate) struct Mail {
 pub(crate) struct Mailbox {
     mail: Mutex<Mail>,
     full: AtomicBool,
-    /// Wakes whoever waits for a record.
+    /// Wakes a consumer that is waiting for a record.
     pub(crate) wake: Notify,
     pub(crate) polls: Polls,
 }
@@ -79,7 +80,7 @@ impl Mailbox {
         self.wake.notify_one();
     }
 
-    /// What is in it, if there is anything.
+    /// Takes the pending changes, if any.
     pub(crate) fn take(&self) -> Option<Mail> {
         if !self.full.load(Ordering::Acquire) || !self.full.swap(false, Ordering::AcqRel) {
             return None;
@@ -88,7 +89,7 @@ impl Mailbox {
     }
 }
 
-/// Whether the application asks for records.
+/// Tracks the application's polls, for the maximum poll interval.
 #[derive(Debug, Default)]
 pub(crate) struct Polls {
     /// Written by one task only.
@@ -97,7 +98,7 @@ pub(crate) struct Polls {
 }
 
 impl Polls {
-    /// The application asks. Returns what says that it waits, for as long as it does.
+    /// Counts a poll.
     pub(crate) fn begin(&self) {
         let count = self.count.load(Ordering::Relaxed);
         self.count.store(count.wrapping_add(1), Ordering::Relaxed);
@@ -117,7 +118,7 @@ impl Polls {
     }
 }
 
-/// As long as it lives the application waits for a record.
+/// A guard held while the application waits for a record.
 pub(crate) struct Waiting<'a>(&'a Polls);
 
 impl Drop for Waiting<'_> {

@@ -1,7 +1,8 @@
-//! Where a member begins in partitions that it was given.
+//! Resolves the start offsets of newly assigned partitions.
 //!
-//! At the committed offset; else, in what was there when the member came, as the reset policy says, and in what was added later at the
-//! first record there is: it is all new to the group.
+//! A partition starts at its committed offset. Without one, the reset policy applies to partitions
+//! that existed when the member joined. Newer partitions are read from the log start, because all
+//! their records are new to the group.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,16 +23,17 @@ use crate::error::{Error, Result, is_denial};
 use crate::options::OffsetReset;
 use crate::types::TopicId;
 
-/// Between two attempts after the client's own retries gave up.
+/// Delay between attempts once the client's own retries are exhausted.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// How long a topic or a partition is asked for that no broker knows.
+/// How long to retry an unknown topic or partition.
 const UNKNOWN_FOR: Duration = Duration::from_secs(10);
 
-/// Partitions that there were when the member came, by topic.
+/// The partition count of each topic when the member joined.
 pub(crate) type Known = HashMap<TopicId, i32>;
 
-/// How many partitions the subscribed topics have now. Of a pattern that the broker evaluates, all topics are candidates.
+/// Fetches the partition counts of the subscribed topics, or of all topics for a pattern
+/// subscription.
 pub(crate) async fn known(client: &Client, topics: &[String], all: bool) -> Result<Known> {
     let mut known = Known::new();
     let mut add = |info: &crate::types::TopicInfo| {
@@ -45,7 +47,7 @@ pub(crate) async fn known(client: &Client, topics: &[String], all: bool) -> Resu
     for topic in topics {
         match client.fetch_topic(topic).await {
             Ok(view) => add(&view.info),
-            // The coordinator says so as well, if it is so.
+            // If the error is real, the coordinator reports it too.
             Err(error) if !error.is_retriable() => {}
             Err(error) => return Err(error),
         }
@@ -53,14 +55,15 @@ pub(crate) async fn known(client: &Client, topics: &[String], all: bool) -> Resu
     Ok(known)
 }
 
-/// A partition whose beginning is known, or why it is not.
+/// A partition's start offset, or the error from resolving it.
 #[derive(Debug)]
 pub(crate) struct Beginning {
     pub(crate) tp: Tp,
     pub(crate) topic: Arc<str>,
     pub(crate) committed: Option<i64>,
     pub(crate) offset: Result<i64>,
-    /// The policy chose it: the group has to know of it, or the next member would choose again.
+    /// The reset policy chose this offset. It must be committed, or the next owner would choose a
+    /// different one.
     pub(crate) chosen: bool,
 }
 
@@ -73,7 +76,7 @@ pub(crate) struct Resolver {
 }
 
 impl Resolver {
-    /// Finds out where to begin, however long that takes, and tells it as soon as it is known of each.
+    /// Resolves start offsets without a deadline, and sends each as soon as it is known.
     pub(crate) async fn resolve(
         &self,
         parts: Vec<(Tp, Arc<str>, Committed)>,
@@ -81,7 +84,7 @@ impl Resolver {
     ) {
         let mut parts = parts;
         if let Err(error) = self.ask_for_unknown(&mut parts).await {
-            // To begin by the policy might skip records, or read them all again: the application decides.
+            // The reset policy might skip or repeat records, so let the application decide.
             let _ = tell.send(undecided(parts, &error)).await;
             return;
         }
@@ -96,7 +99,8 @@ impl Resolver {
             listening.assigned(asked.clone(), reply);
             match told.await {
                 Ok(told) => asked = told,
-                // To begin elsewhere than it would have said might read twice what must not be: the application decides.
+                // Ignoring the listener's start position could cause duplicates, so let the
+                // application decide.
                 Err(_) => {
                     let late = Error::Timeout {
                         what: "the listener's `assigned`".to_owned(),
@@ -144,7 +148,8 @@ impl Resolver {
         join_all(asked).await;
     }
 
-    /// Where to begin where nothing is committed; `None`: the application is to decide.
+    /// Returns the start position for a partition without a commit, or `None` if the application
+    /// must decide.
     fn by_policy(&self, tp: &Tp) -> Option<Position> {
         let was_there = self
             .known
@@ -157,7 +162,7 @@ impl Resolver {
         }
     }
 
-    /// Asks the leaders of a topic's partitions, until all have told.
+    /// Queries a topic's partition leaders until all offsets are resolved.
     async fn look_up(
         &self,
         id: TopicId,
@@ -209,10 +214,10 @@ impl Resolver {
         }
     }
 
-    /// Asks where the group stands in what the coordinator said nothing of.
+    /// Fetches the committed offsets that the assignment did not include.
     ///
     /// # Errors
-    /// The coordinator refuses to tell, for good.
+    /// The coordinator returns a non-retriable error.
     async fn ask_for_unknown(&self, parts: &mut [(Tp, Arc<str>, Committed)]) -> Result<()> {
         let is_open = |at: &Committed| *at == Committed::Unknown;
         let open = parts.iter().filter(|(_, _, at)| is_open(at));
@@ -270,7 +275,7 @@ fn committed(at: Committed) -> Option<i64> {
     }
 }
 
-/// It is not known where to begin.
+/// Marks all these partitions as unresolvable.
 fn undecided(parts: Vec<(Tp, Arc<str>, Committed)>, why: &Error) -> Vec<Beginning> {
     let beginning = |(tp, topic, at)| Beginning {
         tp,
@@ -282,13 +287,13 @@ fn undecided(parts: Vec<(Tp, Arc<str>, Committed)>, why: &Error) -> Vec<Beginnin
     parts.into_iter().map(beginning).collect()
 }
 
-/// Since when there is said to be no such topic or partition. What is given to a member is known to its group before it is known
-/// everywhere.
+/// When a topic or partition was first reported as unknown. The coordinator may assign it before
+/// other brokers learn of it.
 #[derive(Default)]
 struct Doubt(Option<Instant>);
 
 impl Doubt {
-    /// Whether the question may still be answered.
+    /// Whether the request may still succeed.
     fn goes_on(&mut self, error: &Error) -> bool {
         let is_denied = matches!(error, Error::Api(error) if is_denial(error));
         let since = |doubt: &mut Doubt| *doubt.0.get_or_insert_with(Instant::now);
@@ -296,5 +301,5 @@ impl Doubt {
     }
 }
 
-/// A beginning that is asked for.
+/// A start position that needs an offset lookup.
 type Open = (Position, Beginning);

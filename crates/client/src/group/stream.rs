@@ -1,4 +1,4 @@
-//! One `Join` stream: connects, says hello, and passes on what the coordinator says until it ends.
+//! One `Join` stream: connects and forwards the coordinator's messages to the driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,19 +16,19 @@ use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::types::TopicId;
 
-/// Messages on their way up: heartbeats, each of which is answered before many follow.
+/// Capacity of the outgoing queue. It mostly holds heartbeats, of which few are outstanding.
 pub(crate) const UP_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) enum News {
     Said(Down),
-    /// Names of the topics in what follows.
+    /// The names of the topics in the next message.
     Names(Vec<(TopicId, Arc<str>)>),
-    /// It is over, by itself and in order or not; nothing follows.
+    /// The last event. True if the stream ended gracefully.
     Ended(bool),
 }
 
-/// Runs one stream to its end. `generation` tells it from the one before.
+/// Runs a stream until it ends. `generation` distinguishes it from earlier streams.
 pub(crate) async fn run(
     client: Client,
     address: Arc<str>,
@@ -44,7 +44,7 @@ pub(crate) async fn run(
             false
         }
     };
-    // Without a driver nobody wants to know.
+    // The driver may already have stopped.
     let _ = events.send((generation, News::Ended(in_order))).await;
 }
 
@@ -74,7 +74,7 @@ async fn talk(
 }
 
 fn millis(ms: i64) -> Duration {
-    // A broker that says nonsense does not make a busy loop.
+    // Clamp, so that an invalid value cannot cause a busy loop.
     Duration::from_millis(ms.clamp(10, 86_400_000) as u64)
 }
 
@@ -121,7 +121,7 @@ fn read_assignment(assignment: v1::JoinAssignment) -> (Vec<(TopicId, Arc<str>)>,
     (names, said)
 }
 
-/// Partitions as the wire groups them.
+/// Groups partitions by topic for the protocol.
 pub(crate) fn by_topic(parts: &[Tp]) -> Vec<v1::TopicPartitions> {
     let mut topics: BTreeMap<TopicId, Vec<i32>> = BTreeMap::new();
     for tp in parts {

@@ -1,4 +1,4 @@
-//! What a consumer of a group and its application say to each other.
+//! Public types for offset commits and rebalance listeners.
 
 use std::fmt;
 use std::pin::Pin;
@@ -19,7 +19,7 @@ pub struct TopicPartition {
 }
 
 impl TopicPartition {
-    /// Names a partition.
+    /// Creates a partition identifier.
     pub fn new(topic: impl Into<Arc<str>>, partition: i32) -> TopicPartition {
         TopicPartition {
             topic: topic.into(),
@@ -34,7 +34,7 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// A position to commit: the next record of the partition that the group is to read.
+/// An offset to commit, which identifies the next record for the group to read from the partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OffsetCommit {
@@ -44,14 +44,14 @@ pub struct OffsetCommit {
     pub partition: i32,
     /// The offset of the next record to read.
     pub offset: i64,
-    /// Free text that is kept with it, up to 4 KiB.
+    /// Metadata stored with the offset, up to 4 KiB.
     pub metadata: String,
-    /// Take it although the group is further. Otherwise that is refused with `COMMIT_BEHIND`.
+    /// Allows an offset below the committed one, which otherwise fails with `COMMIT_BEHIND`.
     pub rewind: bool,
 }
 
 impl OffsetCommit {
-    /// As a member commits it in a transaction.
+    /// Converts to an item of a member's transactional commit.
     pub(crate) fn into_member_item(self, topic: v1::TopicRef) -> v1::CommitItem {
         v1::CommitItem {
             topic: Some(topic),
@@ -64,7 +64,7 @@ impl OffsetCommit {
         }
     }
 
-    /// The group is to go on at this offset.
+    /// Creates a commit that makes the group resume at `offset`.
     pub fn new(topic: impl Into<Arc<str>>, partition: i32, offset: i64) -> OffsetCommit {
         OffsetCommit {
             topic: topic.into(),
@@ -75,12 +75,12 @@ impl OffsetCommit {
         }
     }
 
-    /// The group is done with this record and all before it.
+    /// Creates a commit for the offset after this record.
     pub fn after(record: &ConsumedRecord) -> OffsetCommit {
         OffsetCommit::new(record.topic.clone(), record.partition, record.offset + 1)
     }
 
-    /// The group is done with this batch and all before it.
+    /// Creates a commit for the offset after this batch.
     pub fn after_batch(batch: &RecordBatch) -> OffsetCommit {
         OffsetCommit::new(
             batch.topic().clone(),
@@ -108,60 +108,61 @@ impl OffsetCommit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AssignedPartition {
-    /// Which one.
+    /// The topic and partition.
     pub partition: TopicPartition,
-    /// Where the group stands in it.
+    /// The group's committed offset.
     pub committed: Option<i64>,
-    /// Where to begin, if not where the group stands or the reset policy says.
+    /// A start position that overrides the committed offset and the reset policy.
     pub start: Option<Position>,
 }
 
-/// Partitions that go to others.
+/// Partitions that are being revoked from this member.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Revocation {
-    /// Nothing more of them is handed out.
+    /// The revoked partitions. They yield no more records.
     pub partitions: Vec<TopicPartition>,
-    /// When the consumer goes on, whether the listener is finished or not.
+    /// When the revocation proceeds even if the listener has not returned.
     pub deadline: Instant,
-    /// For last commits of them: they are still this member's.
+    /// A handle for final commits while the member still owns the partitions.
     pub committer: Committer,
 }
 
-/// What a listener's function returns.
+/// The future returned by a listener callback.
 pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Is told when partitions come and go. Partitions that stay are read on meanwhile.
+/// Callbacks for assignment changes. Unaffected partitions are consumed while they run.
 ///
-/// Functions are called one after the other by a task of the consumer's, never by `recv`; a listener that takes part in what the
-/// application does shares state with it. What a function does not finish in time is dropped.
+/// Callbacks run sequentially on a background task, never inside `recv`, so use shared state to
+/// coordinate with the application. A callback that times out is cancelled.
 pub trait RebalanceListener: Send + Sync + 'static {
-    /// Partitions are new to the consumer; nothing of them is handed out before this has returned. Each may be given another
-    /// [`start`](AssignedPartition::start), say for positions that are kept elsewhere. After 30 s it is dropped, and `recv` tells
-    /// [`Error::Timeout`](crate::Error::Timeout) of each of them, which is paused until a seek: to begin at the committed offset might
-    /// be wrong.
+    /// Called before any record of newly assigned partitions is returned. Set
+    /// [`start`](AssignedPartition::start) to override a position, for example with an externally
+    /// stored offset. After 30 s the callback is cancelled and `recv` returns
+    /// [`Error::Timeout`](crate::Error::Timeout) for each partition. The partitions then stay
+    /// paused until a seek, because the committed offset might be wrong.
     fn assigned<'a>(&'a self, partitions: &'a mut [AssignedPartition]) -> ListenerFuture<'a> {
         let _ = partitions;
         Box::pin(std::future::ready(()))
     }
 
-    /// Partitions go to others as soon as this has returned, at the deadline at the latest. The application has come back for
-    /// more since the last record of them was handed out, or the deadline is near. With auto-commit all that was handed out is
-    /// committed afterwards.
+    /// Called before partitions are released, once the application has polled again or the deadline
+    /// is near. The release proceeds when the callback returns or the deadline passes. Auto-commit
+    /// then commits the processed records.
     fn revoked<'a>(&'a self, revocation: &'a Revocation) -> ListenerFuture<'a> {
         let _ = revocation;
         Box::pin(std::future::ready(()))
     }
 
-    /// Partitions have gone to others already: the member was put out, or cut off for longer than its session. Nothing of them
-    /// can be committed any more.
+    /// Called when partitions were lost because the member was removed or its session expired.
+    /// Their offsets can no longer be committed.
     fn lost<'a>(&'a self, partitions: &'a [TopicPartition]) -> ListenerFuture<'a> {
         let _ = partitions;
         Box::pin(std::future::ready(()))
     }
 }
 
-/// A listener that the application keeps a share of.
+/// Lets the application keep a shared reference to its listener.
 impl<L: RebalanceListener + ?Sized> RebalanceListener for Arc<L> {
     fn assigned<'a>(&'a self, partitions: &'a mut [AssignedPartition]) -> ListenerFuture<'a> {
         (**self).assigned(partitions)

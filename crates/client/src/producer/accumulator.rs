@@ -1,5 +1,5 @@
-//! Where records become batches: each partition has one open batch, and records are encoded straight into it by
-//! the task that sends them. The driver takes batches out.
+//! Accumulates records into batches. The sending task encodes each record directly into its
+//! partition's open batch, and the driver collects the batches.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use crate::producer::core::SlotId;
 use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::partitioner;
 
-/// Largest batch, hence record, that can be built: the format's lengths are 31 bits and peers hold it in memory.
+/// The maximum size of a batch, and thus of a record. The format has 31-bit lengths, and peers hold
+/// whole batches in memory.
 pub(crate) const MAX_BATCH_BYTES: usize = 32 << 20;
 
-/// What is allocated for a partition's first batch.
+/// Initial capacity of a partition's first batch.
 const FIRST_BYTES: usize = 4 << 10;
 
 /// A topic's partitions as the producer knows them.
@@ -30,11 +31,11 @@ pub(crate) struct Topic {
     pub(crate) topic_id: [u8; 16],
     /// Grows when partitions are added.
     pub(crate) partitions: RwLock<Vec<Arc<Partition>>>,
-    /// Where records without a key go now.
+    /// The current sticky partition for keyless records.
     sticky: AtomicUsize,
-    /// Bytes of them that went there since.
+    /// Bytes sent to the current sticky partition.
     stuck_bytes: AtomicUsize,
-    /// They passed a partition by, because its leader is not reached.
+    /// Whether keyless records skipped a partition with an unreachable leader.
     passed_by: AtomicBool,
 }
 
@@ -45,15 +46,15 @@ pub(crate) struct Partition {
     pub(crate) topic_id: Bytes,
     pub(crate) partition: i32,
     pub(crate) slot: SlotId,
-    /// Bytes taken and without an outcome, for the choice of the sticky partition.
+    /// Unacknowledged bytes, used to choose the sticky partition.
     pub(crate) waiting_bytes: AtomicUsize,
-    /// The driver closed the batch that records without a key stuck to.
+    /// Set when the driver closes the open batch, which lets the sticky partition change.
     unstuck: AtomicBool,
-    /// Its leader is known, and not out of reach as far as was tried.
+    /// Whether the leader is known and has not been found unreachable.
     reached: AtomicBool,
-    /// Bytes of a batch that fit the leader's distance and rate.
+    /// The batch size adapted to the leader's latency and throughput.
     grown_bytes: AtomicUsize,
-    /// Largest batch that the topic takes, as a broker said when it refused a larger one.
+    /// The topic's batch size limit, learned from a rejection.
     bytes_max: AtomicUsize,
     accumulator: Mutex<Accumulator>,
 }
@@ -62,11 +63,11 @@ pub(crate) struct Partition {
 struct Accumulator {
     open: Option<OpenBatch>,
     full: VecDeque<ClosedBatch>,
-    /// The driver knows that there is something; set by `append`, cleared by the driver.
+    /// Whether the driver has been notified of new data. Set by `append`, cleared by the driver.
     announced: bool,
-    /// Nothing is taken any more.
+    /// Whether new records are rejected.
     closed: bool,
-    /// Bytes of the batch closed last: as much is allocated for the next.
+    /// The size of the last closed batch, used to preallocate the next.
     last_bytes: usize,
 }
 
@@ -85,27 +86,26 @@ pub(crate) struct Encodable<'a> {
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) headers: &'a [Header],
-    /// Bytes of the buffer that it holds.
+    /// Buffer bytes reserved for the record.
     pub(crate) reserved: usize,
-    /// How long until it must be acknowledged: a batch holds records of one timeout.
+    /// The delivery timeout. All records in a batch have the same timeout.
     pub(crate) timeout: Duration,
 }
 
-/// What became of it.
+/// The result of an append. The `bool` is true if the driver must be notified.
 pub(crate) enum Appended {
-    /// It is in the open batch; with true the driver must be told.
+    /// The record was added to the open batch.
     Taken(Delivery, bool),
-    /// The open batch was full and is closed now; the driver must be told if true. Choose another partition.
+    /// The open batch was full and has been closed. Choose another partition.
     Full(bool),
-    /// The record can't be encoded. The batch before it may have been closed all the same: the driver must be told
-    /// if true.
+    /// The record cannot be encoded. The previous batch may still have been closed.
     Refused(Error, bool),
 }
 
-/// What the driver finds in a partition.
+/// The batches that the driver collects from a partition.
 pub(crate) struct ReadyBatches {
     pub(crate) full: VecDeque<ClosedBatch>,
-    /// When the open batch was begun, if there is one, and the timeout of its records.
+    /// The creation time and delivery timeout of the open batch, if any.
     pub(crate) open: Option<(Instant, Duration)>,
 }
 
@@ -115,15 +115,16 @@ impl Topic {
             name: name.into(),
             topic_id,
             partitions: RwLock::new(Vec::new()),
-            // Many a process sends one record and ends: they must not all begin with the same partition.
+            // Start at a random partition, because many processes send only one record.
             sticky: AtomicUsize::new(rand::random::<u32>() as usize),
             stuck_bytes: AtomicUsize::new(0),
             passed_by: AtomicBool::new(false),
         }
     }
 
-    /// The partition for the next `bytes` without a key, of `partitions`, which are not empty. While answers are outstanding they
-    /// gather in one partition, up to as much as a batch holds: that is one batch for each answer instead of one for each partition.
+    /// Chooses the partition for a keyless record. `partitions` must not be empty. While responses
+    /// are outstanding, records stay in one partition until a batch is full, which avoids many
+    /// small batches.
     pub(crate) fn sticky(
         &self,
         partitions: &[Arc<Partition>],
@@ -143,7 +144,7 @@ impl Topic {
         current
     }
 
-    /// The partition after `current`, of `partitions`; one whose leader is reached, if there is any.
+    /// Switches the sticky partition, preferring one with a reachable leader.
     pub(crate) fn move_on(&self, current: usize, partitions: &[Arc<Partition>]) -> usize {
         let cost = |at: usize| {
             let partition = &partitions[at];
@@ -164,7 +165,7 @@ impl Topic {
         next
     }
 
-    /// Whether records without a key passed a partition by since the last call.
+    /// Whether keyless records have skipped a partition since the last call.
     pub(crate) fn take_passed_by(&self) -> bool {
         self.passed_by.swap(false, Ordering::Relaxed)
     }
@@ -186,17 +187,18 @@ impl Partition {
         }
     }
 
-    /// Whether records without a key may go here.
+    /// Whether records without a key may be sent to this partition.
     fn is_reached(&self) -> bool {
         self.reached.load(Ordering::Relaxed)
     }
 
-    /// Its leader is known and not out of reach, or not.
+    /// Records whether the leader is known and reachable.
     pub(crate) fn set_reached(&self, reached: bool) {
         self.reached.store(reached, Ordering::Relaxed);
     }
 
-    /// Encodes a record into the open batch. With `may_move`, a full batch is closed and the record is not taken.
+    /// Encodes a record into the open batch. If `may_move` is set and the batch is full, closes the
+    /// batch without appending the record.
     pub(crate) fn append(
         self: &Arc<Self>,
         record: &Encodable<'_>,
@@ -260,7 +262,7 @@ impl Partition {
         Ok(Appended::Taken(delivery, announce))
     }
 
-    /// What is there for the driver, which takes the full batches. It hears of what comes later.
+    /// Takes the full batches and re-enables driver notifications.
     pub(crate) fn collect(&self) -> ReadyBatches {
         let mut accumulator = self.accumulator.lock();
         accumulator.announced = false;
@@ -273,7 +275,7 @@ impl Partition {
         }
     }
 
-    /// Closes the open batch and takes all there is.
+    /// Closes the open batch and takes all batches.
     pub(crate) fn take(self: &Arc<Self>) -> VecDeque<ClosedBatch> {
         let mut accumulator = self.accumulator.lock();
         if accumulator.open.is_some() {
@@ -283,17 +285,17 @@ impl Partition {
         std::mem::take(&mut accumulator.full)
     }
 
-    /// Batches are closed when they have this many bytes, if that is more than they have anyway.
+    /// Sets the adaptive batch size, which applies if it exceeds the configured size.
     pub(crate) fn enlarge_batches(&self, bytes: usize) {
         self.grown_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Batches larger than this were refused: the next ones are no larger, unless it is by one record.
+    /// Caps the batch size after a rejection. Only a single large record may exceed the cap.
     pub(crate) fn limit_batches(&self, bytes: usize) {
         self.bytes_max.fetch_min(bytes, Ordering::Relaxed);
     }
 
-    /// From now on nothing is taken.
+    /// Rejects all further records.
     pub(crate) fn close(&self) {
         self.accumulator.lock().closed = true;
     }
@@ -314,13 +316,13 @@ impl Accumulator {
         }
     }
 
-    /// Whether the driver must be told.
+    /// Returns whether the driver still needs a notification.
     fn announce(&mut self) -> bool {
         !std::mem::replace(&mut self.announced, true)
     }
 }
 
-/// What a batch of this producer keeps to.
+/// The size limits for batches built by the producer.
 pub(crate) fn limits() -> Limits {
     Limits {
         max_batch_bytes: MAX_BATCH_BYTES,
@@ -375,7 +377,7 @@ mod tests {
         let second = chosen();
         assert_ne!(second, first);
         assert!(topic.take_passed_by() && !topic.take_passed_by());
-        // A full batch moves on: never to the one that is away, and to itself if there is no other.
+        // After a full batch, skip the unreachable partition, and stay if there is no alternative.
         for _ in 0..8 {
             assert_ne!(topic.move_on(chosen(), &partitions), first);
         }
@@ -384,7 +386,7 @@ mod tests {
             partition.set_reached(number == last);
         }
         assert_eq!((topic.move_on(last, &partitions), chosen()), (last, last));
-        // While none is reached, batches are filled as ever.
+        // If no partition is reachable, batches fill as usual.
         partitions[last].set_reached(false);
         assert_eq!((chosen(), chosen()), (last, last));
         partitions[first].set_reached(true);
@@ -399,7 +401,7 @@ mod tests {
             append(&partition, b"small"),
             Appended::Taken(_, true)
         ));
-        // The driver looks: the batch is open, it will come again when the linger is over.
+        // The driver sees an open batch and will return after the linger.
         assert!(partition.collect().open.is_some());
         let too_large = vec![0; MAX_BATCH_BYTES + 1];
         assert!(matches!(
@@ -408,7 +410,7 @@ mod tests {
         ));
         let found = partition.collect();
         assert_eq!((found.full.len(), found.open), (1, None));
-        // Nothing was closed this time: there is nothing to tell.
+        // No batch was closed, so no notification is needed.
         assert!(matches!(
             append(&partition, &too_large),
             Appended::Refused(_, false)

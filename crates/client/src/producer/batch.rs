@@ -1,4 +1,4 @@
-//! A batch from its first record to its outcome.
+//! Closed batches: encoding, splitting and completion.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,22 +13,22 @@ use crate::producer::core::{Payload, sequence_after};
 use crate::producer::delivery::{BatchAck, Completion, Part};
 use crate::producer::observer::BatchInfo;
 
-/// A closed batch; its bytes are made when it is first sent.
+/// A closed batch. Encoding is finished when it is first sent.
 #[derive(Debug)]
 pub(crate) struct ClosedBatch {
     partition: Arc<Partition>,
     completion: Arc<Completion>,
     content: Content,
-    /// Which of the completion's records it holds: all, unless it was cut.
+    /// The range of the completion's records in this batch: all of them, unless it was split.
     part: Part,
-    /// Bytes of the producer's buffer that its records hold.
+    /// Bytes of the producer's buffer reserved for this batch.
     reserved: usize,
     begun: Instant,
-    /// From then to its deadline.
+    /// The delivery timeout, measured from `begun`.
     timeout: Duration,
 }
 
-/// What goes over the wire, and what observers are told of it.
+/// An encoded batch, with the details reported to observers.
 #[derive(Debug)]
 pub(crate) struct Wire {
     pub(crate) partition: Arc<Partition>,
@@ -51,7 +51,7 @@ impl Wire {
 enum Content {
     Open(BatchBuilder),
     Built(Batch),
-    /// Building it failed.
+    /// The batch could not be built.
     Spent,
 }
 
@@ -96,12 +96,12 @@ impl ClosedBatch {
         &self.completion
     }
 
-    /// Bytes of the producer's buffer that it holds.
+    /// Returns the number of buffer bytes reserved for this batch.
     pub(crate) fn reserved(&self) -> usize {
         self.reserved
     }
 
-    /// Tells everybody the outcome. Its memory counts as free before, so that who was told finds it free.
+    /// Publishes the outcome. Memory is released first, so that woken callers see it as free.
     pub(crate) fn complete(self, outcome: Result<BatchAck>) {
         self.partition
             .waiting_bytes
@@ -110,7 +110,7 @@ impl ClosedBatch {
     }
 }
 
-/// Whatever happens to a batch, nobody waits for it forever. Counts only if there was no outcome before.
+/// Fails a batch that has no outcome yet, so that no caller waits forever.
 impl Drop for ClosedBatch {
     fn drop(&mut self) {
         self.completion.complete(self.part, Err(Error::Closed));
@@ -135,7 +135,7 @@ impl Payload for ClosedBatch {
     fn seal(&mut self, stamp: Option<ProducerStamp>) -> Result<()> {
         let built = match std::mem::replace(&mut self.content, Content::Spent) {
             Content::Open(builder) => builder.build(stamp),
-            // The header's checksum is carried forward from the first one.
+            // The new checksum is derived from the checksum of the original header.
             Content::Built(batch) => {
                 let header = batch.header().with_producer(stamp);
                 batch.with_header(header)
@@ -169,7 +169,7 @@ impl Payload for ClosedBatch {
         let (kept, cut) = halves
             .inspect_err(|error| tracing::warn!(%error, "cannot split an oversized batch"))
             .ok()?;
-        // What each record took is not known any more, and need not be: the sum is right.
+        // Divide the reservation proportionally; only the total has to be exact.
         let share =
             u128::from(second.records) * self.reserved as u128 / u128::from(self.part.records);
         let reserved = share as usize;
@@ -188,7 +188,7 @@ impl Payload for ClosedBatch {
     }
 }
 
-/// The first `count` records of a batch as one and the others as another, with their sequences.
+/// Splits a batch after `count` records, preserving sequence numbers.
 fn halves(batch: &Batch, count: usize) -> timberline_record::Result<(Batch, Batch)> {
     let header = batch.header();
     let stamp = header.producer();

@@ -1,43 +1,46 @@
-//! The rules of sending, without I/O and without a clock: events and the time go in, [`Action`]s come out.
+//! The producer state machine. It takes events and the current time, emits [`Action`]s, and
+//! performs no I/O.
 //!
-//! A **slot** is a partition, a **route** a stream to the broker that leads it. A batch waits in its slot's `pending`
-//! queue until it gets a place in the slot's `window` (at most five batches, more only while batches are cut), and with it a sequence.
+//! A **slot** is a partition, and a **route** is the stream to its leader. A batch waits in its
+//! slot's `pending` queue until it enters the slot's `window` and gets a sequence number. The
+//! window holds at most five batches, except after splits.
 //!
-//! **The rules** (of an idempotent producer; the broker takes a batch only if its sequence follows on the last one
-//! taken, answers a repeated one with the offset of its first copy, and refuses all others):
+//! **Rules** of an idempotent producer. The broker accepts only the next sequence number, responds
+//! to a duplicate with the original offset, and rejects all other batches.
 //!
-//! 1. A sequence is given when a batch is first handed to a stream, and the batch keeps it for all retries: the
-//!    same bytes go again. So *has a sequence* means *may have been written*.
-//! 2. When a stream is lost, all batches without an answer are *doubtful* and go again, in order, on the next one.
-//! 3. When a batch is refused and may be sent again (no leader, full, overloaded, or a broker that does not know the topic and may
-//!    be behind), nothing of its slot is sent until
-//!    every batch of the window has an answer; then all that are left go again, in order. At most one copy of
-//!    a batch is under way on a stream at any time, and at most five batches: brokers remember no more.
-//! 4. A batch whose deadline passes in the pending queue fails cleanly: it was not written and has no sequence, so
-//!    none is missing.
-//! 5. A batch whose deadline passes in the window fails; its outcome is unknown unless every copy of it was
-//!    refused. Its sequence may be missing at the broker now, so the slot is **broken**: nothing new is
-//!    sent under this epoch. The batches behind it are still sent and resolve one way or the other.
-//! 6. A batch refused for good (damaged, or too large and a single record) fails and breaks its slot likewise. One of
-//!    several records that is too large is cut in two, which take its place and share its sequences in order: they
-//!    were not used, and the batches behind it, refused for their sequence meanwhile, keep theirs. So in the end
-//!    only a record that is too large by itself fails. A doubtful batch is not cut: a copy of it may have been written.
-//! 7. When the first batch of the window is refused for its sequence, the window is given up: batches that are
-//!    doubtful fail with their outcome unknown (a copy may still be on its way somewhere); the others were
-//!    refused every time, go back to the pending queue and get new sequences later. The slot is broken.
-//! 8. A broken slot whose window is empty takes a new epoch (`InitProducer` with the id and epoch in use) and starts
-//!    at sequence 0. All other slots go over to the new epoch when their windows are empty; until then they
-//!    go on under the old one. Batches of two epochs are never under way in one slot, so nothing overtakes.
+//! 1. A batch gets its sequence number when it is first sent, and retries send the same bytes. A
+//!    batch with a sequence number may therefore have been written.
+//! 2. When a stream fails, its unacknowledged batches are *possibly written* and are resent in
+//!    order on the next stream.
+//! 3. After a retriable error (no leader, storage full, overload, or an unknown topic on a possibly
+//!    lagging broker), the slot waits for all outstanding responses, then resends the remaining
+//!    batches in order. A stream carries at most one copy of a batch, and at most five batches of a
+//!    slot, the number that brokers track.
+//! 4. A batch that expires in the pending queue was not written and leaves no sequence gap.
+//! 5. A batch that expires in the window fails with an unknown outcome, unless every attempt was
+//!    rejected. It may leave a sequence gap, so the slot is **broken**: no new batch is sent in
+//!    this epoch. Later batches in the window are still sent and resolved.
+//! 6. A permanently rejected batch (corrupt, or a single oversized record) also fails and breaks
+//!    its slot. An oversized batch of several records is split into halves that reuse its sequence
+//!    numbers, so later batches keep theirs and only oversized records fail. A possibly written
+//!    batch is never split.
+//! 7. If the first batch in the window gets a sequence error, the window is abandoned and the slot
+//!    is broken. Possibly written batches fail with an unknown outcome. The others return to the
+//!    pending queue and get new sequence numbers.
+//! 8. A broken slot with an empty window bumps the epoch (`InitProducer` with the current ID and
+//!    epoch) and restarts at sequence 0. Other slots switch once their windows are empty. A slot
+//!    never has two epochs in flight, so batches are not reordered.
 //!
-//! Every batch leaves by an answer or by its deadline, so no slot stays blocked for longer than the delivery timeout
-//! after its broker is back; a batch whose outcome is unknown is never sent under another sequence, so nothing
-//! is written twice.
+//! Every batch ends with a response or its deadline, so a slot stays blocked for at most the
+//! delivery timeout after its broker returns. A batch with an unknown outcome never gets another
+//! sequence number, so nothing is written twice.
 //!
-//! **In transactions** epochs come from outside, one for each transaction ([`Core::begin_epoch`]): a broken slot takes no new one, and what waits in
-//! it fails, since its transaction can't be committed any more. What the last transaction left is given up when the next one begins.
+//! **Transactions** supply one epoch each ([`Core::begin_epoch`]). A broken slot fails its pending
+//! batches instead of bumping the epoch, because the transaction can no longer commit. Leftover
+//! batches are abandoned when the next transaction begins.
 //!
-//! Without idempotence there are no sequences: rules 2 to 4 hold, a retry may write a batch twice, and a refused
-//! batch may be overtaken by those already under way.
+//! Without idempotence only rules 2 to 4 apply: a retry may write a duplicate, and in-flight
+//! batches may overtake a rejected one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -54,55 +57,56 @@ pub(crate) type SlotId = u32;
 /// Index of a stream's broker.
 pub(crate) type RouteId = u32;
 
-/// With so many batches unanswered on a route, those that are not full wait for their slot's answers: more would only load the broker.
+/// With this many batches in flight on a route, partial batches wait for their slot's responses, to
+/// limit broker load.
 const FEW_BATCHES: usize = 16;
 
-/// Identity under which sequences count.
+/// The producer ID and epoch that scope sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Epoch {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
 }
 
-/// A batch as the rules see it.
+/// The state machine's interface to a batch.
 pub(crate) trait Payload {
-    /// What goes over the wire; cheap to clone.
+    /// The encoded form; cheap to clone.
     type Wire;
-    /// Records in it; each takes a sequence.
+    /// The number of records. Each uses one sequence number.
     fn records(&self) -> u32;
-    /// Size for the stream's bound.
+    /// The size counted against the stream's in-flight limit.
     fn bytes(&self) -> usize;
-    /// Puts the stamp in; called again for a batch that gets another.
+    /// Writes the producer ID, epoch and sequence number. Called again if they change.
     fn seal(&mut self, stamp: Option<ProducerStamp>) -> Result<()>;
     /// The sealed bytes.
     fn wire(&self) -> Self::Wire;
-    /// Cuts a sealed batch in two: this keeps the first half of the records and its stamp, the second half is returned,
-    /// with the sequences that follow. `None`, and nothing is changed, if that can't be done.
+    /// Splits a sealed batch, keeping the first half and returning the second with the following
+    /// sequence numbers. Returns `None` and changes nothing if that is impossible.
     fn split(&mut self) -> Option<Self>
     where
         Self: Sized;
 }
 
-/// What the rules ask for.
+/// An action for the driver to execute.
 #[derive(Debug)]
 pub(crate) enum Action<B: Payload> {
-    /// Put this on the stream.
+    /// Send this batch.
     Send {
         route: RouteId,
         correlation_id: u64,
         wire: B::Wire,
     },
-    /// The batch has its outcome.
+    /// Report the batch's outcome.
     Complete { batch: B, outcome: Result<BatchAck> },
-    /// Ask for a producer id, or for the next epoch of this one.
+    /// Request a producer ID, or bump the epoch of the given one.
     InitProducer { bump: Option<Epoch> },
-    /// Something is to be sent on this route and it is down.
+    /// Connect this route, which has batches waiting.
     Connect { route: RouteId },
     /// The slot's leader is unknown or has moved.
     Locate { slot: SlotId },
 }
 
-/// The options that the rules need.
+/// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
     pub(crate) max_in_flight: usize,
@@ -114,14 +118,14 @@ pub(crate) struct Rules {
 struct Queued<B> {
     batch: B,
     deadline: Instant,
-    /// From the batch's beginning to its deadline.
+    /// The delivery timeout.
     timeout: Duration,
 }
 
 enum BatchState {
-    /// On this route, without an answer.
+    /// Sent on this route and awaiting a response.
     Awaiting(RouteId),
-    /// To be sent again: refused with this, or `None` when the stream was lost.
+    /// To be resent after this error, or after a stream failure if `None`.
     Resend(Option<ApiError>),
 }
 
@@ -129,7 +133,7 @@ struct InFlight<B> {
     queued: Queued<B>,
     correlation_id: u64,
     place: BatchState,
-    /// A copy of it was sent and never answered, or answered in a way that leaves its outcome open.
+    /// An earlier attempt got no response, or an error that leaves its outcome unknown.
     doubtful: bool,
 }
 
@@ -139,16 +143,16 @@ struct Slot<B> {
     epoch: Option<Epoch>,
     next_sequence: i32,
     broken: bool,
-    /// Its topic was deleted, as the metadata say.
+    /// Whether metadata confirmed that the topic was deleted.
     gone: bool,
     route: Option<RouteId>,
     retry_at: Option<Instant>,
     backoff: Backoff,
-    /// Said when a batch times out; empty if there was none.
+    /// The last error, for timeout messages; empty if there was none.
     last_error: String,
 }
 
-/// What was sent on a route and has no answer.
+/// Totals of a route's batches that await a response.
 #[derive(Default)]
 struct Unanswered {
     batches: usize,
@@ -171,7 +175,7 @@ struct Route {
     up: bool,
     unanswered: Unanswered,
     max_bytes: usize,
-    /// Slots that have something to send and found no room, in the order in which they came.
+    /// Slots blocked by the in-flight byte limit, in arrival order.
     throttled: Vec<SlotId>,
 }
 
@@ -181,19 +185,19 @@ pub(crate) struct Core<B: Payload> {
     slots: Vec<Slot<B>>,
     routes: Vec<Route>,
     epoch: Option<Epoch>,
-    /// The id in use is of no use any more: ask for another one.
+    /// Whether the current producer ID is unusable and must be replaced.
     new_id: bool,
     asking: bool,
     attempts: u32,
     batches: usize,
 }
 
-/// Sequences are 0 to 2³¹−1 and start over.
+/// Advances a sequence number, wrapping after 2³¹−1.
 pub(crate) fn sequence_after(sequence: i32, records: u32) -> i32 {
     ((i64::from(sequence) + i64::from(records)) % (1 << 31)) as i32
 }
 
-/// Whether the refusal is about the sequence and not about the batch.
+/// Whether the error concerns the producer's sequence or identity rather than the batch.
 fn is_about_sequence(error: &ApiError) -> bool {
     matches!(
         error.reason,
@@ -201,8 +205,8 @@ fn is_about_sequence(error: &ApiError) -> bool {
     )
 }
 
-/// Whether the refusal says for certain that this copy was not written and never will be. A leader that steps down,
-/// say, may have handed the batch to its successor.
+/// Whether the error guarantees that this attempt will never be written. A leader that steps down,
+/// for example, may already have replicated the batch.
 fn is_certain(error: &ApiError) -> bool {
     match error.reason {
         Some(Reason::Overloaded | Reason::StorageFull) => true,
@@ -264,14 +268,14 @@ impl<B: Payload> Core<B> {
         })
     }
 
-    /// Whether nothing of the slot is queued or without an answer.
+    /// Whether the slot has no queued or in-flight batches.
     pub(crate) fn is_idle(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         slot.pending.is_empty() && slot.window.is_empty()
     }
 
-    /// Whether a batch that is not full may follow those that have no answer yet: it would leave at once, could overtake none, and the
-    /// broker has few of this producer.
+    /// Whether a partial batch may be pipelined: it can be sent immediately, cannot be reordered,
+    /// and the route has few batches in flight.
     pub(crate) fn takes_small_batch(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let Some(id) = slot.route else {
@@ -288,17 +292,17 @@ impl<B: Payload> Core<B> {
             && slot.window.iter().all(is_awaited)
     }
 
-    /// Bytes of the batches on the route that have no answer.
+    /// Returns the bytes awaiting a response on the route.
     pub(crate) fn unanswered_bytes(&self, route: RouteId) -> usize {
         self.routes[route as usize].unanswered.bytes
     }
 
-    /// Whether the route has batches without an answer.
+    /// Whether the route has batches awaiting a response.
     pub(crate) fn is_waiting(&self, route: RouteId) -> bool {
         self.unanswered_bytes(route) > 0
     }
 
-    /// When the slot must be looked at again without an event.
+    /// Returns the slot's next deadline or retry time.
     pub(crate) fn wake_at(&self, slot: SlotId, now: Instant) -> Option<Instant> {
         let slot = &self.slots[slot as usize];
         let window = slot.window.iter().map(|flying| flying.queued.deadline);
@@ -308,9 +312,9 @@ impl<B: Payload> Core<B> {
         Some(retry.map_or(deadline, |retry| retry.min(deadline)))
     }
 
-    // Events. After each, `service` is due for the slots concerned.
+    // Events. After each, call `service` for the affected slots.
 
-    /// A batch is closed. It was begun at `begun`, and must be acknowledged within `timeout` from then on.
+    /// Queues a closed batch, which must be acknowledged by `begun + timeout`.
     pub(crate) fn enqueue(&mut self, slot: SlotId, batch: B, begun: Instant, timeout: Duration) {
         self.batches += 1;
         let queued = Queued {
@@ -321,7 +325,7 @@ impl<B: Payload> Core<B> {
         self.slots[slot as usize].pending.push_back(queued);
     }
 
-    /// The slot's leader is reached by this route, or is unknown.
+    /// Sets the route to the slot's leader; `None` if the leader is unknown.
     pub(crate) fn set_route(&mut self, slot: SlotId, route: Option<RouteId>) {
         self.slots[slot as usize].route = route;
     }
@@ -330,12 +334,12 @@ impl<B: Payload> Core<B> {
         self.slots[slot as usize].route
     }
 
-    /// What was refused may be sent again at once: its leader is known now.
+    /// Cancels the retry delay because the new leader is known.
     pub(crate) fn hurry(&mut self, slot: SlotId) {
         self.slots[slot as usize].retry_at = None;
     }
 
-    /// Whether something of the slot can't be sent, because its leader is unknown or not reached.
+    /// Whether the slot has batches but its leader is unknown or unreachable.
     pub(crate) fn is_stranded(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let reached = slot
@@ -350,7 +354,7 @@ impl<B: Payload> Core<B> {
         self.routes[route as usize].up
     }
 
-    /// The broker says that the slot moved: what has no answer there may never get one.
+    /// Handles a leader change: batches in flight on `from` may never get a response.
     pub(crate) fn moved(&mut self, slot: SlotId, from: RouteId) {
         lose(
             &mut self.slots[slot as usize],
@@ -359,24 +363,24 @@ impl<B: Payload> Core<B> {
         );
     }
 
-    /// The stream is ready. All slots are concerned.
+    /// Marks the stream as ready. Affects all slots.
     pub(crate) fn route_up(&mut self, route: RouteId, max_bytes: usize) {
         let route = &mut self.routes[route as usize];
         route.up = true;
         route.max_bytes = max_bytes;
     }
 
-    /// Slots to be served now that the route may have room again; to be called after answers came on it.
+    /// Takes the slots that were blocked by the route's limit. Call after receiving responses.
     pub(crate) fn take_throttled(&mut self, route: RouteId) -> Vec<SlotId> {
         std::mem::take(&mut self.routes[route as usize].throttled)
     }
 
-    /// Nothing more may be sent, answers still come.
+    /// Stops sending on the route. Responses may still arrive.
     pub(crate) fn route_draining(&mut self, route: RouteId) {
         self.routes[route as usize].up = false;
     }
 
-    /// The stream is gone, and with it all answers. All slots are concerned.
+    /// Handles a stream failure, which loses all outstanding responses. Affects all slots.
     pub(crate) fn route_down(&mut self, route: RouteId, error: &str) {
         self.routes[route as usize].up = false;
         for slot in &mut self.slots {
@@ -388,14 +392,14 @@ impl<B: Payload> Core<B> {
         self.routes[route as usize].unanswered = Unanswered::default();
     }
 
-    /// `InitProducer` has an answer. All slots are concerned.
+    /// Handles a successful `InitProducer` response. Affects all slots.
     pub(crate) fn epoch_granted(&mut self, epoch: Epoch) {
         self.asking = false;
         self.new_id = false;
         self.epoch = Some(epoch);
     }
 
-    /// A transaction begins. All slots are concerned.
+    /// Starts a transaction. Affects all slots.
     pub(crate) fn begin_epoch(&mut self, epoch: Epoch, out: &mut Vec<Action<B>>) {
         for id in 0..self.slots.len() {
             while let Some(flying) = self.slots[id].window.pop_front() {
@@ -411,7 +415,8 @@ impl<B: Payload> Core<B> {
         self.epoch_granted(epoch);
     }
 
-    /// `InitProducer` was refused. With `new_id`, the id in use is given up; with `fatal`, what waits fails with it.
+    /// Handles an `InitProducer` error. `new_id` abandons the current ID, and `fatal` fails all
+    /// pending batches.
     pub(crate) fn epoch_refused(
         &mut self,
         new_id: bool,
@@ -426,11 +431,13 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// The slot's topic is gone: what waits fails, and what was refused for it. What is on its way has its answer first.
+    /// Fails the pending and rejected batches of a deleted topic. In-flight batches wait for their
+    /// responses.
     pub(crate) fn fail_gone(&mut self, slot: SlotId, error: &Error, out: &mut Vec<Action<B>>) {
         self.slots[slot as usize].gone = true;
         if self.slots[slot as usize].epoch.is_some() && !self.rules.transactional {
-            // Should it be there all the same, it gets another slot, whose sequences begin anew: no broker may know the id.
+            // If the topic exists after all, it gets a new slot that restarts at sequence 0, which
+            // requires a fresh producer ID.
             self.epoch = None;
         }
         let denied = |flying: &InFlight<B>| matches!(&flying.place, BatchState::Resend(Some(error)) if is_denial(error));
@@ -445,14 +452,14 @@ impl<B: Payload> Core<B> {
         self.fail_pending(slot, error, out);
     }
 
-    /// What waits in the slot without a sequence fails with this.
+    /// Fails the slot's batches that have no sequence number yet.
     fn fail_pending(&mut self, slot: SlotId, error: &Error, out: &mut Vec<Action<B>>) {
         while let Some(queued) = self.slots[slot as usize].pending.pop_front() {
             self.complete(queued.batch, Err(error.clone()), out);
         }
     }
 
-    /// A batch is answered. Returns its slot; `None` when the answer is for a copy that no longer counts.
+    /// Handles a response. Returns the batch's slot, or `None` if the attempt is obsolete.
     pub(crate) fn answered(
         &mut self,
         correlation_id: u64,
@@ -488,7 +495,7 @@ impl<B: Payload> Core<B> {
         let may_pass = is_retriable(&error) || (is_denial(&error) && !slot.gone);
         if !sequence && !may_pass {
             let flying = slot.window.remove(at)?;
-            // Its sequence may be missing from now on (rule 6); one known as written is not.
+            // The batch may leave a sequence gap (rule 6), unless it is known to be written.
             slot.broken |= self.rules.idempotent && error.reason != Some(Reason::DuplicateSequence);
             let is_written = error.reason == Some(Reason::DuplicateSequence);
             let error = match flying.doubtful && !is_written {
@@ -502,7 +509,7 @@ impl<B: Payload> Core<B> {
             self.complete(flying.queued.batch, Err(error), out);
             return Some(id);
         }
-        // A gap in the sequence follows from a refusal before it: that one is the problem.
+        // A sequence error usually follows an earlier rejection, so keep the root cause.
         if !sequence || slot.last_error.is_empty() {
             slot.last_error = error.to_string();
         }
@@ -525,7 +532,7 @@ impl<B: Payload> Core<B> {
         Some(id)
     }
 
-    /// Does all that is due for one slot.
+    /// Performs all due work for one slot.
     pub(crate) fn service(&mut self, slot: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         self.expire(slot, now, out);
         self.settle(slot, now, out);
@@ -533,11 +540,11 @@ impl<B: Payload> Core<B> {
         self.send(slot, now, out);
     }
 
-    /// Rules 4 and 5.
+    /// Fails batches whose deadline has passed (rules 4 and 5).
     fn expire(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         let mut expired = Vec::new();
-        // Each has a timeout of its own: those behind may be due before those in front.
+        // Timeouts differ per batch, so a later batch may expire first.
         let late = |flying: &InFlight<B>| flying.queued.deadline <= now;
         while let Some(at) = slot.window.iter().position(late) {
             let Some(flying) = slot.window.remove(at) else {
@@ -582,7 +589,7 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Rule 7.
+    /// Abandons the window if its first batch was rejected with a sequence error (rule 7).
     fn settle(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         let Some(BatchState::Resend(Some(error))) = slot.window.front().map(|flying| &flying.place)
@@ -618,7 +625,7 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Rule 8.
+    /// Moves a slot whose window is empty to a new epoch if necessary (rule 8).
     fn renew_epoch(&mut self, id: SlotId, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         if !self.rules.idempotent || !slot.window.is_empty() || slot.pending.is_empty() {
@@ -639,7 +646,7 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Rules 1 to 3.
+    /// Sends and retries the slot's batches (rules 1 to 3).
     fn send(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         let resend = slot
@@ -669,7 +676,7 @@ impl<B: Payload> Core<B> {
             u64::from(id) << 32 | u64::from(*attempts)
         };
         if resend {
-            // Cut batches make the window longer: those behind have their turn when these are answered.
+            // Splits can enlarge the window. The excess batches are sent after these get responses.
             for flying in slot.window.iter_mut().take(self.rules.max_in_flight) {
                 flying.correlation_id = attempt(&mut self.attempts);
                 flying.place = BatchState::Awaiting(route);
@@ -743,7 +750,7 @@ impl<B: Payload> Core<B> {
 }
 
 impl<B: Payload> Slot<B> {
-    /// Rule 6: cuts a batch that was refused as too large, if it can be.
+    /// Rule 6: splits an oversized batch if possible.
     fn cut(&mut self, at: usize, error: &ApiError) -> bool {
         let flying = &mut self.window[at];
         if flying.doubtful {
@@ -769,7 +776,8 @@ impl<B: Payload> Slot<B> {
     }
 }
 
-/// Rule 2: what has no answer on the route never gets one. Whether there was any.
+/// Rule 2: marks the slot's batches in flight on the route for resending. Returns whether there
+/// were any.
 fn lose<B: Payload>(slot: &mut Slot<B>, route: &mut Route, id: RouteId) -> bool {
     let mut lost = false;
     for flying in &mut slot.window {

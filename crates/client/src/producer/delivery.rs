@@ -1,5 +1,5 @@
-//! The acknowledgement of a record, as a future. One completion is shared by all records of a
-//! batch, also when the batch is cut later.
+//! Futures for record acknowledgements. All records of a batch share one completion, even after a
+//! split.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,15 +16,16 @@ use crate::error::Result;
 pub struct RecordMetadata {
     /// The partition.
     pub partition: i32,
-    /// The record's offset in it.
+    /// The record's offset in the partition.
     pub offset: i64,
     /// The timestamp stored, milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// An earlier attempt, whose acknowledgement got lost, had already stored it (once).
+    /// Whether an earlier attempt, whose acknowledgement was lost, had already stored the record.
+    /// The record is stored only once.
     pub duplicate: bool,
 }
 
-/// What an acknowledgement says about a whole batch.
+/// The acknowledgement of a whole batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchAck {
     pub(crate) base_offset: i64,
@@ -32,7 +33,7 @@ pub(crate) struct BatchAck {
     pub(crate) duplicate: bool,
 }
 
-/// The outcome of the records that were gathered in one batch, set once, and who waits for it.
+/// A batch's outcome, set once, and the tasks waiting for it.
 #[derive(Debug)]
 pub(crate) struct Completion {
     partition: i32,
@@ -43,7 +44,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Default)]
 struct Waiting {
     wakers: Vec<Waker>,
-    /// Outcomes of the parts of a batch that was cut, until there are all.
+    /// Outcomes of the parts of a split batch, collected until all have arrived.
     parts: Vec<(Part, Result<BatchAck>)>,
 }
 
@@ -53,14 +54,14 @@ impl Waiting {
     }
 }
 
-/// Some records of a batch: it was too large for the broker and went in parts.
+/// A range of a batch's records. Oversized batches are sent in several parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// Index of the first.
+    /// The index of the first record.
     first: u32,
-    /// How many. At least one.
+    /// The number of records; at least one.
     pub(crate) records: u32,
-    /// How many there are in all parts.
+    /// The number of records in the original batch.
     of: u32,
 }
 
@@ -73,7 +74,7 @@ impl Part {
         }
     }
 
-    /// Both halves; a single record has none.
+    /// Splits the range in half. Returns `None` for a single record.
     pub(crate) fn halves(self) -> Option<(Part, Part)> {
         let count = self.records / 2;
         let first = Part {
@@ -92,12 +93,12 @@ impl Part {
 #[derive(Debug)]
 enum Outcome {
     Whole(Result<BatchAck>),
-    /// In order, without gaps.
+    /// The results for the parts of the batch, in order and without gaps.
     Parts(Vec<(Part, Result<BatchAck>)>),
 }
 
 impl Outcome {
-    /// What became of one record: the acknowledgement of its batch, and its place there.
+    /// Returns the acknowledgement that covers a record, and the record's index within that batch.
     fn of(&self, index: u32) -> Result<(BatchAck, u32)> {
         match self {
             Outcome::Whole(outcome) => outcome.clone().map(|ack| (ack, index)),
@@ -130,8 +131,8 @@ impl Completion {
         })
     }
 
-    /// Sets the outcome, or that of a part, and with the last one wakes everybody who waits. Of several calls for
-    /// the same records only the first counts.
+    /// Sets a part's outcome and wakes all waiters once every part has one. Repeated calls for a
+    /// part are ignored.
     pub(crate) fn complete(&self, part: Part, outcome: Result<BatchAck>) {
         let wakers = {
             let mut waiting = self.waiting.lock();
@@ -158,13 +159,13 @@ impl Completion {
         }
     }
 
-    /// The outcome, or registers to be woken at it. `slot` is the caller's place among those who wait.
+    /// Returns the outcome or registers a waker. `slot` stores the index of the caller's waker.
     fn poll(&self, cx: &Context<'_>, slot: &mut Option<usize>) -> Poll<&Outcome> {
         if let Some(outcome) = self.outcome.get() {
             return Poll::Ready(outcome);
         }
         let wakers = &mut self.waiting.lock().wakers;
-        // Set under the lock: looked at again, lest a wake-up be missed.
+        // Recheck under the lock to avoid a lost wakeup.
         if let Some(outcome) = self.outcome.get() {
             return Poll::Ready(outcome);
         }
@@ -180,14 +181,15 @@ impl Completion {
 }
 
 impl Completion {
-    /// Waits for the outcome. The first failure, if there is any.
+    /// Waits for the outcome and returns the first failure, if any.
     pub(crate) async fn wait(&self) -> Result<()> {
         let mut slot = None;
         std::future::poll_fn(|cx| self.poll(cx, &mut slot).map(Outcome::failure)).await
     }
 }
 
-/// Resolves when the record is acknowledged or has failed. Dropping it does not take the record back.
+/// A future that resolves when the record is acknowledged or fails. Dropping it does not cancel the
+/// send.
 #[derive(Debug)]
 #[must_use = "await the delivery or call flush() to detect failures"]
 pub struct Delivery {

@@ -1,11 +1,13 @@
 //! The producer.
 //!
-//! [`Producer::send`] encodes a record straight into the open batch of its partition (`accumulator`) and returns; one
-//! task, the `driver`, closes batches by time, sends them on one stream per broker (`stream`) and hands out outcomes
-//! (`delivery`). What is sent when, and what is retried or fails, is decided by a state machine without I/O
-//! (`core`), whose documentation has the rules for sequences, retries, deadlines and epochs. In short: a record that
-//! times out before its batch got a sequence fails cleanly; one that times out later fails with its outcome unknown,
-//! and the partition goes on under a new epoch, so that the missing sequence blocks nothing.
+//! [`Producer::send`] encodes a record directly into its partition's open batch (`accumulator`).
+//! The `driver` task closes batches, sends them on one `stream` per broker and reports outcomes
+//! (`delivery`). The I/O-free state machine in `core` decides when to send, retry and fail, and
+//! documents those rules.
+//!
+//! A record that times out before its batch gets a sequence number was not written. After that, its
+//! outcome is unknown, and the partition continues under a new epoch so that the sequence gap does
+//! not block it.
 
 mod accumulator;
 mod batch;
@@ -35,14 +37,15 @@ use crate::error::{Error, Result};
 use crate::options::ProducerOptions;
 use shared::Shared;
 
-/// Sends records. Clones share buffer, connections and producer id. When the last clone is dropped without
-/// [`close`](Self::close), what is buffered is still delivered in the background while the runtime lives.
+/// Sends records. Clones share the buffer, connections and producer ID. If the last clone is
+/// dropped without [`close`](Self::close), buffered records are still delivered in the background
+/// as long as the runtime is running.
 #[derive(Clone)]
 pub struct Producer {
     handle: Arc<Handle>,
 }
 
-/// Tells the driver when nobody can send any more.
+/// Starts closing the producer when its last clone is dropped.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -53,18 +56,19 @@ impl Drop for Handle {
     }
 }
 
-/// A record that could not be taken, and why.
+/// A record that the producer did not accept, and the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
 pub struct TrySendError {
     /// The record, unchanged.
     pub record: ProducerRecord,
-    /// [`Error::BufferFull`], [`Error::TopicNotReady`], [`Error::InvalidRecord`] or [`Error::Closed`].
+    /// [`Error::BufferFull`], [`Error::TopicNotReady`], [`Error::InvalidRecord`] or
+    /// [`Error::Closed`].
     pub error: Error,
 }
 
 impl Producer {
-    /// What transactions are made of.
+    /// Returns the shared state, for use by transactions.
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.handle.shared
     }
@@ -78,16 +82,16 @@ impl Producer {
         }
     }
 
-    /// Puts a record into the batch of its partition. Waits only for room in the buffer and, for the first
-    /// record of a topic, for the topic's metadata. Records of one partition are written in the order in which
-    /// their `send` futures complete.
+    /// Appends a record to its partition's batch. Waits only for buffer space and, for the first
+    /// record of a topic, for the topic's metadata. Records of one partition are written in the
+    /// order in which their `send` futures complete.
     ///
-    /// Cancel-safe: dropped before it completes, the record was not taken. Dropping the [`Delivery`] does not
-    /// take the record back.
+    /// Cancel-safe: if the future is dropped before it completes, the record is not sent. Dropping
+    /// the [`Delivery`] does not cancel the send.
     ///
     /// # Errors
-    /// [`Error::InvalidRecord`], [`Error::Closed`], `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, and those of
-    /// fetching metadata.
+    /// [`Error::InvalidRecord`], [`Error::Closed`], `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, and
+    /// errors from fetching metadata.
     pub async fn send(&self, record: ProducerRecord) -> Result<Delivery> {
         let shared = &self.handle.shared;
         let record = shared.traced(&record);
@@ -106,11 +110,11 @@ impl Producer {
         shared.append(&topic, &record, size)
     }
 
-    /// As [`send`](Self::send), without waiting: gives the record back when the buffer is full or the topic's
+    /// Like [`send`](Self::send), but does not wait. Fails if the buffer is full or the topic's
     /// metadata is not loaded yet (see [`prepare`](Self::prepare)).
     ///
     /// # Errors
-    /// The record and the cause.
+    /// The error contains the unsent record and the cause.
     #[allow(
         clippy::result_large_err,
         reason = "the record is returned by value so that the caller can retry without copying"
@@ -137,12 +141,12 @@ impl Producer {
         shared.append(&topic, &record, size)
     }
 
-    /// Loads a topic's metadata, so that the first record need not wait for it.
+    /// Loads a topic's metadata, so that the first record does not have to wait for it.
     ///
     /// Cancel-safe.
     ///
     /// # Errors
-    /// `UNKNOWN_TOPIC`, and those of fetching metadata.
+    /// `UNKNOWN_TOPIC`, and errors from fetching metadata.
     pub async fn prepare(&self, topic: &str) -> Result<()> {
         let shared = &self.handle.shared;
         if shared.topic(topic).is_none() {
@@ -151,24 +155,24 @@ impl Producer {
         Ok(())
     }
 
-    /// Sends what is buffered without lingering and waits until every record sent before this call is
-    /// acknowledged or has failed.
+    /// Sends buffered records without lingering, and waits until all records sent before this call
+    /// are acknowledged or have failed.
     ///
-    /// Cancel-safe: the sending goes on.
+    /// Cancel-safe: sending continues.
     ///
     /// # Errors
-    /// The first failure among those that were still without an outcome; each [`Delivery`] has its own.
+    /// The first failure among the pending records. Each [`Delivery`] reports its own result.
     pub async fn flush(&self) -> Result<()> {
         self.handle.shared.flush().await
     }
 
-    /// Takes no more records from any clone, delivers what is buffered (at most until the delivery timeout) and
-    /// ends the streams.
+    /// Stops accepting records on all clones, delivers buffered records within the delivery
+    /// timeout, and closes the streams.
     ///
-    /// Cancel-safe: the delivering and closing go on.
+    /// Cancel-safe: work already started continues.
     ///
     /// # Errors
-    /// As [`flush`](Self::flush).
+    /// See [`flush`](Self::flush).
     pub async fn close(self) -> Result<()> {
         let shared = self.handle.shared.clone();
         let flushed = shared.flush().await;
@@ -177,7 +181,8 @@ impl Producer {
         flushed
     }
 
-    /// Bytes of records taken and not yet acknowledged or failed, with a small overhead each; at most
+    /// Returns the size of the accepted records that have not yet been acknowledged or failed,
+    /// including a small per-record overhead. Never exceeds
     /// [`buffer_bytes`](crate::ProducerOptions#structfield.buffer_bytes).
     pub fn buffered_bytes(&self) -> usize {
         self.handle.shared.buffered_bytes()

@@ -1,4 +1,4 @@
-//! What a producer tells whoever counts: one call a batch, never one a record.
+//! Per-batch callbacks for producer metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use crate::error::Error;
 
-/// Told of batches as they are sent, acknowledged and given up: for metrics.
+/// Receives an event when a batch is sent, acknowledged or fails. Intended for metrics.
 ///
-/// All methods are called on the producer's own task, which does nothing else meanwhile: count, and return. Each does nothing
-/// unless it is written.
+/// Methods run on the producer's background task and must return quickly. The default
+/// implementations do nothing.
 pub trait ProducerObserver: Send + Sync {
-    /// A batch was put on the stream to its leader, for the first time or again.
+    /// Called each time a batch is sent, including retries.
     fn batch_sent(&self, batch: &BatchInfo<'_>) {
         let _ = batch;
     }
 
-    /// A batch is acknowledged. `took` is from its first record's `send`.
+    /// Called when a batch is acknowledged. `took` is measured from the `send` of its first record.
     fn batch_acknowledged(&self, batch: &BatchInfo<'_>, took: Duration) {
         let _ = (batch, took);
     }
@@ -35,23 +35,23 @@ pub struct BatchInfo<'a> {
     pub topic: &'a str,
     /// The partition.
     pub partition: i32,
-    /// Records in it.
+    /// The number of records.
     pub records: u32,
-    /// Its encoded size, in bytes, compressed if it is.
+    /// The encoded size in bytes, after any compression.
     pub bytes: usize,
 }
 
-/// Who is told; nobody by default.
+/// An optional producer observer. The default is none.
 #[derive(Clone, Default)]
 pub struct Observer(pub(crate) Option<Arc<dyn ProducerObserver>>);
 
 impl Observer {
-    /// Tells this one.
+    /// Wraps an observer.
     pub fn new(observer: impl ProducerObserver + 'static) -> Observer {
         Observer(Some(Arc::new(observer)))
     }
 
-    /// Tells one that is shared with others.
+    /// Wraps a shared observer.
     pub fn shared(observer: Arc<dyn ProducerObserver>) -> Observer {
         Observer(Some(observer))
     }

@@ -1,39 +1,41 @@
-//! Which partition a record goes to.
+//! Partition selection for produced records.
 
 use std::fmt;
 use std::sync::Arc;
 
 use super::record::ProducerRecord;
 
-/// Chooses partitions for records that name none.
+/// Chooses partitions for records that do not specify one.
 ///
-/// Called in `send`, on the caller's task, for each such record: it must be quick and must not block.
+/// `send` calls the partitioner on the caller's task for each such record, so it must be fast and
+/// must not block.
 pub trait Partitioner: Send + Sync {
-    /// The partition, from 0, of `partitions`, which are at least one and only ever become more. `None`: the record goes
-    /// along with others that have no preference, in the partition whose batch is being filled.
+    /// Returns a partition in `0..partitions`, or `None` to use the current sticky partition.
+    /// `partitions` is at least 1 and never decreases.
     ///
-    /// A number that there is not fails the record with `UNKNOWN_PARTITION`.
+    /// An out-of-range result fails the record with `UNKNOWN_PARTITION`.
     fn partition(&self, record: &ProducerRecord, partitions: usize) -> Option<usize>;
 }
 
-/// How a producer chooses partitions: as Kafka's clients do, or by an own [`Partitioner`].
+/// The partitioning strategy: Kafka-compatible, or a custom [`Partitioner`].
 #[derive(Clone, Default)]
 pub struct Partitioning(Option<Arc<dyn Partitioner>>);
 
 impl Partitioning {
-    /// Records with a key by its murmur2 hash, so that they meet those of Kafka's Java clients in the same partition; those
-    /// without one fill a batch of one partition and then go on to the partition with the least waiting (KIP-480), past those whose
-    /// leader is unknown or out of reach.
+    /// Partitions keyed records by murmur2 hash, as Kafka's Java client does. Keyless records fill
+    /// a batch in one partition, then switch to the partition with the fewest pending bytes
+    /// (KIP-480), skipping those without a reachable leader.
     pub fn by_key() -> Partitioning {
         Partitioning::default()
     }
 
-    /// By an own choice.
+    /// Uses a custom partitioner.
     pub fn custom(partitioner: impl Partitioner + 'static) -> Partitioning {
         Partitioning(Some(Arc::new(partitioner)))
     }
 
-    /// The partition that [`by_key`](Self::by_key) chooses for a key, from 0, of `partitions`; 0 if there are none.
+    /// Returns the partition that [`by_key`](Self::by_key) chooses for `key`, or 0 if `partitions`
+    /// is 0.
     pub fn of_key(key: &[u8], partitions: usize) -> usize {
         for_key(key, partitions.max(1))
     }
@@ -90,8 +92,7 @@ pub(crate) fn for_key(key: &[u8], partitions: usize) -> usize {
     (murmur2(key) & 0x7fff_ffff) as usize % partitions
 }
 
-/// The next partition for records without a key: another than the current one, that with the least `cost`, the first
-/// behind the current one among equals.
+/// Returns the cheapest partition other than `current`. Ties go to the first one after `current`.
 pub(crate) fn next_sticky<C: Ord>(
     current: usize,
     partitions: usize,

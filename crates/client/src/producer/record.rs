@@ -1,4 +1,4 @@
-//! A record on its way in.
+//! The record type that applications send.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,22 +9,22 @@ use timberline_record::TraceParent;
 /// A record to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProducerRecord {
-    /// The topic's name. Keep one `Arc` per topic and clone it: no allocation per record then.
+    /// The topic name. Clone one `Arc` per topic to avoid an allocation per record.
     pub topic: Arc<str>,
-    /// `None`: chosen by the key as Kafka's clients choose it, or the current batch of the topic without a key.
+    /// The partition. If `None`, the producer's partitioner chooses it.
     pub partition: Option<i32>,
     /// `None` is a null key, not an empty one.
     pub key: Option<Bytes>,
     /// `None` is a null value (a tombstone in a compacted topic), not an empty one.
     pub value: Option<Bytes>,
-    /// In order, duplicates allowed.
+    /// The headers in order. Keys may repeat.
     pub headers: Vec<(String, Option<Bytes>)>,
-    /// Milliseconds since the Unix epoch; `None`: now.
+    /// Milliseconds since the Unix epoch, or `None` for the current time.
     pub timestamp_ms: Option<i64>,
-    /// From `send` to the acknowledgement, all retries included; `None`: the producer's
-    /// [`delivery_timeout`](crate::ProducerOptions#structfield.delivery_timeout). Passed before the record was sent, it fails
-    /// cleanly; passed later, its outcome is unknown and the producer goes on under a new epoch. Records of different
-    /// timeouts do not share a batch.
+    /// Overrides the producer's
+    /// [`delivery_timeout`](crate::ProducerOptions#structfield.delivery_timeout). A record that
+    /// expires before it is sent was not written. If it expires later, its outcome is unknown and
+    /// the producer bumps its epoch. Records with different timeouts never share a batch.
     pub delivery_timeout: Option<Duration>,
 }
 
@@ -42,12 +42,12 @@ impl ProducerRecord {
         }
     }
 
-    /// A value without a key.
+    /// Creates a record with a value and no key.
     pub fn value(topic: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Self {
         ProducerRecord::new(topic).with_value(value)
     }
 
-    /// A key and a value.
+    /// Creates a record with a key and a value.
     pub fn keyed(
         topic: impl Into<Arc<str>>,
         key: impl Into<Bytes>,
@@ -70,7 +70,7 @@ impl ProducerRecord {
         self
     }
 
-    /// Names the partition.
+    /// Sets the partition.
     #[must_use]
     pub fn with_partition(mut self, partition: i32) -> Self {
         self.partition = Some(partition);

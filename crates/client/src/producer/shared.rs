@@ -1,4 +1,4 @@
-//! What the senders' tasks and the driver share.
+//! State shared by the sending tasks and the driver.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -21,9 +21,10 @@ use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::driver::Command;
 use crate::producer::record::ProducerRecord;
 
-/// What a record takes beside its bytes: lengths, deltas, and its part of the bookkeeping.
+/// Per-record overhead for lengths, deltas and bookkeeping.
 const RECORD_OVERHEAD_BYTES: usize = 32;
-/// Topics one producer writes to; more is an error, as nothing is ever forgotten while it may be in use.
+/// Maximum topics per producer. Exceeding it is an error, because topics that may be in use are
+/// never evicted.
 const MAX_TOPICS: usize = 10_000;
 
 pub(crate) struct Shared {
@@ -34,18 +35,18 @@ pub(crate) struct Shared {
     topics: RwLock<HashMap<Arc<str>, Arc<Topic>>>,
     /// All partitions ever used, by slot.
     pub(crate) slots: RwLock<Vec<Arc<Partition>>>,
-    /// Slots that have something for the driver; each at most once.
+    /// Slots with pending work for the driver, without duplicates.
     ready: Mutex<Vec<SlotId>>,
     /// Wakes the driver for `ready` and `closing`.
     pub(crate) wake: Notify,
     closing: AtomicBool,
     finished: AtomicBool,
-    /// Wakes those who wait for `finished`.
+    /// Wakes tasks waiting for `finished`.
     finish: Notify,
     commands: mpsc::Sender<Command>,
-    /// `batch_bytes`, or less when a broker allows less.
+    /// The `batch_bytes` option, or a broker's limit if that is lower.
     batch_bytes: AtomicUsize,
-    /// In a transaction: why its first record failed that did.
+    /// The first failure in the current transaction.
     failure: Mutex<Option<Error>>,
 }
 
@@ -78,7 +79,7 @@ impl Shared {
         self.topics.read().get(name).cloned()
     }
 
-    /// Asks for a topic's metadata and makes its partitions known.
+    /// Loads a topic's metadata and registers its partitions.
     pub(crate) async fn resolve(&self, name: &str) -> Result<Arc<Topic>> {
         let view = self.client.topic(name).await?;
         self.resolved(view).await
@@ -86,12 +87,12 @@ impl Shared {
 
     async fn resolved(&self, view: Arc<TopicView>) -> Result<Arc<Topic>> {
         let topic = self.adopt(&view)?;
-        // The driver learns the leaders; it asks for them itself if this is lost.
+        // Pass the leaders to the driver, which otherwise looks them up itself.
         let _ = self.commands.send(Command::Seen(view)).await;
         Ok(topic)
     }
 
-    /// Asks for the topic again if it is not known to have this partition: it may have been added.
+    /// Refreshes the metadata if the partition is unknown, because it may have been added.
     pub(crate) async fn look_for(&self, topic: Arc<Topic>, partition: i32) -> Result<Arc<Topic>> {
         let known = topic.partitions.read().len();
         if usize::try_from(partition).is_ok_and(|number| number < known) {
@@ -101,7 +102,7 @@ impl Shared {
         self.resolved(view).await
     }
 
-    /// Takes in a topic's metadata: a new topic, or one made again under the same name, or more partitions.
+    /// Registers a new or recreated topic, or added partitions.
     pub(crate) fn adopt(&self, view: &TopicView) -> Result<Arc<Topic>> {
         let info = &view.info;
         let mut topics = self.topics.write();
@@ -128,7 +129,7 @@ impl Shared {
         while partitions.len() < info.partitions.len() {
             let slot = slots.len() as SlotId;
             let partition = Arc::new(Partition::new(&topic, partitions.len() as i32, slot));
-            // The driver hears of it later than the first record comes.
+            // The first record may arrive before the driver sets this.
             let leader = view.leaders.get(partitions.len());
             partition.set_reached(leader.is_some_and(Option::is_some));
             if self.closing.load(Ordering::SeqCst) {
@@ -141,7 +142,7 @@ impl Shared {
         Ok(topic)
     }
 
-    /// Forgets a topic that is gone: the next record asks again.
+    /// Removes a deleted topic, so that the next record triggers a lookup.
     pub(crate) fn forget(&self, name: &str, topic_id: &[u8]) {
         let mut topics = self.topics.write();
         if topics
@@ -158,14 +159,14 @@ impl Shared {
         self.topics.read().keys().cloned().collect()
     }
 
-    /// Names of the topics of which records without a key passed partitions by since the last call.
+    /// Returns the topics in which keyless records have skipped a partition since the last call.
     pub(crate) fn take_passed_by(&self) -> Vec<Arc<str>> {
         let topics = self.topics.read();
         let passed = topics.values().filter(|topic| topic.take_passed_by());
         passed.map(|topic| topic.name.clone()).collect()
     }
 
-    /// The record, with the current span if it is to have it.
+    /// Adds the current span to the record if tracing is configured.
     pub(crate) fn traced<'a>(&self, record: &'a ProducerRecord) -> Cow<'a, ProducerRecord> {
         self.options.trace.apply(record)
     }
@@ -192,9 +193,9 @@ impl Shared {
         Ok(size)
     }
 
-    /// Takes bytes of the buffer if there are as many.
+    /// Reserves buffer space if it is available.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Result<bool> {
-        // `size_of` bounds it far below 4 GiB.
+        // `size_of` limits `bytes` to far less than 4 GiB.
         match self.memory.try_acquire_many(bytes as u32) {
             Ok(permit) => {
                 permit.forget();
@@ -205,7 +206,7 @@ impl Shared {
         }
     }
 
-    /// Waits for room, first come, first served.
+    /// Waits for buffer space. Callers are served in FIFO order.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<()> {
         let permit = self
             .memory
@@ -226,7 +227,7 @@ impl Shared {
 
     // Records.
 
-    /// Encodes a record, for which `size` bytes were reserved. They are given back on an error.
+    /// Encodes a record for which `size` bytes were reserved. Releases the reservation on error.
     pub(crate) fn append(
         &self,
         topic: &Topic,
@@ -302,12 +303,12 @@ impl Shared {
         }
     }
 
-    /// Slots announced since the last call.
+    /// Takes the slots that became ready since the last call.
     pub(crate) fn take_ready(&self, into: &mut Vec<SlotId>) {
         into.append(&mut self.ready.lock());
     }
 
-    /// A broker allows batches of at most this size.
+    /// Lowers the batch size to a broker's limit.
     pub(crate) fn limit_batches(&self, bytes: usize) {
         self.batch_bytes.fetch_min(bytes, Ordering::Relaxed);
     }
@@ -320,12 +321,13 @@ impl Shared {
         }
     }
 
-    /// Why the transaction can't be committed, if a record of it failed.
+    /// Returns the error of a failed record, if any, which prevents the transaction from
+    /// committing.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.failure.lock().clone()
     }
 
-    /// Gives up all that has no outcome, and goes on under the epoch of the next transaction.
+    /// Abandons all unfinished batches and switches to the next transaction's epoch.
     pub(crate) async fn begin_transaction(&self, epoch: Epoch) -> Result<()> {
         let (reply, begun) = oneshot::channel();
         let command = Command::BeginTransaction(epoch, reply);
@@ -336,14 +338,14 @@ impl Shared {
         Ok(())
     }
 
-    // The end.
+    // Flushing and closing.
 
     pub(crate) async fn flush(&self) -> Result<()> {
         let (reply, waiting) = oneshot::channel();
         if self.commands.send(Command::Flush(reply)).await.is_err() {
             return Ok(());
         }
-        // Without a driver there is nothing left that could be waited for.
+        // If the driver has exited, there are no deliveries to wait for.
         let completions: Vec<Arc<Completion>> = waiting.await.unwrap_or_default();
         let mut outcome = Ok(());
         for completion in completions {
@@ -355,7 +357,7 @@ impl Shared {
         outcome
     }
 
-    /// From now on no record is taken; what is buffered is delivered.
+    /// Stops accepting records. Buffered records are still delivered.
     pub(crate) fn begin_close(&self) {
         if !self.closing.swap(true, Ordering::SeqCst) {
             self.memory.close();
@@ -367,7 +369,7 @@ impl Shared {
         self.closing.load(Ordering::SeqCst)
     }
 
-    /// The driver has ended.
+    /// Records that the driver has exited.
     pub(crate) fn set_closed(&self) {
         self.finished.store(true, Ordering::SeqCst);
         self.finish.notify_waiters();

@@ -1,6 +1,6 @@
-//! The rules of `core` against simulated brokers that forget nothing, under every fault there is: refusals before and
-//! after writing, lost streams whose messages still arrive later, moved leaders, lost answers to `InitProducer`,
-//! passing deadlines. One seed, one history.
+//! Deterministic simulation of `core` against brokers that never lose state. Faults include errors
+//! before and after a write, broken streams with delayed messages, leader changes, lost
+//! `InitProducer` responses and expired deadlines.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -18,11 +18,11 @@ use crate::error::{Error, Result};
 const SLOTS: usize = 3;
 const ROUTES: usize = 2;
 const STEPS: usize = 1500;
-/// Records that a batch may have at a broker; producers make larger ones.
+/// The brokers' limit on records per batch, which the producer sometimes exceeds.
 const COUNT_MAX: u32 = 6;
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(2000);
 
-/// Consecutive numbers as values.
+/// A batch whose values are consecutive numbers.
 #[derive(Clone, Debug)]
 struct TestBatch {
     slot: usize,
@@ -70,7 +70,7 @@ impl Payload for TestBatch {
     }
 }
 
-/// Records that are too large by themselves.
+/// Whether this record alone exceeds the size limit.
 fn is_large(value: u64) -> bool {
     value % 41 == 17
 }
@@ -80,7 +80,7 @@ impl TestBatch {
         self.first..self.first + u64::from(self.count)
     }
 
-    /// Brokers look at this before anything else.
+    /// Brokers check the size first.
     fn is_too_large(&self) -> bool {
         self.count > COUNT_MAX || self.values().any(is_large)
     }
@@ -93,7 +93,7 @@ struct ProducerState {
     last: VecDeque<(i32, i64)>,
 }
 
-/// A partition as all brokers share it.
+/// A partition's log, shared by all simulated brokers.
 #[derive(Default)]
 struct Log {
     values: Vec<u64>,
@@ -167,7 +167,7 @@ struct World {
     /// Messages of lost streams that still arrive.
     zombies: Vec<VecDeque<(u64, TestBatch)>>,
     leader: Vec<usize>,
-    /// When slots want to be served; never without an event before, as in the driver.
+    /// Each slot's next wakeup. As in the driver, only an event services a slot earlier.
     timers: Vec<Option<Instant>>,
     connecting: Vec<bool>,
     locating: Vec<bool>,
@@ -179,7 +179,7 @@ struct World {
     init: Option<Option<Epoch>>,
     faults: bool,
     met: HashMap<&'static str, u32>,
-    /// Parts that came without their batch.
+    /// The number of completed batches that resulted from splits.
     cut: u32,
 }
 
@@ -252,7 +252,7 @@ impl World {
         }
     }
 
-    /// Now and then one that is wanted soon, between others.
+    /// Produces a batch, occasionally with a shorter timeout.
     fn produce_in_time(&mut self) {
         let timeout = match self.random.random_ratio(1, 5) {
             true => DELIVERY_TIMEOUT / 4,
@@ -435,7 +435,8 @@ impl World {
         let from = self.leader[slot];
         self.leader[slot] = (from + 1) % ROUTES;
         if self.chance(50) {
-            // Told in band; what the old leader got may still be written by it (it was replicated).
+            // The move is announced on the stream. Batches that the old leader replicated may still
+            // be written.
             let kept = self.streams[from]
                 .requests
                 .iter()
@@ -456,7 +457,7 @@ impl World {
         let Some(bump) = self.init.take() else { return };
         let granted = match bump {
             Some(epoch) if self.epochs.get(&epoch.producer_id) != Some(&epoch.epoch) => {
-                // Fenced: as the driver does, ask for a new id.
+                // The producer is fenced. Request a new ID, as the driver does.
                 self.init = Some(None);
                 return;
             }
@@ -496,7 +497,7 @@ impl World {
         }
     }
 
-    /// Without faults everything must come to an end, and new batches must be taken, in every slot.
+    /// Without faults, all batches must complete and every slot must accept new ones.
     fn heal(&mut self) {
         self.faults = false;
         let mut steps = 0;
@@ -584,7 +585,8 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
     met
 }
 
-/// No value twice, none lost, none reordered, none written that was said not to be, and no slot blocked.
+/// No value is duplicated, lost, reordered, or written after being reported as unwritten, and no
+/// slot stays blocked.
 #[test]
 fn random_faults_never_break_the_promises() {
     let mut met: HashMap<&str, u32> = HashMap::new();
@@ -595,7 +597,7 @@ fn random_faults_never_break_the_promises() {
             *met.entry(name).or_default() += count;
         }
     }
-    // No hollow seeds: all of it was met.
+    // Check that the seeds exercised every case.
     let expected = [
         "stream lost",
         "leader moved",
@@ -635,11 +637,11 @@ fn a_missing_sequence_leads_to_a_new_epoch() {
     world.init_works();
     world.produce_in(0);
     assert_eq!(world.streams[0].requests.len(), 2);
-    // The first is lost on its way; the stream stays.
+    // The first batch is lost while the stream stays open.
     world.streams[0].requests.pop_front();
     world.broker_works_on(0);
     world.answer_arrives_on(0);
-    // The second was refused for its sequence and waits for the first, until the deadline of both.
+    // The second batch got a sequence error and waits for the first until both expire.
     world.produce_later_in(0);
     world.now += DELIVERY_TIMEOUT;
     world.service(0);
@@ -701,7 +703,8 @@ impl World {
     }
 }
 
-/// Rule 6, step by step: the batches behind keep their sequences, and no epoch is used up but for the record too large.
+/// Rule 6: later batches keep their sequence numbers, and only the oversized record causes an epoch
+/// bump.
 #[test]
 fn of_a_batch_too_large_only_the_record_too_large_fails() {
     let mut world = World::new(0);
@@ -712,7 +715,7 @@ fn of_a_batch_too_large_only_the_record_too_large_fails() {
     world.init_works();
     world.broker_works_on(0);
     world.answer_arrives_on(0);
-    // 14 to 17 go together, and the last of them is large; 18 and 19 come behind.
+    // Values 14 to 17 share a batch, and 17 is oversized. Values 18 and 19 follow.
     let batch = TestBatch {
         slot: 0,
         first: 14,
@@ -744,7 +747,8 @@ fn of_a_batch_too_large_only_the_record_too_large_fails() {
     );
 }
 
-/// A batch that may have been written is not cut: its parts would be other batches with its sequences.
+/// A possibly written batch is not split, because different batches would reuse its sequence
+/// numbers.
 #[test]
 fn a_doubtful_batch_is_not_cut() {
     let mut world = World::new(0);
@@ -780,7 +784,7 @@ fn a_doubtful_batch_is_not_cut() {
     assert!((1..5).all(|value| world.outcomes[&value] == Outcome::Unknown));
 }
 
-/// What a broker that lost its memory of the producer, or fences it, leads to.
+/// The broker has lost the producer's state or has fenced it.
 #[test]
 fn an_unknown_producer_takes_a_new_id() {
     for reason in [Reason::UnknownProducer, Reason::ProducerFenced] {
@@ -800,7 +804,7 @@ fn an_unknown_producer_takes_a_new_id() {
     }
 }
 
-/// Errors that say nothing of the batch keep their cause.
+/// A delivery timeout includes the underlying error.
 #[test]
 fn a_timeout_tells_the_last_problem() {
     let mut world = World::new(0);

@@ -1,4 +1,4 @@
-//! One `Produce` stream: connects, shakes hands, and passes on what the broker says until it ends.
+//! One `Produce` stream: connects, performs the handshake and forwards responses to the driver.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::keepalive::Watch;
 use crate::producer::core::RouteId;
 
-/// What a stream tells the driver. `generation` tells a stream from the one before it.
+/// An event for the driver. `generation` distinguishes successive streams on a route.
 #[derive(Debug)]
 pub(crate) struct StreamEvent {
     pub(crate) route: RouteId,
@@ -27,24 +27,24 @@ pub(crate) struct StreamEvent {
 pub(crate) enum News {
     /// Batches may be sent.
     Ready(Ready),
-    /// The broker said this.
+    /// A message from the broker.
     Said(Down),
-    /// It is over; nothing follows.
+    /// The stream has ended. This is its last event.
     Ended(Error),
 }
 
-/// A stream that takes batches.
+/// A stream that is ready for batches.
 #[derive(Debug)]
 pub(crate) struct Ready {
-    /// Unbounded as such: what is in it is unacknowledged, hence bounded by the windows of the partitions and by `buffer_bytes`.
+    /// The channel is unbounded, but the partition windows and `buffer_bytes` limit its contents.
     pub(crate) requests: mpsc::UnboundedSender<ProduceRequest>,
     pub(crate) hello: ProduceHello,
     pub(crate) watch: Watch,
-    /// How long the broker took to answer the hello.
+    /// The handshake's round-trip time.
     pub(crate) round_trip: Duration,
 }
 
-/// Runs one stream to its end, beginning after `pause`.
+/// Waits for `pause`, then runs one stream until it ends.
 pub(crate) async fn run(
     client: Client,
     address: Arc<str>,
@@ -60,7 +60,7 @@ pub(crate) async fn run(
             generation,
             news,
         };
-        // Without a driver nobody wants to know.
+        // The driver may already have stopped.
         async { events.send(event).await.is_ok() }
     };
     let ended = match talk(&client, &address, &tell).await {
@@ -85,7 +85,7 @@ async fn talk<F: Future<Output = bool>>(
     let greeting = ProduceRequest {
         kind: Some(Up::Hello(hello(options))),
     };
-    // The receiver is right here.
+    // Cannot fail: the receiver is still in scope.
     let _ = requests.send(greeting);
     let greeted = Instant::now();
     let shake_hands = async {

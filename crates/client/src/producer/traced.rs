@@ -1,4 +1,4 @@
-//! Which trace a record is part of: its header `traceparent`, written by the application or by a hook.
+//! Adds the `traceparent` header to records through an application-supplied hook.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,20 +8,20 @@ use timberline_record::TraceParent;
 
 use super::ProducerRecord;
 
-/// Who says which span a record is sent by; nobody by default.
+/// A hook that supplies the current span from the application's tracing library. The default is
+/// none.
 ///
-/// It is asked in `send` and `try_send`, on the caller's thread, for records without a header `traceparent`: a program that
-/// traces hands in how its library tells the current span.
+/// `send` and `try_send` call it on the caller's thread for records without a `traceparent` header.
 #[derive(Clone, Default)]
 pub struct TraceSource(Option<Arc<dyn Fn() -> Option<TraceParent> + Send + Sync>>);
 
 impl TraceSource {
-    /// Asks this. `None` leaves the record as it is.
+    /// Wraps a hook. If the hook returns `None`, the record is unchanged.
     pub fn new(current: impl Fn() -> Option<TraceParent> + Send + Sync + 'static) -> TraceSource {
         TraceSource(Some(Arc::new(current)))
     }
 
-    /// The record with the current span, if there is one and the record does not name its own.
+    /// Adds the current span, if any, to a record that has no trace context of its own.
     pub(super) fn apply<'a>(&self, record: &'a ProducerRecord) -> Cow<'a, ProducerRecord> {
         let Some(current) = &self.0 else {
             return Cow::Borrowed(record);

@@ -1,4 +1,4 @@
-//! Brokers and examples as processes, and records for them.
+//! Runs brokers and examples as processes and generates records for them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,13 +12,13 @@ use tempfile::TempDir;
 use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord};
 use tokio::task::JoinHandle;
 
-/// Nothing that a test waits for may take longer.
+/// Timeout for every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Longer than a session.
+/// Longer than the session timeout.
 const PAUSE: Duration = Duration::from_millis(1_800);
 
-/// Asks again until there is an answer.
+/// Polls until the closure returns a value.
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
@@ -31,13 +31,14 @@ pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Where the build puts binaries: this test is in `deps` below.
+/// Returns the build's binary directory. This test runs from its `deps` subdirectory.
 fn target() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().to_owned()
 }
 
-/// The broker's binary. A test of the whole workspace has built it; a test of this crate alone may have to.
+/// Returns the broker binary, building it if necessary. A workspace-wide test run has already built
+/// it.
 fn timberline() -> PathBuf {
     let target = target();
     let binary = target.join("timberline");
@@ -56,7 +57,7 @@ fn timberline() -> PathBuf {
     binary
 }
 
-/// A command that what the developer's shell says does not reach.
+/// Builds a command that ignores the developer's Timberline and logging variables.
 fn command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars() {
@@ -85,12 +86,12 @@ impl Process {
         Process { child, out }
     }
 
-    /// What it said so far.
+    /// Returns the output so far.
     pub(crate) fn said(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.out).unwrap()).into_owned()
     }
 
-    /// Waits until it has said this many lines.
+    /// Waits for this many lines of output.
     #[track_caller]
     pub(crate) fn says(&mut self, lines: usize) -> String {
         wait_for("a line of an example", || {
@@ -101,7 +102,7 @@ impl Process {
         })
     }
 
-    /// Waits until it ends well; what it said.
+    /// Waits for a successful exit and returns the output.
     #[track_caller]
     pub(crate) fn ends(mut self) -> String {
         let status = wait_for("an example to end", || self.child.try_wait().unwrap());
@@ -109,7 +110,7 @@ impl Process {
         self.said()
     }
 
-    /// SIGTERM, and what it said once it has ended well.
+    /// Sends SIGTERM, waits for a successful exit and returns the output.
     #[track_caller]
     pub(crate) fn stop(self) -> String {
         self.signal("TERM");
@@ -180,13 +181,13 @@ impl Broker {
         self.process = Some(process);
     }
 
-    /// SIGKILL, and up again on the same port.
+    /// Kills the broker and restarts it on the same port.
     pub(crate) fn kill_and_restart(&mut self) {
         self.process.take().unwrap().kill();
         self.spawn();
     }
 
-    /// A place for files beside the broker's.
+    /// Returns a path in the broker's temporary directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -221,7 +222,8 @@ impl Broker {
     }
 }
 
-/// Sends records until it is told to stop. Keys are `k0` to `k9`, values the numbers from 0, timestamps a second apart from 0.
+/// Sends records until stopped. Keys are `k0` to `k9`, values count up from 0, and timestamps start
+/// at 0 and are one second apart.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     task: JoinHandle<u64>,
@@ -236,12 +238,12 @@ impl Load {
             let mut sent = 0;
             while !stopped.load(Ordering::Relaxed) {
                 for number in sent..sent + 20 {
-                    // `flush` tells of failures.
+                    // `flush` reports failures.
                     drop(producer.send(record(topic, number)).await.unwrap());
                 }
                 sent += 20;
                 producer.flush().await.unwrap();
-                // Paced, so that there are many small batches for kills to fall between.
+                // Throttle the load, so that kills fall between many small batches.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             sent
@@ -249,7 +251,7 @@ impl Load {
         Load { stop, task }
     }
 
-    /// How many there are.
+    /// Stops the load and returns the number of records sent.
     pub(crate) async fn stop(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
@@ -261,7 +263,7 @@ fn record(topic: &str, number: u64) -> ProducerRecord {
         .with_timestamp_ms(number as i64 * 1_000)
 }
 
-/// What [`Load`] of this many records must be counted as, by window of a minute and key.
+/// Returns the expected counts per minute and key for a [`Load`] of this size.
 pub(crate) fn windows(records: u64) -> BTreeMap<(u64, String), u64> {
     let mut counts = BTreeMap::new();
     for number in 0..records {
@@ -273,7 +275,7 @@ pub(crate) fn windows(records: u64) -> BTreeMap<(u64, String), u64> {
     counts
 }
 
-/// Two of an example share the work while one or the other is killed in the middle of it, `kills` times in all.
+/// Runs two instances of an example and kills them alternately, `kills` times in total.
 pub(crate) fn kill_in_turn(
     broker: &mut Broker,
     example: &str,
@@ -283,7 +285,7 @@ pub(crate) fn kill_in_turn(
     let mut one = broker.example(example, args);
     let mut other = broker.example(example, args);
     for _ in 0..kills {
-        // It holds partitions and is at work.
+        // Wait until the process is consuming.
         one.says(5);
         one.kill();
         one = other;
@@ -294,12 +296,12 @@ pub(crate) fn kill_in_turn(
     [one, other]
 }
 
-/// Holds one still, in whatever it is at, until its partitions have gone to the other; then it goes on with what it had in hand.
+/// Suspends `one` until its partitions have moved to `other`, then resumes it.
 pub(crate) fn pause(one: &mut Process, other: &mut Process) {
     let lines = |process: &Process| process.said().lines().count();
     let (of_one, of_other) = (lines(one), lines(other));
     one.signal("STOP");
-    // Not until the other one has said something: it may have to wait for a lock that the first one holds.
+    // Do not wait for output from `other`, which may be blocked on a lock that `one` holds.
     std::thread::sleep(PAUSE);
     one.signal("CONT");
     one.says(of_one + 5);

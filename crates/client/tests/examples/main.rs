@@ -1,7 +1,8 @@
-//! The examples, as users run them: real processes against a real broker. What they promise is tried with `kill -9`.
+//! Runs the examples as real processes against a real broker, and tests their guarantees with
+//! `kill -9`.
 //!
-//! Every test has a broker of its own on free ports over a temporary directory, and every wait is bounded. Processes are ended by
-//! their id.
+//! Each test has its own broker, ports and temporary directory. Every wait is bounded, and
+//! processes are killed by PID.
 
 #![allow(
     clippy::unwrap_used,

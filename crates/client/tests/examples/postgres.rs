@@ -1,4 +1,4 @@
-//! The sink into Postgres, with a server of the test's own.
+//! Tests the Postgres sink against a private server.
 
 use std::fs;
 use std::io::Write;
@@ -11,7 +11,7 @@ use tokio_postgres::NoTls;
 
 use crate::harness::{Broker, Load, Process, kill_in_turn, pause, wait_for};
 
-/// Debian keeps the server's binaries off the path.
+/// Finds the server binaries, which Debian does not install in `PATH`.
 fn binaries() -> Option<PathBuf> {
     let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
     let debian = debian.flatten().map(|version| version.path().join("bin"));
@@ -21,7 +21,8 @@ fn binaries() -> Option<PathBuf> {
     all.filter(has).last()
 }
 
-/// A server in a temporary directory that listens on a socket there and on no port. Immediately down when dropped.
+/// A server that listens only on a Unix socket in its temporary directory. Stops immediately when
+/// dropped.
 struct Postgres {
     _server: Process,
     dir: TempDir,
@@ -31,7 +32,8 @@ impl Postgres {
     fn start(binaries: &Path) -> Postgres {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("data");
-        // Postgres refuses to run as root: then it runs as the user that its package has made, who must get into the directory.
+        // Postgres does not run as root. In that case, run it as the package's user, which needs
+        // access to the directory.
         let root = fs::metadata("/proc/self").unwrap().uid() == 0;
         let command = |binary: &str| {
             let binary = binaries.join(binary);
@@ -53,7 +55,7 @@ impl Postgres {
         assert!(made.status.success(), "{made:?}");
         let mut server = command("postgres");
         server.arg("-D").arg(&data).arg("-k").arg(dir.path());
-        // It is the sinks that are killed: nothing here needs its syncs.
+        // Only the sinks are killed, so Postgres does not need fsync.
         server
             .args(["-c", "listen_addresses=", "-c", "fsync=off"])
             .current_dir(dir.path());
@@ -79,7 +81,7 @@ impl Postgres {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_record_is_in_postgres_once_although_sinks_are_killed() {
     let Some(binaries) = binaries() else {
-        // Past the capture of the test's output.
+        // Bypass the test harness's output capture.
         let line = "SKIPPED: the sink into Postgres: no `initdb` and `postgres` on the path or in /usr/lib/postgresql\n";
         return std::io::stderr().write_all(line.as_bytes()).unwrap();
     };

@@ -1,4 +1,4 @@
-//! The sink into SQLite.
+//! Tests of the SQLite sink example.
 
 use rusqlite::Connection;
 
@@ -32,7 +32,8 @@ async fn every_record_is_in_sqlite_once_although_sinks_and_broker_are_killed() {
         sink.stop();
     }
     assert_eq!(number("SELECT count(*) FROM records"), sent);
-    // Offsets are dense: that each is there once, and the highest is the last, means that none is missing and none is double.
+    // Offsets are contiguous, so if each occurs once and the highest is the last one, no record is
+    // missing or duplicated.
     let distinct = "SELECT count(*) FROM (SELECT DISTINCT topic, part, offset FROM records)";
     assert_eq!(number(distinct), sent);
     assert_eq!(number("SELECT sum(next) FROM positions"), sent);

@@ -1,4 +1,4 @@
-//! What the other examples print.
+//! Checks the output of the remaining examples.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use crate::harness::Broker;
 async fn send(client: &Client, records: impl IntoIterator<Item = ProducerRecord>) {
     let producer = client.producer(ProducerOptions::default()).await.unwrap();
     for record in records {
-        // `close` tells of failures.
+        // `close` reports failures.
         drop(producer.send(record).await.unwrap());
     }
     producer.close().await.unwrap();
@@ -30,7 +30,7 @@ fn hello_says_what_is_stored_and_what_comes_back() {
     };
     assert_eq!(places("stored").len(), 3);
     assert_eq!(places("stored"), places("read"));
-    // Once more, into the topic that is there now.
+    // Run again with the existing topic.
     let again = broker.example("hello", &["greetings"]).ends();
     assert!(again.contains("/3 hello\n"), "{again}");
 }
@@ -113,7 +113,7 @@ async fn a_replay_begins_at_the_time_asked_for() {
     let client = broker.topic("orders", 3).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let ago = |hours: u64| (now - Duration::from_secs(hours * 3_600)).as_millis() as i64;
-    // Partition 2 has nothing of the last hours.
+    // Partition 2 has no recent records.
     let old = (0..30).map(|one| (one % 3, "old", ago(5)));
     let new = (0..20).map(|one| (one % 2, "new", ago(1)));
     for part in [old.collect::<Vec<_>>(), new.collect()] {

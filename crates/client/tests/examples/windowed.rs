@@ -1,4 +1,4 @@
-//! The windowed count.
+//! Tests of the windowed count example.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ async fn every_record_is_counted_once_although_counters_are_killed() {
     }
     let sent = load.stop().await;
 
-    // The group's offsets are written behind the counts, so they say when all is counted.
+    // Offsets are committed after the counts, so they show when counting has finished.
     let admin = client.admin();
     let runtime = tokio::runtime::Handle::current();
     wait_for("all records", || {

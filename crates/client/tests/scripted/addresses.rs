@@ -1,4 +1,4 @@
-//! Where a client begins, when not every address it was given answers.
+//! Bootstrapping when some addresses do not respond.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use crate::broker::Broker;
 use crate::soon;
 
-/// An address whose packets get no answer: nobody accepts, and the queue of those who wait is full.
+/// Returns an address that drops connection attempts, because its accept backlog is full.
 async fn silent() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -30,7 +30,7 @@ async fn a_silent_address_does_not_hold_up_the_next_one() {
     let (address, _listener, _waiting) = silent().await;
     let options = ClientOptions::default()
         .bootstrap([address.to_string(), broker.state.address.to_string()])
-        // Who waited for this would hang.
+        // The test would hang if the client waited for this timeout.
         .connect_timeout(Duration::from_secs(3600));
     soon(Client::connect(options)).await.unwrap();
 }

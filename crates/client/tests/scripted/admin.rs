@@ -1,4 +1,4 @@
-//! Calls: retried while that may help, with the same request id; and refusals as they are.
+//! Admin calls: retries reuse the request ID, and other errors are returned unchanged.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use tonic::{Request, Response, Status};
 use crate::broker::Broker;
 use crate::{client, soon};
 
-/// What the admin service was asked, and what it answers next instead of doing it.
+/// The requests that the admin service received, and its scripted responses.
 #[derive(Default)]
 pub(crate) struct Script {
     refuse: Vec<Reason>,
     creations: Vec<v1::CreateTopicRequest>,
     changes: Vec<v1::ConfigChange>,
     info: Option<v1::ClusterInfoResponse>,
-    /// The next question for the cluster's state gets no answer.
+    /// The next cluster status request gets no response.
     silent: bool,
 }
 
@@ -391,7 +391,7 @@ async fn a_broker_that_lives_is_asked_again_for_its_state() {
         live: true,
         ..Default::default()
     };
-    // Each knows both, and tells its own state.
+    // Each broker lists both brokers and reports its own state.
     let info = |broker_id| v1::ClusterInfoResponse {
         cluster: Some(v1::ClusterInfo {
             brokers: vec![broker(1), broker(2)],

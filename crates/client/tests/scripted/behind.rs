@@ -1,4 +1,4 @@
-//! Brokers that are behind: what they don't know of is looked for elsewhere, and nobody hears of it.
+//! Brokers with stale metadata: the client retries elsewhere without returning an error.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ async fn metadata_that_know_less_than_the_client_are_not_taken_in() {
     let client = client_of([&behind, &well], Duration::from_secs(20)).await;
     soon(client.metadata("t")).await.unwrap();
     let partitions = async || {
-        // It asks anew, whatever the client knows.
+        // `trim` always refreshes the metadata.
         soon(client.admin().trim("t", &[], false)).await.unwrap();
         soon(client.metadata("t")).await.unwrap().partitions.len()
     };
@@ -125,7 +125,7 @@ async fn who_starts_with_the_brokers_can_wait_for_them() {
         .bootstrap([broker.state.address.to_string()])
         .connect_patience(Duration::from_secs(30));
     let connecting = tokio::spawn(Client::connect(options));
-    // Long enough to be refused, most of the time.
+    // Usually long enough for one failed connection attempt.
     tokio::time::sleep(Duration::from_millis(50)).await;
     broker.restart().await;
     soon(connecting).await.unwrap().unwrap();
@@ -144,7 +144,7 @@ async fn a_partition_that_was_added_is_looked_for_at_every_broker() {
     let record = |partition| ProducerRecord::value("t", "1").with_partition(partition);
     let error = soon(producer.send(record(2))).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
-    // One of the two knows of it by now.
+    // One broker now knows the new partition.
     well.faults(|faults| faults.partitions_max = None);
     soon(consumer.assign("t", 2, Position::Earliest))
         .await

@@ -1,7 +1,7 @@
-//! A broker in memory with faults on demand: refusals, lost acknowledgements, lost streams, damage, death.
+//! An in-memory broker with injectable faults: rejections, lost acknowledgements, broken streams,
+//! corruption and crashes.
 //!
-//! It checks what a broker must check (sequences, epochs) in the strictest way, so that a client that leaves a gap,
-//! repeats a record or reorders is found out.
+//! It checks sequence numbers and epochs strictly, to detect gaps, duplicates and reordering.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -28,44 +28,44 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) const TOPIC_ID: [u8; 16] = [7; 16];
 
-/// What goes wrong. Counters count down.
+/// The faults to inject. Counters count down.
 #[derive(Default)]
 pub(crate) struct Faults {
-    /// The next batches are refused with these.
+    /// Errors for the next batches.
     pub(crate) refuse: VecDeque<ApiError>,
-    /// Batches of more bytes are refused, as by a topic's max.message.bytes.
+    /// Larger batches are rejected, as with `max.message.bytes`.
     pub(crate) max_message_bytes: Option<usize>,
     /// After this many more batches were written, the stream is lost before the acknowledgement.
     pub(crate) lose_stream_after: Option<usize>,
-    /// Acknowledgements are held back for so long.
+    /// The delay before each acknowledgement.
     pub(crate) ack_delay: Duration,
-    /// Batches are read and neither written nor answered.
+    /// Batches are discarded without a response.
     pub(crate) swallow: bool,
     /// A go-away is sent after this many more batches.
     pub(crate) go_away_after: Option<usize>,
-    /// The next assignments are refused with these.
+    /// Errors for the next fetch assignments.
     pub(crate) refuse_fetch: VecDeque<ApiError>,
     /// After this many more batches were fetched, the stream is lost.
     pub(crate) lose_fetch_after: Option<usize>,
-    /// The batch at this offset is damaged on its way.
+    /// The batch at this offset is corrupted in transit.
     pub(crate) damage_offset: Option<i64>,
-    /// Metadata says that this broker leads all partitions, in this epoch.
+    /// The leader and leader epoch that metadata reports for all partitions.
     pub(crate) leader: Option<(SocketAddr, i32)>,
-    /// Metadata says that this broker, in rack "near", has a replica too, and whether that is in sync.
+    /// An additional replica in rack "near" that metadata reports, and whether it is in sync.
     pub(crate) near: Option<(SocketAddr, bool)>,
     /// Partitions that have no leader.
     pub(crate) leaderless: Vec<i32>,
-    /// Metadata name no controller.
+    /// Metadata lists no controller.
     pub(crate) no_controller: bool,
-    /// Metadata don't have the topic, as those of a broker that is behind.
+    /// Metadata omits the topic, as on a lagging broker.
     pub(crate) denies: bool,
-    /// Metadata have no more partitions than this, for the same reason.
+    /// Metadata lists at most this many partitions, as on a lagging broker.
     pub(crate) partitions_max: Option<usize>,
-    /// Questions for metadata are refused with these.
+    /// Errors for the next metadata requests.
     pub(crate) refuse_metadata: VecDeque<ApiError>,
-    /// Questions for metadata get no answer.
+    /// Metadata requests get no response.
     pub(crate) hang: bool,
-    /// Questions for offsets are refused with this.
+    /// Errors for the next offset requests.
     pub(crate) refuse_offsets: VecDeque<ApiError>,
 }
 
@@ -161,7 +161,7 @@ pub(crate) struct ScriptedBroker {
     pub(crate) groups: crate::group::service::Groups,
     pub(crate) granted: Mutex<i64>,
     pub(crate) sent: Mutex<i64>,
-    /// Of each assignment, whether any replica may serve it.
+    /// The `any_replica` flag of each fetch assignment received.
     pub(crate) assigned: Mutex<Vec<bool>>,
 }
 
@@ -200,7 +200,7 @@ impl Broker {
         broker
     }
 
-    /// As `kill -9`: all connections break, what is written stays.
+    /// Simulates `kill -9`: all connections break, and written data is preserved.
     pub(crate) fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -531,7 +531,7 @@ struct Reading {
 }
 
 impl ScriptedBroker {
-    /// Sends what credit allows; false when the stream is lost.
+    /// Sends as much data as the credit allows. Returns false if the stream is lost.
     async fn serve(
         &self,
         reading: &mut Vec<Reading>,

@@ -1,4 +1,4 @@
-//! What a consumer promises under faults.
+//! Consumer guarantees under faults.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ async fn reads_from_any_position_and_seeks() {
         .await
         .unwrap();
     assert_eq!(consumer.position("t", 0), Some(30));
-    // At the end: waits, is cancelled without loss, then gets what comes.
+    // At the log end, `recv` waits, can be cancelled safely, and then returns new records.
     assert!(
         tokio::time::timeout(Duration::from_millis(50), consumer.recv())
             .await
@@ -238,10 +238,10 @@ async fn the_end_of_a_transaction_is_no_record_and_still_an_offset() {
     consumer.assign("t", 0, Position::Earliest).await.unwrap();
     let batch = soon(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.records().count(), batch.next_offset()), (3, 3));
-    // Who reads up to the end learns that it is there.
+    // `recv_batch` returns an empty batch, so the caller sees that it reached the end.
     let batch = soon(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.records().count(), batch.next_offset()), (0, 4));
-    // Who takes records gets none for it.
+    // `recv` skips the marker.
     consumer.seek("t", 0, Position::Offset(2)).await.unwrap();
     broker.fill(0, &[&["behind"]]);
     let offsets = [soon(consumer.recv()).await, soon(consumer.recv()).await];

@@ -1,4 +1,4 @@
-//! One partition without a leader stops nobody else.
+//! A leaderless partition does not block other partitions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn a_consumer_reads_the_others_and_that_one_when_it_has_a_leader() {
     }
     assert_eq!(read, BTreeSet::from([(0, 0), (0, 1), (2, 0), (2, 1)]));
     assert_eq!(consumer.position("t", 1), None);
-    // Paused and resumed, it still begins where it was to.
+    // Pausing and resuming keeps the requested start position.
     consumer.pause("t", 1).unwrap();
     consumer.resume("t", 1).unwrap();
     let told = soon(outages.wait_for(Option::is_some)).await.unwrap();
@@ -92,7 +92,7 @@ async fn a_group_that_begins_at_the_end_does_so_in_the_others() {
         (record.partition, record.offset)
     };
     tokio::pin!(next);
-    // Not before it has begun there.
+    // Wait until the start position has been chosen.
     let begun = groups.until("it begins", |script| {
         script.heard.contains(&Heard::Commit(0, 2, false))
     });
@@ -135,7 +135,7 @@ async fn offsets_are_told_of_those_that_have_a_leader() {
     assert_eq!(told[0].as_ref().unwrap().offset, 2);
     assert_eq!(reason(1), Some(Reason::NoLeader));
     assert_eq!(told[2].as_ref().unwrap().offset, 2);
-    // Whoever needs all of them waits.
+    // `list_offsets` waits for all partitions.
     let asking = client.clone();
     let all = tokio::spawn(async move { asking.admin().list_offsets("t", &items).await });
     tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,4 +1,4 @@
-//! Leaders that move, die, or stop to answer: clients go where they are told, or ask somebody else.
+//! Leaders that move, crash or hang: clients follow leader hints or query other brokers.
 
 use std::time::Duration;
 
@@ -67,12 +67,12 @@ async fn a_leader_that_says_nothing_is_left_when_another_one_leads() {
     let (silent, new) = (Broker::start(1).await, Broker::start(1).await);
     let producer = client(&silent).await.producer(options()).await.unwrap();
     send(&producer, 0..1).await;
-    // It reads on and answers nothing, as one that is stopped; its connections stay.
+    // Like a suspended process, the broker keeps its connections but does not respond.
     silent.faults(|faults| {
         faults.swallow = true;
         faults.leader = Some((new.state.address, 2));
     });
-    // The new leader has what the old one acknowledged.
+    // The new leader has the records that the old leader acknowledged.
     let log = std::mem::take(&mut silent.state.logs.lock()[0]);
     new.state.logs.lock()[0] = log;
     send(&producer, 1..40).await;
@@ -87,7 +87,7 @@ async fn a_killed_leader_is_left_at_once_and_what_it_had_is_not_written_twice() 
     let client = Client::connect(both).await.unwrap();
     let producer = client.producer(options()).await.unwrap();
     send(&producer, 0..10).await;
-    // Written, and dead before the answer.
+    // The leader dies before it responds.
     old.faults(|faults| faults.swallow = true);
     let record = ProducerRecord::value("t", "10").with_partition(0);
     let open = producer.send(record).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_broker_that_hangs_is_left_for_another() {
         .bootstrap([hung.state.address, well.state.address].map(|address| address.to_string()));
     let client = soon(Client::connect(both.clone())).await.unwrap();
     assert_eq!(soon(client.cluster()).await.unwrap().cluster_id, "test");
-    // And one that begins to hang later.
+    // The same for a broker that hangs after the client has connected.
     hung.faults(|faults| faults.hang = false);
     let client = soon(Client::connect(both)).await.unwrap();
     hung.faults(|faults| faults.hang = true);
@@ -162,7 +162,7 @@ async fn offsets_are_asked_of_the_leader() {
     let ends = [(0, Position::Latest), (1, Position::Latest)];
     let found = client.admin().list_offsets("t", &ends).await.unwrap();
     assert_eq!([found[0].offset, found[1].offset], [0, 3]);
-    // One that has moved on says where to.
+    // A former leader redirects the request.
     other.fill(1, &[&["0"], &["1"], &["2"], &["3"]]);
     leader.faults(|faults| faults.refuse_offsets.push_back(elsewhere(&other, 3)));
     let found = client.admin().list_offsets("t", &ends[1..]).await.unwrap();
@@ -180,7 +180,8 @@ async fn a_broker_that_hears_nothing_of_the_others_is_left_for_another() {
     assert_eq!(well.values(0), values(0..10));
 }
 
-/// A leader with one record, which is known by an address that leads to another broker for the first connection. That one refuses all.
+/// Starts a leader with one record. The first connection to its address reaches another broker,
+/// which rejects everything.
 async fn leader_behind_a_stale_name() -> (Broker, Broker) {
     let (leader, other) = (Broker::start(1).await, Broker::start(1).await);
     leader.fill(0, &[&["first"]]);
@@ -212,7 +213,7 @@ async fn a_connection_to_another_broker_than_its_address_means_is_made_anew() {
     assert_eq!(leader.values(0), ["first", "0"]);
     assert!(other.state.faults.lock().refuse.len() < 10_000);
 
-    // The first asks nobody for an offset, so that its stream is the first connection.
+    // An explicit offset needs no lookup, so the fetch stream is the first connection.
     for position in [Position::Offset(0), Position::Earliest] {
         let (leader, _other) = leader_behind_a_stale_name().await;
         let client = client(&leader).await;

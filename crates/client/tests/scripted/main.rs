@@ -1,6 +1,7 @@
-//! The client against a scripted broker: a real server on loopback whose faults are chosen by the test.
+//! The client against a scripted broker: a real server on loopback whose faults are chosen by the
+//! test.
 
-// Helpers of tests, which clippy does not take for tests.
+// Clippy does not treat test helpers as tests.
 #![allow(clippy::unwrap_used)]
 
 mod addresses;

@@ -1,4 +1,4 @@
-//! Reading from a replica in the client's rack: it is read from while it can be, and the leader has the last word.
+//! Fetching from a same-rack replica, with fallback to the leader on any error.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use timberline_client::{
 use crate::broker::Broker;
 use crate::soon;
 
-/// A leader, a follower in rack "near" that is in sync, and a consumer there. Both have records 0 to 3.
+/// Starts a leader and an in-sync follower in the consumer's rack, "near". Both have records 0
+/// to 3.
 async fn cluster() -> (Broker, Broker) {
     let (leader, near) = (Broker::start(1).await, Broker::start(1).await);
     leader.faults(|faults| faults.near = Some((near.state.address, true)));
@@ -59,7 +60,7 @@ async fn the_replica_in_the_rack_is_read_from_and_no_other() {
     );
     near.fill(0, &[&["4"]]);
     expect(&mut consumer, 4..5).await;
-    // Who is elsewhere reads from the leader, and asks for nothing else.
+    // A client in another rack fetches only from the leader.
     let mut far = self::consumer(&leader, "elsewhere").await;
     expect(&mut far, 0..4).await;
     assert_eq!(*leader.state.assigned.lock(), [false]);
@@ -88,7 +89,7 @@ async fn a_replica_that_is_not_in_sync_is_left_and_read_from_again_later() {
         (sent(&near), *leader.state.assigned.lock() == [false]),
         (0, true)
     );
-    // Said to be in sync again: after a while it is asked again.
+    // The replica is in sync again, so the client eventually retries it.
     let again = async {
         while near.state.assigned.lock().len() < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! What a producer promises under faults.
+//! Producer guarantees under faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,7 +37,7 @@ async fn send(
     deliveries
 }
 
-/// All are delivered, at offsets that hold them, once and in order.
+/// Checks that all records were written once, in order, at the reported offsets.
 async fn check_all(broker: &Broker, partition: usize, deliveries: Vec<Delivery>) {
     let count = deliveries.len();
     for (number, delivery) in deliveries.into_iter().enumerate() {
@@ -95,7 +95,7 @@ async fn a_full_batch_does_not_linger_and_every_codec_is_read_back() {
             .codec(codec);
         let producer = client(&broker).await.producer(slow).await.unwrap();
         let mut deliveries = send(&producer, 0, 0..1000).await;
-        // Those of full batches come at once; the last one waits for the flush.
+        // Full batches are acknowledged immediately; the last batch waits for the flush.
         let last = deliveries.pop().unwrap();
         soon(deliveries.remove(0)).await.unwrap();
         assert!(last.try_result().is_none());
@@ -271,11 +271,11 @@ async fn of_a_batch_too_large_only_the_record_too_large_fails() {
             .codec(codec)
             .idempotent(idempotent);
         if !idempotent {
-            // Else a refused batch may be overtaken.
+            // Otherwise a rejected batch may be overtaken.
             gathers = gathers.max_in_flight_per_partition(1_usize);
         }
         let producer = client(&broker).await.producer(gathers).await.unwrap();
-        // Nothing that a codec makes small.
+        // Incompressible data.
         let mut noise = 1_u64;
         let mut values: Vec<Vec<u8>> = Vec::new();
         for number in 0..400_usize {
@@ -314,7 +314,7 @@ async fn of_a_batch_too_large_only_the_record_too_large_fails() {
         values.remove(123);
         assert!(broker.values(0) == values, "lost, repeated or reordered");
         assert_eq!(producer.buffered_bytes(), 0);
-        // The limit is known now: what comes next is not refused first.
+        // The producer now knows the limit, so later batches are not rejected.
         let batches = broker.state.logs.lock()[0].batches.len();
         let deliveries = send(&producer, 0, 0..200).await;
         for delivery in deliveries {
@@ -336,7 +336,7 @@ async fn a_deadline_says_whether_the_outcome_is_known_and_blocks_nothing() {
         .await
         .unwrap();
 
-    // Taken by the broker and never answered.
+    // The broker receives the batch but never responds.
     broker.faults(|faults| faults.swallow = true);
     let swallowed = send(&producer, 0, 1..2).await.remove(0);
     let error = soon(swallowed).await.unwrap_err();
@@ -351,7 +351,7 @@ async fn a_deadline_says_whether_the_outcome_is_known_and_blocks_nothing() {
         "{error}"
     );
 
-    // The sequence that is missing now stops neither this partition nor another one.
+    // The sequence gap does not block this partition or any other.
     broker.faults(|faults| faults.swallow = false);
     soon(send(&producer, 0, 2..3).await.remove(0))
         .await
@@ -361,7 +361,7 @@ async fn a_deadline_says_whether_the_outcome_is_known_and_blocks_nothing() {
         .unwrap();
     assert_eq!(*broker.state.init_calls.lock(), 2);
 
-    // Never sent at all.
+    // This record is never sent.
     broker.kill();
     tokio::time::sleep(Duration::from_millis(50)).await;
     let unsent = send(&producer, 0, 4..5).await.remove(0);
@@ -410,7 +410,7 @@ async fn the_buffer_is_bounded_and_gives_records_back() {
         (refused.error, refused.record),
         (Error::BufferFull, record.clone())
     );
-    // Waits until those above have failed.
+    // This send waits until the earlier records have failed.
     let waiting = producer.send(record);
     broker.faults(|faults| faults.swallow = false);
     let delivery = soon(waiting).await.unwrap();
@@ -486,7 +486,8 @@ async fn without_idempotence_nothing_is_stamped() {
     );
 }
 
-/// By the value's first byte; those that begin with `-` have no preference, and `?` is a mistake.
+/// Partitions by the value's first byte. `-` means no preference, and `?` yields an invalid
+/// partition.
 struct ByFirstByte;
 
 impl Partitioner for ByFirstByte {
@@ -546,8 +547,8 @@ impl ProducerObserver for Counts {
     }
 }
 
-/// Batches that leave for a broker that answers none, when each of so many partitions gets a record in each of six rounds. A round
-/// begins when `expected` has come for the one before.
+/// Counts the batches sent to an unresponsive broker when each partition gets one record in each of
+/// six rounds. Each round waits for its `expected` count.
 async fn sent_without_answers(
     options: ProducerOptions,
     partitions: i32,
@@ -571,7 +572,7 @@ async fn sent_without_answers(
             }
         })
         .await;
-        // For batches that must not leave.
+        // Allow time for unexpected batches to be sent.
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
     sent()
@@ -637,7 +638,7 @@ async fn a_record_has_a_deadline_of_its_own() {
     for (number, delivery) in (1..).zip(patient.into_iter().chain(behind)) {
         match soon(delivery).await {
             Ok(_) => stored.push(value(number)),
-            // They were under way behind the one whose sequence may be missing now.
+            // These batches were in flight after the one that may have left a sequence gap.
             Err(Error::OutcomeUnknown { .. }) if outcome_unknown => {}
             Err(error) => panic!("{error}"),
         }

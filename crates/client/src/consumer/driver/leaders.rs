@@ -1,4 +1,5 @@
-//! Where assignments are read: the leaders as metadata and refusals tell them, or a replica in the client's rack.
+//! Chooses the broker for each assignment: the leader, from metadata or leader hints, or a
+//! same-rack replica.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,7 +15,8 @@ use crate::error::Error;
 use crate::metadata::{Near, TopicView};
 
 impl Driver {
-    /// A replica that does not lead can't be read from, whatever it said: the leader has the last word.
+    /// Falls back to the leader after any error from a same-rack replica. Only the leader's errors
+    /// are authoritative.
     pub(super) fn leave_near(&mut self, id: u64, hint: Option<LeaderHint>) {
         let known = self.assignments.get(&id).map_or(-1, |a| a.known_epoch);
         let hint = hint.filter(|hint| hint.epoch >= known);
@@ -57,12 +59,13 @@ impl Driver {
         });
     }
 
-    /// Looks a topic up again, a little later, while the leader of something that is wanted is unknown or not reached.
+    /// Schedules another metadata lookup while an assigned partition's leader is unknown or
+    /// unreachable.
     pub(super) fn locate_if_stranded(&mut self, topic: &Arc<str>) {
         let stranded = |assignment: &Assignment| {
             let route = assignment.route.map(|route| &self.routes[route]);
             let reached = route.is_some_and(|route| route.requests.is_some());
-            // What has not been tried yet is not out of reach.
+            // An untried route does not count as unreachable.
             let failed = route.is_none_or(|route| route.outage.is_some());
             assignment.state == FetchState::Unsent && !reached && failed
         };
@@ -93,7 +96,7 @@ impl Driver {
         }
     }
 
-    /// The topic is not there, or not there yet.
+    /// Handles a topic that was deleted or is not known yet.
     pub(super) fn topic_is_gone(&mut self, id: u64, error: &Error) {
         match self.gone {
             Gone::Fails => self.fail_unless_paused(id, error),
@@ -131,7 +134,7 @@ impl Driver {
             let told = view.info.partitions.get(number);
             let epoch = told.map_or(-1, |told| told.leader_epoch);
             if epoch < assignment.known_epoch {
-                // Out of date.
+                // The metadata is stale.
                 self.send(id);
                 continue;
             }
@@ -142,7 +145,7 @@ impl Driver {
             let Some(assignment) = self.assignments.get_mut(&id) else {
                 continue;
             };
-            // Who goes on sending in the same epoch leads.
+            // A broker that is still serving the assignment in this epoch is the leader.
             let kept = route.is_none()
                 && epoch == assignment.known_epoch
                 && assignment.state == FetchState::Sent;
@@ -173,11 +176,11 @@ impl Driver {
             }
             self.send(id);
         }
-        // A partition led elsewhere needs its old leader no more.
+        // An outage of a former leader no longer matters.
         self.publish_outage();
     }
 
-    /// The way to a replica in the client's rack, if the assignment is to be read from it.
+    /// Returns the route to a same-rack replica, if the assignment should use one.
     fn near_route(&mut self, id: u64, told: &Near) -> Option<usize> {
         let assignment = self.assignments.get_mut(&id)?;
         let now = Instant::now();
@@ -186,7 +189,7 @@ impl Driver {
                 assignment.look_again = None;
                 None
             }
-            // It says by itself when it can't go on.
+            // Keep the current replica; it reports an error if it cannot continue.
             _ if assignment.near && assignment.state == FetchState::Sent => assignment.route,
             Near::At(address) if assignment.near_after <= now => {
                 assignment.look_again = None;

@@ -1,7 +1,8 @@
-//! The task behind a consumer: one fetch stream per broker, assignments on it, bytes granted as they are consumed.
+//! The consumer's background task: keeps one fetch stream per broker and grants credit as data is
+//! consumed.
 //!
-//! - here: what is assigned, and in which state. `routes`: the streams. `received`: what comes on them. `leaders`: where each
-//!   assignment is read.
+//! This module tracks assignments, `routes` manages streams, `received` handles responses, and
+//! `leaders` chooses the broker to fetch from.
 
 mod leaders;
 mod received;
@@ -26,26 +27,27 @@ use crate::error::{Error, Result};
 use crate::metadata::TopicView;
 use crate::options::ConsumerOptions;
 
-/// Messages of brokers that wait for the driver. Their data is within the bytes granted.
+/// Capacity of the driver's event queues. Granted credit bounds the data in them.
 const QUEUE: usize = 64;
-/// An election takes less.
+/// How long a partition must be leaderless to count as an outage; longer than an election.
 const LEADERLESS_FOR: Duration = Duration::from_secs(1);
-/// How long a replica in the client's rack is not read from after it could not be, or was found to be behind.
+/// How long to avoid a same-rack replica after it failed or lagged.
 const NEAR_AGAIN: Duration = Duration::from_secs(5);
 
-/// What a topic that a broker does not know means.
+/// How to handle a topic that the brokers report as unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gone {
-    /// The partition fails: who assigned it believes that it is there.
+    /// Fail the partition. Used for manual assignment.
     Fails,
-    /// It is asked for again, until somebody takes it away: a topic is known to its group before it is known everywhere.
+    /// Retry until the partition is revoked, because a coordinator may learn of a topic before
+    /// other brokers do.
     Waits,
 }
 
-/// Answers to what the driver had asked for in the background.
+/// Results of the driver's background lookups.
 enum Answer {
     Located(Arc<str>, Result<Arc<TopicView>>),
-    /// Where an assignment begins, or where the reset policy leads it.
+    /// The resolved start or reset offset of an assignment.
     Found(u64, Result<i64>),
 }
 
@@ -67,24 +69,24 @@ pub(crate) struct Driver {
 
 struct Assignment {
     wanted: Wanted,
-    /// One behind the last offset received.
+    /// The last received offset plus one.
     next_offset: i64,
-    /// That offset is not known: it is to be found out from this.
+    /// The position to resolve while `next_offset` is unknown.
     from: Option<Position>,
     leader_epoch: Option<i32>,
-    /// The newest epoch of a leader heard of. What is told of older ones is out of date.
+    /// The highest known leader epoch. Metadata with a lower epoch is stale.
     known_epoch: i32,
-    /// To the broker that it is read from.
+    /// The route to the broker being fetched from.
     route: Option<usize>,
-    /// To its leader, as last heard.
+    /// The route to the last known leader.
     leader: Option<usize>,
-    /// It has none.
+    /// Set while the partition has no leader.
     leaderless: Option<Leaderless>,
-    /// It is read from a replica in this client's rack, which need not lead.
+    /// Whether fetching uses a same-rack replica, which may be a follower.
     near: bool,
-    /// Before this it is read from its leader.
+    /// Until this time, fetch only from the leader.
     near_after: Instant,
-    /// There is a replica in the rack, but it is not read from: when to see whether it can be.
+    /// When to check whether an unused same-rack replica has become usable.
     look_again: Option<Instant>,
     state: FetchState,
     backoff: Backoff,
@@ -93,21 +95,21 @@ struct Assignment {
 #[derive(Clone, Copy)]
 struct Leaderless {
     since: Instant,
-    /// From when on it counts as an outage.
+    /// When the missing leader starts to count as an outage.
     counts_from: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 enum FetchState {
-    /// To be sent once its route is ready.
+    /// The assignment will be sent when its route is ready.
     Unsent,
-    /// With the broker.
+    /// Sent to the broker.
     Sent,
-    /// Refused; to be sent again at this time.
+    /// Rejected; retry at this time.
     Later(Instant),
-    /// Waits for its offset.
+    /// The assignment is waiting for an offset lookup.
     Seeking,
-    /// Failed; the application was told.
+    /// Failed and reported to the application.
     Paused,
 }
 
@@ -118,7 +120,7 @@ struct Route {
     requests: Option<mpsc::UnboundedSender<v1::FetchRequest>>,
     credit: Arc<Credit>,
     backoff: Backoff,
-    /// From the end of a stream until another one is ready.
+    /// Set from the time a stream ends until a new stream is ready.
     outage: Option<Outage>,
 }
 
@@ -190,7 +192,7 @@ impl Driver {
         Backoff::new(options.retry_backoff, options.retry_backoff_max)
     }
 
-    /// Makes the assignments those that the application wants.
+    /// Reconciles the assignments with those that the application requested.
     fn follow(&mut self) {
         let wanted = self.shared.wanted.lock().clone();
         let gone = self
@@ -242,7 +244,8 @@ impl Driver {
         }
     }
 
-    /// Sends an assignment to its leader, if the stream is ready; otherwise sees to it that it will be.
+    /// Sends an assignment if its stream is ready; otherwise starts the lookup or connection that
+    /// it needs.
     fn send(&mut self, id: u64) {
         let Some(assignment) = self.assignments.get_mut(&id) else {
             return;
@@ -268,7 +271,7 @@ impl Driver {
             leader_epoch: assignment.leader_epoch,
             any_replica: assignment.near,
         });
-        // If the stream is gone, its end is on the way and the assignment is sent again.
+        // If the stream has closed, its end event triggers a resend.
         let _ = requests.send(v1::FetchRequest {
             kind: Some(request),
         });
@@ -346,7 +349,7 @@ impl Driver {
         }
     }
 
-    /// Finds out where an assignment goes on.
+    /// Resolves an assignment's position in the background.
     fn seek(&mut self, id: u64, from: Position) {
         let Some(assignment) = self.assignments.get_mut(&id) else {
             return;

@@ -1,4 +1,4 @@
-//! What comes on a stream: batches, checked and queued, and refusals, each with what is done about it.
+//! Handles fetch responses: validates and queues batches, and reacts to errors.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -24,7 +24,7 @@ impl Driver {
             .get_mut(&data.assignment_id)
             .filter(|a| a.state == FetchState::Sent && a.route == Some(route));
         let Some(assignment) = sent else {
-            // Of an assignment that is gone, or at another broker by now: its bytes can be granted again at once.
+            // The assignment was removed or moved, so return its credit immediately.
             credit.returned.fetch_add(bytes, Ordering::Relaxed);
             return;
         };
@@ -54,7 +54,7 @@ impl Driver {
                         batch,
                         credit: credit.clone(),
                     };
-                    // Without a consumer the driver ends soon.
+                    // If the consumer was dropped, the driver exits soon.
                     let _ = self.items.send(item);
                 }
                 Err(error) => {
@@ -91,7 +91,7 @@ impl Driver {
         let topic = assignment.wanted.topic.clone();
         let known = assignment.known_epoch;
         if let Some(hint) = leader_hint(&error).filter(|hint| hint.epoch > known) {
-            // Epochs rise, so no two brokers can send it back and forth.
+            // Epochs only increase, so redirects cannot loop.
             let route = self.route(&hint.address);
             if let Some(assignment) = self.assignments.get_mut(&id) {
                 assignment.known_epoch = hint.epoch;
@@ -113,7 +113,7 @@ impl Driver {
                 error.reason,
                 Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining)
             );
-            // Whoever denies it may be behind: that it is gone, the metadata say.
+            // The broker may be lagging; only a metadata lookup confirms a deletion.
             if is_elsewhere || is_denial(&error) {
                 self.locate(topic);
             }
@@ -162,7 +162,8 @@ fn check(bytes: &Bytes, verify_crc: bool) -> Result<Batch, timberline_record::Er
     Ok(batch)
 }
 
-/// The error for the first of `batches`: its offsets as far as they can be told, up to the next sound batch.
+/// Builds the error for a corrupt first batch. The offset range extends to the next parsable batch,
+/// if any.
 fn damaged(assignment: &Assignment, batches: &[Bytes], error: &timberline_record::Error) -> Error {
     let from = assignment.next_offset;
     let header = |bytes: &Bytes| {
@@ -202,7 +203,7 @@ fn data_damaged(assignment: &Assignment, error: &ApiError) -> Error {
     }
 }
 
-/// A number out of an error's metadata.
+/// Parses a number from an error's metadata.
 fn fact(error: &ApiError, name: &str) -> Option<i64> {
     error.metadata.get(name)?.parse().ok()
 }

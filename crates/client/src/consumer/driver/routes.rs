@@ -1,4 +1,4 @@
-//! Streams to brokers: one each, opened when something is to be read there, granted what the application took.
+//! Manages one fetch stream per broker, opened on demand, and its flow-control credit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -59,7 +59,7 @@ impl Driver {
         route.task = Some(task.abort_handle());
     }
 
-    /// Grants what the application took out of the queue.
+    /// Grants credit for the bytes that the application has dequeued.
     pub(super) fn grant(&mut self) {
         for route in &self.routes {
             let returned = match route.requests {
@@ -113,7 +113,7 @@ impl Driver {
         let route = &mut self.routes[id];
         route.backoff.reset();
         route.outage = None;
-        // What an earlier stream sent may still be in the queue: it counts.
+        // Data queued by an earlier stream counts against the prefetch limit.
         route.credit.returned.store(0, Ordering::Relaxed);
         let queued = route.credit.queued.load(Ordering::Relaxed);
         let granted = self.options.prefetch_bytes.saturating_sub(queued);
@@ -133,7 +133,8 @@ impl Driver {
         }
     }
 
-    /// A stream that ended for good, say for a version not supported or a message too large, would end so again.
+    /// Fails a route's assignments after a permanent stream error, such as an unsupported version
+    /// or an oversized message.
     fn fail_all_of(&mut self, route: usize, error: &Error) {
         let on_route = self
             .assignments
@@ -144,7 +145,7 @@ impl Driver {
         }
     }
 
-    /// Ends a stream that is of no use; what it still says is not heard.
+    /// Replaces an unusable stream and ignores its remaining events.
     pub(super) fn reconnect(&mut self, id: usize, error: Error) {
         self.routes[id].generation += 1;
         self.on_ended(id, error);
@@ -185,7 +186,8 @@ impl Driver {
         self.send_all_of(id);
     }
 
-    /// Lets the application see the longest outage of a broker that it needs, or of a partition without a leader.
+    /// Publishes the longest current outage (a required broker is unreachable, or a partition has
+    /// no leader) to the application.
     pub(super) fn publish_outage(&self) {
         let wanted = || {
             let all = self.assignments.values();

@@ -1,4 +1,4 @@
-//! Commits: of what the application is done with, and of what it asks for; to the coordinator, and their answers.
+//! Sends automatic and explicit commits to the coordinator and handles the responses.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use crate::group::types::OffsetCommit;
 use crate::types::TopicId;
 
 impl Driver {
-    /// Commits what the application is done with and the group does not know.
+    /// Queues commits for processed offsets that differ from the committed ones.
     pub(super) fn commit_done(&mut self, parts: &[Tp]) {
         let mut entries = Vec::new();
         for tp in parts {
@@ -71,7 +71,7 @@ impl Driver {
     }
 
     pub(super) fn send_commits(&mut self) {
-        // Who is not with the coordinator has nobody to send them to; whoever is next takes them.
+        // While disconnected, commits stay queued for the next coordinator.
         let Some(address) = self.coordinator.clone().filter(|_| self.core.is_joined()) else {
             return;
         };

@@ -1,9 +1,10 @@
-//! The task behind a group's consumer: does what the rules of `core` ask for, over gRPC and with the application.
+//! The group consumer's background task, which executes the actions of the `core` state machine.
 //!
-//! - here: the loop, the way to the coordinator, and what others say. `reading`: what is read. `committing`: commits.
+//! This module has the event loop and the coordinator connection, `reading` starts and releases
+//! partitions, and `committing` sends commits.
 //!
-//! A release goes through three steps: the application comes back for more (or is late), the listener finishes (or is late), what
-//! is to be committed of it is answered. Then the coordinator is told.
+//! A release has three steps: the application polls again or times out, the listener returns or
+//! times out, and the final commits complete. The driver then notifies the coordinator.
 
 mod committing;
 mod reading;
@@ -35,10 +36,10 @@ use crate::error::{Error, Result};
 use crate::options::OffsetReset;
 use crate::types::TopicId;
 
-/// What streams and tasks say that is not read yet.
+/// Capacity of the driver's event queues.
 const QUEUE: usize = 256;
 
-/// What tasks in the background found out.
+/// Results of background tasks.
 enum Answer {
     Located(Result<(Arc<str>, i64, Arc<Known>)>),
     Begin(u64, Vec<Beginning>),
@@ -46,16 +47,16 @@ enum Answer {
     Committed(Vec<Tp>, Result<v1::CommitResponse>),
 }
 
-/// A partition that is held.
+/// A partition assigned to this member.
 struct Reading {
     topic: Arc<str>,
     progress: Arc<Progress>,
-    /// Where to begin is being found out, under this number; nothing is read yet.
+    /// The ticket of the pending start-offset lookup. The partition is not read yet.
     starting: Option<u64>,
 }
 
 enum Step {
-    /// The application still has something of it, until then.
+    /// Waiting until this deadline for the application to finish its current records.
     Stopping(Instant),
     Listening,
     Committing,
@@ -81,7 +82,7 @@ pub(crate) struct Driver {
     state: tokio::sync::watch::Sender<MemberState>,
     listening: Option<Listening>,
     core: Core,
-    /// Of the next new member, until a coordinator has taken it in or put it out.
+    /// The ID proposed for the next new join. Reused until a coordinator accepts or fences it.
     new_member_id: String,
     commits: Commits,
     reading: BTreeMap<Tp, Reading>,
@@ -102,7 +103,7 @@ pub(crate) struct Driver {
     news_sender: mpsc::Sender<(u64, News)>,
     answers: mpsc::Receiver<Answer>,
     answers_sender: mpsc::Sender<Answer>,
-    /// Of the question for the coordinator, and of beginnings: they end with the driver.
+    /// Background tasks, which are aborted when the driver ends.
     tasks: tokio::task::JoinSet<()>,
 }
 
@@ -178,7 +179,7 @@ impl Driver {
         }
     }
 
-    /// Does all that follows from what has happened.
+    /// Executes pending actions until no more progress is possible.
     fn work(&mut self) {
         loop {
             while let Some(action) = self.core.next_action() {
@@ -244,7 +245,7 @@ impl Driver {
         }
     }
 
-    // The rules.
+    // State machine actions.
 
     fn act(&mut self, action: Action) {
         match action {
@@ -278,7 +279,7 @@ impl Driver {
             let find = async {
                 let known = match known {
                     Some(known) => known,
-                    // Whatever was there, it begins at the start.
+                    // With this policy, old and new partitions both start at the log start.
                     None if policy == OffsetReset::Earliest => Arc::default(),
                     None => Arc::new(starts::known(&client, &topics, all).await?),
                 };
@@ -300,7 +301,7 @@ impl Driver {
         self.generation += 1;
         let (up, requests) = mpsc::channel(stream::UP_MAX);
         let hello = Upward::Hello(self.hello(greeting));
-        // The queue is empty.
+        // The queue is empty, so the message fits.
         let _ = up.try_send(v1::JoinRequest { kind: Some(hello) });
         let task = tokio::spawn(stream::run(
             self.client.clone(),
@@ -357,13 +358,13 @@ impl Driver {
         };
         let request = v1::JoinRequest { kind: Some(kind) };
         let taken = self.stream.as_ref();
-        // A stream that takes nothing is noticed by its silence.
+        // The heartbeat timeout detects a blocked stream.
         if taken.is_some_and(|stream| stream.up.try_send(request).is_err()) {
             tracing::debug!("the stream to the group coordinator is full or closed");
         }
     }
 
-    /// How long ago the application asked for records, to within a heartbeat.
+    /// Returns the time since the application last polled, accurate to one heartbeat interval.
     fn since_poll(&mut self) -> Duration {
         let polls = &self.mailbox.polls;
         let now = Instant::now();
@@ -376,7 +377,7 @@ impl Driver {
 
     fn hang_up(&mut self) {
         if let Some(stream) = self.stream.take() {
-            // Ends with the queue at the latest; what is in it does not matter any more.
+            // Messages still queued are no longer needed.
             stream.task.abort();
         }
     }
@@ -389,14 +390,15 @@ impl Driver {
             News::Names(names) => {
                 let named = names.into_iter().filter(|(_, name)| !name.is_empty());
                 let named: HashMap<_, _> = named.collect();
-                // Of what is not assigned any more, only what is held matters.
+                // Keep the names of unassigned topics only while a partition is still held.
                 let reading = &self.reading;
                 self.names
                     .retain(|topic, _| reading.keys().any(|tp| tp.topic == *topic));
                 self.names.extend(named);
             }
             News::Said(said) => {
-                // Any other refusal may come from a broker that never heard of an earlier try.
+                // Keep the ID after other errors: that broker may not know of an earlier successful
+                // attempt.
                 let is_used = match &said {
                     Down::Welcome(_) => true,
                     Down::Failure(error) => error.reason == Some(Reason::MemberFenced),
@@ -414,7 +416,7 @@ impl Driver {
         }
     }
 
-    // What others say.
+    // Commands and task results.
 
     fn on_command(&mut self, command: Command) {
         match command {
@@ -481,7 +483,7 @@ impl Driver {
     }
 }
 
-/// Where commands go to, for consumer and committers.
+/// Creates the command channel used by the consumer and its committers.
 pub(crate) fn commands() -> (Commands, mpsc::UnboundedReceiver<Command>) {
     mpsc::unbounded_channel()
 }

@@ -1,4 +1,4 @@
-//! What is read: partitions come, and go in order or not.
+//! Handles assigned, revoked and lost partitions.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,14 +37,14 @@ impl Driver {
             self.reading.insert(tp, reading);
             asked.push((tp, topic, committed));
         }
-        // Before any of them begins: nobody takes those that do for all.
+        // Announce all partitions first, so that the application never sees a partial assignment.
         self.mailbox.put(|mail| {
             for (tp, topic, _) in &asked {
                 let awaited = TopicPartition::new(topic.clone(), tp.partition);
                 mail.changes.entry(*tp).or_default().start = Some(Start::Awaited(awaited));
             }
         });
-        // What is committed needs no question.
+        // Without a listener, a committed offset needs no lookup.
         let (ready, open): (Vec<_>, Vec<_>) = asked
             .into_iter()
             .partition(|(_, _, at)| self.listening.is_none() && matches!(at, Committed::At(_)));
@@ -70,7 +70,8 @@ impl Driver {
             listening: self.listening.clone(),
         };
         let reply = self.answers_sender.clone();
-        // Whatever can be begun is: a partition without a leader keeps no other waiting.
+        // Start each partition once it is resolved, so that a leaderless one does not delay the
+        // others.
         let (tell, mut told) = mpsc::channel(1);
         self.tasks.spawn(async move {
             let pass_on = async {
@@ -131,10 +132,10 @@ impl Driver {
         let ticket = self.next_ticket;
         let now = Instant::now();
         let left = until.saturating_duration_since(now);
-        // The listener gets the rest.
+        // The listener gets the remaining time.
         let stop_until = now + left * 3 / 4;
         let step = match self.closing {
-            // The application has come back for good.
+            // The consumer is closing, so the application has already stopped.
             Some(_) => Step::Listening,
             None => {
                 self.stop(&parts, Some(ticket));
@@ -153,12 +154,12 @@ impl Driver {
         }
     }
 
-    /// Has the application's side stop reading these.
+    /// Instructs the consumer to stop reading these partitions.
     pub(super) fn stop(&mut self, parts: &[Tp], ticket: Option<u64>) {
         let mut stops = Vec::with_capacity(parts.len());
         for tp in parts {
             if let Some(reading) = self.reading.get_mut(tp) {
-                // What was not begun yet never is.
+                // Cancel any pending start.
                 reading.starting = None;
                 let partition = TopicPartition::new(reading.topic.clone(), tp.partition);
                 stops.push((*tp, partition));
@@ -174,7 +175,7 @@ impl Driver {
         });
     }
 
-    /// The application has stopped, or is late: the listener's turn.
+    /// Calls the listener once the application has stopped or timed out.
     pub(super) fn listen(&mut self, ticket: u64) {
         let Some(at) = self.releases.iter().position(|one| one.ticket == ticket) else {
             return;
@@ -192,7 +193,7 @@ impl Driver {
         let told = listening.revoked(revocation);
         let reply = self.answers_sender.clone();
         self.tasks.spawn(async move {
-            // Dropped, or late: the same.
+            // Continue even if the listener was dropped or timed out.
             let _ = tokio::time::timeout_at(deadline.into(), told).await;
             let _ = reply.send(Answer::Listened(ticket)).await;
         });
@@ -217,7 +218,7 @@ impl Driver {
         }
     }
 
-    /// Reports releases of which everything is committed; whether there were any.
+    /// Completes one release whose commits have finished. Returns whether there was one.
     pub(super) fn finish_releases(&mut self) -> bool {
         let commits = &self.commits;
         let is_done = |release: &Release| {

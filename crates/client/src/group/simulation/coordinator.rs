@@ -1,4 +1,4 @@
-//! A coordinator that does what `docs/groups.md` says, at once and in memory.
+//! A synchronous in-memory model of the coordinator described in `docs/groups.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ pub(super) struct Member {
     under_way: Option<UnderWay>,
     target: BTreeSet<Tp>,
     untold: bool,
-    /// Took another's place, and was told of nothing yet.
+    /// The member replaced another and has received no assignment yet.
     idle: bool,
     ousted: bool,
 }
@@ -35,7 +35,7 @@ struct UnderWay {
     until: Instant,
 }
 
-/// What goes down, by stream.
+/// Outgoing messages with their stream IDs.
 pub(super) type Told = Vec<(u64, Down)>;
 
 #[derive(Default)]
@@ -44,11 +44,11 @@ pub(super) struct Coordinator {
     epoch: i64,
     next_member: u64,
     pub(super) members: BTreeMap<String, Member>,
-    /// Epoch of each grant.
+    /// The owner of each partition and the epoch in which it was assigned.
     holders: BTreeMap<Tp, (String, i64)>,
     pub(super) committed: BTreeMap<Tp, i64>,
     pub(super) told: Told,
-    /// Let go by an acknowledgement: member, and what.
+    /// Acknowledged releases: the member and its partitions.
     pub(super) acked: Vec<(String, Vec<Tp>)>,
 }
 
@@ -162,11 +162,11 @@ impl Coordinator {
         }
     }
 
-    /// Puts a member out for a reason of the test's.
+    /// Evicts a member with the given reason.
     pub(super) fn put_out(&mut self, now: Instant, link: u64, reason: Reason) {
         if let Some(id) = self.member_of(link) {
             self.told.push((link, failure(reason, "the test wants it")));
-            // It may read until it has heard that, or until its session is over.
+            // The member may read until it receives the error or its session expires.
             let member = self.members.get_mut(&id).unwrap();
             member.ousted = true;
             member.link = None;
@@ -175,7 +175,8 @@ impl Coordinator {
         }
     }
 
-    /// Another broker takes over: links are gone, everyone gets a full session.
+    /// Simulates a coordinator failover: connections are lost, and every member's session timeout
+    /// restarts.
     pub(super) fn fail_over(&mut self, now: Instant) {
         self.term += 1;
         self.told.clear();
@@ -222,7 +223,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether the commit is taken.
+    /// Returns whether the commit is accepted.
     pub(super) fn commit(&mut self, member: &str, epoch: i64, tp: Tp, offset: i64) -> bool {
         let holder = self.holders.get(&tp);
         let taken = holder.is_some_and(|(id, granted)| id == member && *granted <= epoch);

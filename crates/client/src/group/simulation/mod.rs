@@ -1,9 +1,9 @@
-//! The rules of `core` against a coordinator of the documentation, under every fault there is: streams that break at any message,
-//! coordinators that die or hang, members that are killed, put out, or too slow to let go. One seed, one history.
+//! Deterministic simulation of `core` against a model coordinator. Faults include broken streams,
+//! crashed or hung coordinators, and killed, evicted or slow members.
 //!
-//! Checked: no partition is read by two members; what a member acknowledges to have let go is not read, and where it stopped is
-//! committed; a static member's heir and everybody else begins where the group stands, so that every record is read; and when the
-//! faults end, every partition is read again.
+//! It checks that no partition has two readers, that a released partition is stopped and committed,
+//! that new owners (including static members) start at the committed offset, and that all
+//! partitions are consumed again once the faults stop.
 
 mod coordinator;
 
@@ -42,30 +42,30 @@ enum Said {
 
 struct Stream {
     id: u64,
-    /// Of the coordinator at its other end.
+    /// The term of the connected coordinator.
     term: i64,
     up: VecDeque<Said>,
     down: VecDeque<Down>,
-    /// The coordinator's side is gone: in order, or not.
+    /// Set when the coordinator's side has closed; true if gracefully.
     ended: Option<bool>,
 }
 
-/// A release that the application works at.
+/// A release in progress in the application.
 struct Release {
     parts: Vec<Tp>,
     stops_at: Instant,
     until: Instant,
 }
 
-/// A process: the rules, and an application that does what they ask for.
+/// A simulated process: the state machine and an application that executes its actions.
 struct Process {
     core: Core,
     instance: Option<String>,
     stream: Option<Stream>,
     locate_at: Option<Instant>,
-    /// Where it stands in what it reads.
+    /// The position in each partition being read.
     reading: BTreeMap<Tp, i64>,
-    /// Stopped, not committed yet.
+    /// Partitions that are stopped but whose offsets are not committed yet.
     stopped: BTreeMap<Tp, i64>,
     releases: Vec<Release>,
     leaving: bool,
@@ -76,7 +76,7 @@ struct World {
     random: SmallRng,
     now: Instant,
     coordinator: Coordinator,
-    /// Until then nobody coordinates, or who does is silent.
+    /// Until when the coordinator is down, or hangs.
     down_until: Option<Instant>,
     hangs_until: Option<Instant>,
     processes: Vec<Process>,
@@ -131,7 +131,7 @@ impl World {
         *self.met.entry(what).or_default() += 1;
     }
 
-    /// Says what happens, when one seed is looked at.
+    /// Prints an event when a single seed is run.
     fn trace(&self, at: usize, what: &dyn std::fmt::Debug) {
         if self.traced {
             let since = self.now - self.began;
@@ -143,7 +143,7 @@ impl World {
         self.random.random_ratio(1, one_in)
     }
 
-    // What the rules ask for.
+    // State machine actions.
 
     fn act(&mut self, at: usize) {
         while let Some(action) = self.processes[at].core.next_action() {
@@ -245,9 +245,9 @@ impl World {
         }
     }
 
-    // What happens.
+    // Simulated events.
 
-    /// Lets time pass, ringing every timer at its time.
+    /// Advances time, firing each timer when it is due.
     fn pass(&mut self, span: Duration) {
         let until = self.now + span;
         loop {
@@ -260,7 +260,8 @@ impl World {
                 break;
             };
             self.now = self.now.max(next);
-            // Members first: a session that is over for both is over for the member.
+            // Members go first, so that a session never expires at the coordinator before it does
+            // at the member.
             for at in 0..self.processes.len() {
                 self.ring(at);
             }
@@ -279,7 +280,7 @@ impl World {
         }
     }
 
-    /// Who is down rings no timers.
+    /// A coordinator that is down fires no timers.
     fn coordinator_wake(&self) -> Option<Instant> {
         match self.down_until {
             Some(_) => None,
@@ -310,7 +311,7 @@ impl World {
         self.act(at);
     }
 
-    /// Hands out what the coordinator said, and checks what it was told.
+    /// Queues the coordinator's messages and checks the releases acknowledged to it.
     fn settle(&mut self) {
         for (id, parts) in std::mem::take(&mut self.coordinator.acked) {
             let who = self.processes.iter();
@@ -346,7 +347,7 @@ impl World {
         }
     }
 
-    /// The coordinator hears one message.
+    /// Delivers one message to the coordinator.
     fn deliver_up(&mut self, at: usize) {
         let now = self.now;
         let Process {
@@ -385,7 +386,7 @@ impl World {
         self.settle();
     }
 
-    /// The member hears one message.
+    /// Delivers one message to the member.
     fn deliver_down(&mut self, at: usize) {
         let now = self.now;
         if self.traced
@@ -431,7 +432,7 @@ impl World {
         }
     }
 
-    /// `None`: nobody answers. Whether it was taken.
+    /// Returns whether the commit was accepted, or `None` if there is no response.
     fn commit(&mut self, at: usize, tp: Tp, offset: i64) -> Option<bool> {
         if self.down_until.is_some() || self.hangs_until.is_some() {
             return None;
@@ -443,7 +444,7 @@ impl World {
         Some(taken)
     }
 
-    /// The application goes on with what it is to let go.
+    /// Advances the application's pending releases.
     fn work_at_releases(&mut self, at: usize) {
         let now = self.now;
         let process = &mut self.processes[at];
@@ -547,7 +548,7 @@ impl World {
         }
     }
 
-    /// Another process in place of one that is gone.
+    /// Replaces a process that has ended.
     fn replace(&mut self, at: usize) {
         assert!(
             self.processes[at].reading.is_empty(),
@@ -587,7 +588,7 @@ impl World {
             assert!(self.now < end, "not whole again: {:?}", self.met);
             self.step();
         }
-        // Every record that anybody went past was read by somebody.
+        // No record was skipped.
         for (tp, read) in &self.read {
             let end = read.last().map_or(0, |last| last + 1);
             assert_eq!(read.len() as i64, end, "{tp:?} has gaps");

@@ -1,4 +1,4 @@
-//! The producer's id and epoch: asked for, and raised when the rules need a new one.
+//! Obtains the producer ID and bumps its epoch.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use super::{Command, Driver};
 use crate::error::{Error, Result};
 use crate::producer::core::Epoch;
 
-/// An epoch cannot be raised further than this in the record format.
+/// The highest epoch that the record format supports.
 const MAX_EPOCH: i16 = i16::MAX;
 
 impl Driver {
     pub(super) fn init_producer(&mut self, bump: Option<Epoch>, pause: Duration) {
-        // Asked for as long as it takes: what waits for it fails by its own deadline.
+        // Retried indefinitely; waiting batches fail at their own deadlines.
         let bump = bump.filter(|epoch| epoch.epoch < MAX_EPOCH);
         let client = self.client.clone();
         let reply = self.to_self.clone();
@@ -40,7 +40,8 @@ impl Driver {
             error.reason(),
             Some(Reason::ProducerFenced | Reason::UnknownProducer | Reason::OutOfOrderSequence)
         );
-        // Fenced by an epoch that an earlier try got, whose answer was lost: a new id is as good.
+        // An earlier attempt whose response was lost may have bumped the epoch. Request a new ID
+        // instead.
         let new_id = bump.is_some() && about_id;
         if error.is_retriable() || new_id {
             let pause = self.init_backoff.next_pause();
@@ -52,7 +53,7 @@ impl Driver {
     }
 }
 
-/// Checks what the broker granted.
+/// Validates the producer ID and epoch that the broker granted.
 fn read_epoch(answer: &v1::InitProducerResponse, bump: Option<Epoch>) -> Result<Epoch> {
     let epoch = i16::try_from(answer.producer_epoch)
         .ok()

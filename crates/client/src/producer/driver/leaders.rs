@@ -1,4 +1,4 @@
-//! Who leads what: topics looked up, leaders followed by their epochs, topics that are gone.
+//! Tracks partition leaders through metadata lookups and leader hints, and handles deleted topics.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::metadata::TopicView;
 use crate::producer::core::{RouteId, SlotId};
 
 impl Driver {
-    /// Looks a topic up, unless that is under way or was just done.
+    /// Schedules a metadata lookup with backoff, unless one is in flight.
     pub(super) fn locate(&mut self, topic: Arc<str>) {
         let options = &self.shared.options;
         let now = Instant::now();
@@ -37,7 +37,8 @@ impl Driver {
         lookup.task = Some(task.abort_handle());
     }
 
-    /// A broker leaves. What it was asked just before may wait until it is gone: others are asked instead.
+    /// Restarts lookups on other brokers, because requests to a stopping broker may hang until it
+    /// exits.
     pub(super) fn ask_others(&mut self, id: RouteId) {
         self.client.leave(&self.routes[id as usize].address);
         let mut asked = Vec::new();
@@ -59,7 +60,7 @@ impl Driver {
         }
         match view {
             Ok(view) => {
-                // More partitions, or another topic of the same name.
+                // The topic may have more partitions or may have been recreated.
                 if let Err(error) = self.shared.adopt(&view) {
                     tracing::warn!(%error, %topic, "could not register the topic with the producer");
                 }
@@ -78,7 +79,7 @@ impl Driver {
         }
     }
 
-    /// Looks a topic up again, a little later, while something of it can't be sent.
+    /// Schedules another lookup while the topic has batches that cannot be sent.
     fn locate_if_stranded(&mut self, topic: &Arc<str>) {
         let stranded = |slot: usize| {
             self.slots[slot].partition.topic_name == *topic && self.core.is_stranded(slot as SlotId)
@@ -97,7 +98,7 @@ impl Driver {
             && self.core.route_of(slot as SlotId).is_none()
     }
 
-    /// Fails what waits for a topic that is not there, except for the one with the id `but`.
+    /// Fails the batches of a deleted topic, except those with topic ID `but`.
     fn topic_gone(&mut self, topic: &str, but: Option<&[u8]>, error: &Error) {
         for slot in 0..self.slots.len() {
             let partition = self.slots[slot].partition.clone();
@@ -148,15 +149,15 @@ impl Driver {
         self.serve_topic(&view.info.name);
     }
 
-    /// Sends a slot's batches to this leader from now on; `None`: nobody leads. Knowledge of an older epoch changes
-    /// nothing. What a deposed leader has not answered is sent again to its successor.
+    /// Sets a slot's leader (`None` if it has none), ignoring stale epochs. Batches in flight to
+    /// the old leader are resent to the new one.
     pub(super) fn follow(&mut self, slot: SlotId, leader: Option<&str>, epoch: i32) {
         let known = self.slots[slot as usize].leader_epoch;
         let old = self.core.route_of(slot);
         if epoch < known {
             return;
         }
-        // In the same epoch, who is reached was not told for nothing.
+        // Keep a connected leader if metadata for the same epoch merely omits it.
         let kept = old.filter(|&old| leader.is_none() && epoch == known && self.core.is_up(old));
         let new = kept.or_else(|| leader.map(|address| self.route(address)));
         self.slots[slot as usize].leader_epoch = epoch;
@@ -167,7 +168,7 @@ impl Driver {
         self.note_reached(slot);
     }
 
-    /// Whether records that have the choice may go to the slot's partition, and how far they go.
+    /// Publishes the leader's reachability and adaptive batch size to the partition.
     pub(super) fn note_reached(&self, slot: SlotId) {
         let route = self.core.route_of(slot);
         let route = route.map(|route| &self.routes[route as usize]);
@@ -176,7 +177,8 @@ impl Driver {
         partition.enlarge_batches(route.map_or(0, |route| route.batch_bytes));
     }
 
-    /// Nothing is sent to partitions that records pass by, so that nobody would notice when they are reached again.
+    /// Probes partitions that keyless records skip. They get no traffic, so their recovery would
+    /// otherwise go unnoticed.
     pub(super) fn look_for_passed_by(&mut self) {
         for topic in self.shared.take_passed_by() {
             let mut unknown = false;
@@ -196,8 +198,8 @@ impl Driver {
         }
     }
 
-    /// Whether a refusal on a route says where to go on. Epochs rise, and nobody goes back to who refused in the same one,
-    /// so no two brokers can send a batch back and forth.
+    /// Applies a leader hint and returns whether it is usable. Redirects cannot loop: epochs only
+    /// increase, and a batch never returns to a broker that rejected it in the same epoch.
     pub(super) fn follow_hint(
         &mut self,
         slot: SlotId,
@@ -209,13 +211,13 @@ impl Driver {
             self.follow(slot, Some(&hint.address), hint.epoch);
             return true;
         }
-        // Those behind the first that was refused say the same.
+        // Later batches in the window carry the same hint.
         let now = self.core.route_of(slot).filter(|&now| now != refused_by);
         hint.epoch == known
             && now.is_some_and(|now| *self.routes[now as usize].address == *hint.address)
     }
 
-    /// The leaders of these partitions may be others now.
+    /// Refreshes the metadata of all topics on this route.
     pub(super) fn locate_all_of(&mut self, route: RouteId) {
         let on_route = |&slot: &usize| self.core.route_of(slot as SlotId) == Some(route);
         let mut topics: Vec<_> = (0..self.slots.len())

@@ -1,8 +1,8 @@
-//! The task behind a producer: takes batches out of the partitions, feeds events to the rules in `core`, and does
-//! what they ask for. It is woken once or twice per batch, never per record.
+//! The producer's background task. It collects batches, feeds events to the `core` state machine
+//! and executes its actions. It wakes once or twice per batch, never per record.
 //!
-//! - here: the loop, the partitions (slots) and when each is served. `routes`: the streams. `leaders`: who leads what. `epochs`: the
-//!   producer's id. `throughput`: the rate of a stream.
+//! This module has the event loop and slot scheduling, `routes` manages streams, `leaders` tracks
+//! leaders, `epochs` obtains producer IDs, and `throughput` measures stream rates.
 
 mod epochs;
 mod leaders;
@@ -30,26 +30,27 @@ use crate::producer::delivery::{BatchAck, Completion};
 use crate::producer::shared::Shared;
 use crate::producer::stream::StreamEvent;
 
-/// Commands and answers that wait for the driver; senders wait beyond.
+/// Capacity of the driver's queues. Senders wait when a queue is full.
 const QUEUE: usize = 1024;
-/// How often silent streams are looked for, and topics in use are checked for their age.
+/// Interval between checks for unresponsive streams and expired metadata.
 const HOUSEKEEPING: Duration = Duration::from_millis(250);
-/// Events handled before batches are looked after.
+/// Maximum stream events handled per loop iteration.
 const EVENTS_AT_ONCE: usize = 64;
-/// While an answer is outstanding, records gather for at least so long: one by one they cost a broker as much each as whole batches do.
+/// Minimum linger while a response is outstanding. A single-record batch costs the broker about as
+/// much as a full one.
 const GATHER_MIN: Duration = Duration::from_millis(10);
 
-/// What reaches the driver from producers' handles and from tasks that asked something for it.
+/// A message to the driver from a producer handle or a background task.
 pub(crate) enum Command {
-    /// A topic was looked up by a sender.
+    /// A sender fetched a topic's metadata.
     Seen(Arc<TopicView>),
-    /// A topic that the driver wanted was looked up.
+    /// A metadata lookup requested by the driver has completed.
     Located(Arc<str>, Result<Arc<TopicView>>),
-    /// `InitProducer` was answered.
+    /// The result of `InitProducer`.
     Initialized(Option<Epoch>, Result<Epoch>),
-    /// Close all batches and say which ones are under way.
+    /// Close all batches and reply with their pending completions.
     Flush(oneshot::Sender<Vec<Arc<Completion>>>),
-    /// Give up all that has no outcome, and go on under this epoch.
+    /// Abandon all unfinished batches and switch to this epoch.
     BeginTransaction(Epoch, oneshot::Sender<()>),
 }
 
@@ -60,39 +61,40 @@ pub(crate) fn commands() -> (mpsc::Sender<Command>, mpsc::Receiver<Command>) {
 /// A broker and the stream to it.
 struct Route {
     address: Arc<str>,
-    /// Streams opened so far: news of an older one is ignored.
+    /// The number of streams opened. Events from older streams are ignored.
     generation: u64,
     state: RouteState,
-    /// From the end of a stream until another one is ready.
+    /// True from the end of a stream until the next one is ready.
     is_away: bool,
     backoff: Backoff,
     heard_at: Instant,
-    /// The newest stream's connection, and when bytes were last seen to come through while it was silent.
+    /// Monitors the current connection. `last_progress_at` is when it last showed traffic while
+    /// responses were overdue.
     watch: Option<Watch>,
     moved_at: Instant,
-    /// Bytes of a batch that fit the distance and the rate; 0 before it is known.
+    /// The batch size adapted to latency and throughput; 0 until known.
     batch_bytes: usize,
-    /// The largest batch that the broker takes.
+    /// The broker's batch size limit.
     batch_bytes_max: usize,
-    /// The batch whose answer is timed, and when it was sent.
+    /// The correlation ID and send time of the batch being timed.
     timed: Option<(u64, Instant)>,
-    /// The quickest answer to a batch on this stream: the way to the leader and from there to its followers.
+    /// The lowest acknowledgement latency on this stream, including replication.
     quickest: Option<Duration>,
-    /// What the last timed answer took.
+    /// The latest measured acknowledgement latency.
     answer_time: Duration,
     throughput: Throughput,
 }
 
 enum RouteState {
     Idle,
-    /// Connecting, or ending after a go-away.
+    /// The stream is connecting, or closing after a go-away message.
     Busy(AbortHandle),
     Ready(AbortHandle, mpsc::UnboundedSender<v1::ProduceRequest>),
 }
 
-/// Looking up a topic.
+/// The state of a topic's metadata lookup.
 struct Lookup {
-    /// The question under way.
+    /// The request in flight.
     task: Option<AbortHandle>,
     not_before: Instant,
     backoff: Backoff,
@@ -106,7 +108,7 @@ pub(crate) struct Driver {
     routes: Vec<Route>,
     by_address: HashMap<Arc<str>, RouteId>,
     lookups: HashMap<Arc<str>, Lookup>,
-    /// When slots want to be served without an event.
+    /// Scheduled wakeups of slots.
     timers: BTreeSet<(Instant, SlotId)>,
     commands: mpsc::Receiver<Command>,
     to_self: mpsc::Sender<Command>,
@@ -119,7 +121,7 @@ pub(crate) struct Driver {
 struct Slot {
     partition: Arc<Partition>,
     timer: Option<Instant>,
-    /// The newest epoch of a leader heard of. What is told of older ones is out of date.
+    /// The highest known leader epoch. Metadata with a lower epoch is stale.
     leader_epoch: i32,
 }
 
@@ -203,7 +205,7 @@ impl Driver {
         shared.set_closed();
     }
 
-    /// Takes in partitions that were made known since the last time.
+    /// Registers the partitions added since the last call.
     fn learn_slots(&mut self) {
         let known = self.slots.len();
         let shared = self.shared.clone();
@@ -218,7 +220,8 @@ impl Driver {
         }
     }
 
-    /// Takes what is due out of a partition and lets the rules work. With `force` the open batch is due.
+    /// Collects a partition's ready batches and runs the state machine. `force` also closes the
+    /// open batch.
     fn serve(&mut self, slot: SlotId, force: bool) {
         let Some(partition) = self
             .slots
@@ -246,15 +249,17 @@ impl Driver {
         self.set_timer(slot, closes.into_iter().chain(rules).min());
     }
 
-    /// When an open batch is closed, unless an answer comes first. Past its deadline the rules fail it, even if it could not be sent.
+    /// Returns when to close an open batch if no response arrives first. This is at most its
+    /// deadline, so that unsendable batches still time out.
     fn closes_at(&self, slot: SlotId, (since, timeout): (Instant, Duration)) -> Instant {
-        // Whoever wants it soon does not wait for company.
+        // A short delivery timeout shortens the linger.
         let gathers = self.gathers_for(slot);
         since + gathers.map_or(timeout, |time| time.min(timeout / 2))
     }
 
-    /// How long a batch that is not full stays open. Where answers are slow, such batches leave at even intervals that fill the window, so
-    /// that a record does not wait for the answer to the batch before it and then for its own (ADR 0040). `None`: until there is an answer.
+    /// Returns how long a partial batch stays open, or `None` to wait for a response. At high
+    /// latency, partial batches are spaced evenly across the window, so that a record waits one
+    /// round trip instead of two (ADR 0040).
     fn gathers_for(&self, slot: SlotId) -> Option<Duration> {
         let options = &self.shared.options;
         if self.core.is_idle(slot) {
@@ -374,7 +379,7 @@ impl Driver {
                     .batches()
                     .map(|batch| batch.completion().clone())
                     .collect();
-                // A caller that is gone needs no answer.
+                // The caller may have dropped the receiver.
                 let _ = reply.send(completions);
             }
             Command::BeginTransaction(epoch, reply) => {

@@ -1,4 +1,4 @@
-//! Streams to brokers: batches leave on them, answers come, and one that is silent for too long is given up.
+//! Manages produce streams: sends batches, handles responses and replaces unresponsive streams.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::producer::core::{Action, RouteId, SlotId};
 use crate::producer::delivery::BatchAck;
 use crate::producer::stream::{self, News, StreamEvent};
 
-/// A stream that owes answers and is silent for so long may be that of a broker that leads no more: others are asked.
+/// If responses are overdue for this long, refresh metadata in case the broker lost leadership.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 impl Driver {
@@ -49,7 +49,7 @@ impl Driver {
         route
             .timed
             .get_or_insert_with(|| (correlation_id, Instant::now()));
-        // If the stream is gone, its end is on the way and the rules send the batch again.
+        // If the stream has closed, its end event triggers a resend.
         let _ = requests.send(request);
     }
 
@@ -192,7 +192,8 @@ impl Driver {
         }
     }
 
-    /// Fits batches to the time that acknowledgements take, and to their rate. `written`: the batch's bytes, unless it was refused.
+    /// Adapts the batch size to acknowledgement latency and throughput. `written` is the batch's
+    /// size, or `None` if it was rejected.
     fn note_answer(
         &mut self,
         id: RouteId,
@@ -234,7 +235,7 @@ impl Driver {
         self.serve(slot, false);
     }
 
-    /// Sends nothing more on a stream, and ends our side of it: the broker ends it after its last answer.
+    /// Half-closes a stream. The broker closes it after its last response.
     pub(super) fn drain(&mut self, id: RouteId) {
         self.core.route_draining(id);
         let route = &mut self.routes[id as usize];
@@ -278,7 +279,7 @@ impl Driver {
             if silent_for < SILENT_AFTER {
                 continue;
             }
-            // A large batch on a slow link would begin anew on another stream, and never arrive.
+            // On a slow link, replacing the stream would restart a large batch forever.
             if route.watch.as_mut().is_some_and(Watch::is_slow) {
                 route.moved_at = Instant::now();
             }
@@ -306,7 +307,7 @@ impl Driver {
     }
 }
 
-/// The topic's bound of a batch, if that is what the refusal tells.
+/// Extracts the topic's batch size limit from a `RECORD_TOO_LARGE` error.
 fn largest_batch(error: &ApiError) -> Option<usize> {
     let told = error.metadata.get("max_message_bytes");
     let told = told.filter(|_| error.reason == Some(Reason::RecordTooLarge))?;

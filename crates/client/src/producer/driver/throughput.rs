@@ -1,18 +1,19 @@
-//! How many bytes a broker acknowledges a second, as of the last answer: the rate does not fall while none comes.
+//! Measures the bytes per second that a broker acknowledges. The rate is updated only when a
+//! response arrives.
 //!
-//! Not here: the size of batches that follows from it (`ProducerOptions::batch_bytes_for`).
+//! `ProducerOptions::batch_bytes_for` derives the batch size from it.
 
 use std::time::{Duration, Instant};
 
-/// Long enough that a burst, which a slow link lets through at once, does not count for its rate.
+/// The measurement window; long enough that a burst does not overstate a slow link's rate.
 const COUNTED_FOR: Duration = Duration::from_millis(100);
 
-/// Of one stream.
+/// The throughput of one stream.
 #[derive(Debug)]
 pub(super) struct Throughput {
     since: Instant,
     bytes: usize,
-    /// As of the last count; 0 before the first.
+    /// The rate in the last completed window; initially 0.
     pub(super) bytes_per_second: f64,
 }
 

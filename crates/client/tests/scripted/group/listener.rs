@@ -1,4 +1,4 @@
-//! Listeners: when they are told, what waits for them, and what they may do.
+//! Rebalance listeners: when they are called, what waits for them, and what they may do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use super::{expect, expect_nothing, fill, options, rarely};
 use crate::broker::Broker;
 use crate::{client, soon};
 
-/// Writes down what it is told; lets go when the test says so.
+/// Records its callbacks, and blocks a revocation until the test releases it.
 #[derive(Clone, Default)]
 struct Notes {
     told: Arc<Mutex<Vec<String>>>,
     go: Arc<Notify>,
-    /// Where to begin instead.
+    /// Overrides the start position.
     start: Option<Position>,
 }
 
@@ -54,7 +54,7 @@ impl RebalanceListener for Notes {
         Box::pin(async move {
             self.write("revoked", revocation.partitions.iter().cloned());
             self.go.notified().await;
-            // What workers have done meanwhile.
+            // Commit work that background tasks have finished.
             let commit = OffsetCommit::new("t", 0, 7);
             revocation.committer.commit([commit]).await.unwrap();
             self.write("done", std::iter::empty());
@@ -104,7 +104,7 @@ async fn a_release_waits_for_the_listener_and_the_rest_is_read_on() {
     assert_eq!(heard[heard.len() - 2..], [Commit(0, 7, false), Applied(2)]);
     assert_eq!(notes.told.lock().last().map(String::as_str), Some("done "));
     expect_nothing(&mut consumer).await;
-    // To close asks it as well.
+    // `close` also calls the listener.
     notes.go.notify_one();
     groups.script(|script| {
         script.committed.remove(&0);
@@ -125,7 +125,7 @@ async fn a_listener_says_where_to_begin_and_hears_what_is_lost() {
         ..Notes::default()
     };
     fill(&broker, 1, 0..3);
-    // Behind the end of the other one, which goes where the policy says.
+    // The start position is past the other partition's end, so the reset policy applies there.
     let mut consumer = start(&broker, rarely(), &notes).await;
     let mut seen = Vec::new();
     for _ in 0..7 {

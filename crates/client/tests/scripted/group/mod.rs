@@ -1,4 +1,4 @@
-//! What the consumer of a group promises, whatever its coordinator does.
+//! Group consumer guarantees under coordinator faults.
 
 mod listener;
 pub(crate) mod service;
@@ -28,7 +28,7 @@ fn options() -> GroupOptions {
     GroupOptions::new("g").topics(["t"])
 }
 
-/// Commits only when it is told to, or when it lets go.
+/// Options that commit only explicitly or on release.
 fn rarely() -> GroupOptions {
     options().auto_commit(Duration::from_secs(3_600))
 }
@@ -55,7 +55,7 @@ async fn expect(consumer: &mut GroupConsumer, partition: i32, offsets: std::ops:
     }
 }
 
-/// Nothing comes while this long.
+/// Asserts that no record arrives for a short time.
 async fn expect_nothing(consumer: &mut GroupConsumer) {
     let waited = tokio::time::timeout(Duration::from_millis(50), consumer.recv()).await;
     assert!(waited.is_err(), "{waited:?}");
@@ -74,12 +74,12 @@ async fn what_goes_is_done_with_and_committed_before_it_is_acknowledged() {
     let groups = &broker.state.groups;
     let mut consumer = member_of(&broker, rarely(), &[0]).await;
     expect(&mut consumer, 0, 0..5).await;
-    // The application has record 4 in hand.
+    // The application is still processing record 4.
     groups.assign(2, &[1], &[1]);
     fill(&broker, 1, 0..3);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!groups.heard().contains(&Applied(2)));
-    // It comes back for more: of what it holds then.
+    // The next poll returns records of the new assignment.
     expect(&mut consumer, 1, 0..3).await;
     let heard = groups.heard();
     let tail = heard
@@ -109,7 +109,7 @@ async fn a_lost_stream_and_a_go_away_are_not_noticed() {
         }
         expect(&mut consumer, 0, round * 30..(round + 1) * 30).await;
         groups.joined(round as usize + 2).await;
-        // What it may hold is the same.
+        // The assignment is unchanged.
         groups.assign(1, &[0, 1], &[]);
     }
     let back = groups.heard();
@@ -136,7 +136,7 @@ async fn who_is_fenced_or_cut_off_begins_again_where_the_group_stands() {
     groups.assign(7, &[0], &[0]);
     groups.applied(7).await;
     expect(&mut consumer, 0, 9..15).await;
-    // Cut off: nobody answers its heartbeats, so others may have what it had.
+    // Heartbeats get no response, so the session expires.
     groups.script(|script| script.silent = true);
     groups
         .until("it comes back holding nothing", |script| {
@@ -161,7 +161,7 @@ async fn a_coordinator_that_is_behind_ends_nothing_and_moves_nobody() {
     let mut consumer = member_of(&broker, rarely(), &[0]).await;
     expect(&mut consumer, 0, 0..9).await;
     soon(consumer.commit()).await.unwrap();
-    // It is fenced, and told neither the topic nor where the group stands at first.
+    // The member is fenced, and at first gets neither the topic nor its committed offsets.
     groups.fail(Reason::MemberFenced);
     groups.joined(2).await;
     groups.fail(Reason::UnknownTopic);
@@ -195,7 +195,7 @@ async fn who_does_not_poll_is_told_and_joins_again() {
     });
     assert_eq!(told.await.reason(), Some(Reason::PollTimeout));
     assert_eq!(groups.heard().last(), Some(&Applied(1)));
-    // To ask again is to be there again.
+    // Polling again rejoins the group.
     expect_nothing(&mut consumer).await;
     groups.joined(2).await;
     assert_eq!(groups.heard().last(), Some(&Hello(None, vec![])));
@@ -204,7 +204,7 @@ async fn who_does_not_poll_is_told_and_joins_again() {
     groups
         .until("it polls", |script| script.since_poll_ms == 0)
         .await;
-    // That somebody took its place is final.
+    // Replacement by another instance is fatal.
     groups.fail(Reason::InstanceFenced);
     for _ in 0..2 {
         let error = soon(consumer.recv()).await.unwrap_err();
@@ -221,7 +221,7 @@ async fn without_a_committed_offset_the_policy_decides_and_what_is_added_is_read
     let latest = rarely().offset_reset(OffsetReset::Latest);
     let mut consumer = member_of(&broker, latest, &[0]).await;
     expect_nothing(&mut consumer).await;
-    // Whoever gets it next must not choose again.
+    // The reset offset is committed so that the next owner uses it too.
     groups
         .until("the choice is committed", |script| {
             script.committed.contains_key(&0)
@@ -267,7 +267,7 @@ async fn a_policy_that_leaves_it_to_the_application() {
     assert_eq!(error, expected);
     assert_eq!(consumer.position("t", 0), None);
     expect(&mut consumer, 1, read..3).await;
-    // Nothing is known of the other one, so nothing is committed of it.
+    // The other partition has no position, so it is not committed.
     soon(consumer.commit()).await.unwrap();
     assert_eq!(commits(&broker), [Commit(1, 3, false)]);
     consumer.seek("t", 0, Position::Offset(6)).await.unwrap();
@@ -283,7 +283,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
     let mut consumer = member_of(&broker, manual, &[0]).await;
     let first = soon(consumer.recv()).await.unwrap();
     expect(&mut consumer, 0, 1..6).await;
-    // By record, and by position.
+    // Commit by record and by position.
     soon(consumer.commit_offsets([OffsetCommit::after(&first)]))
         .await
         .unwrap();
@@ -308,7 +308,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
     soon(consumer.commit_offsets([older.rewind()]))
         .await
         .unwrap();
-    // Who seeks goes back on purpose.
+    // A seek allows the commit to rewind.
     consumer.seek("t", 0, Position::Earliest).await.unwrap();
     expect(&mut consumer, 0, 0..1).await;
     soon(consumer.commit()).await.unwrap();
@@ -316,7 +316,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
         commits(&broker)[2..],
         [Commit(0, 2, true), Commit(0, 1, true)]
     );
-    // From elsewhere, without waiting, and of what it has not.
+    // Commit from another task, asynchronously, and for an unassigned partition.
     let committer = consumer.committer();
     let elsewhere = tokio::spawn(async move {
         drop(committer.commit_async([OffsetCommit::new("t", 0, 3)]));
@@ -330,7 +330,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
         "{error}"
     );
     assert_eq!(groups.0.lock().committed[&0], 4);
-    // Nothing is committed that nobody asked for.
+    // Without auto-commit, `close` commits nothing.
     expect(&mut consumer, 0, 1..9).await;
     soon(consumer.close()).await.unwrap();
     assert_eq!(groups.0.lock().committed[&0], 4);
@@ -344,7 +344,7 @@ async fn what_is_done_with_is_committed_by_itself() {
     let often = options().auto_commit(Duration::from_millis(10));
     let mut consumer = member_of(&broker, often, &[0]).await;
     expect(&mut consumer, 0, 0..4).await;
-    // The last one is in hand.
+    // The last record is still being processed.
     groups
         .until("a commit", |script| script.committed.get(&0) == Some(&3))
         .await;
@@ -355,7 +355,7 @@ async fn what_is_done_with_is_committed_by_itself() {
     groups
         .until("a commit", |script| script.committed.get(&0) == Some(&4))
         .await;
-    // To close is to be done with all of it.
+    // `close` marks all returned records as processed.
     soon(consumer.close()).await.unwrap();
     let heard = groups.heard();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A coordinator that says what the test has it say, and remembers the order of what it heard.
+//! A scripted coordinator that records the messages it receives.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::broker::TOPIC_ID;
 
-/// What it heard, in order.
+/// A message received by the coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Heard {
-    /// A hello: member id, and the partitions it names.
+    /// A hello message with its member ID and partitions.
     Hello(Option<String>, Vec<i32>),
     Applied(i64),
     /// Partition, offset, rewind.
@@ -31,11 +31,11 @@ pub(crate) struct Script {
     pub(crate) heard: Vec<Heard>,
     pub(crate) hellos: Vec<v1::JoinHello>,
     pub(crate) committed: BTreeMap<i32, i64>,
-    /// Commits are refused with these.
+    /// Errors for the next commits.
     pub(crate) refuse_commits: VecDeque<ApiError>,
-    /// Questions where the group stands are refused with these.
+    /// Errors for the next committed-offset requests.
     pub(crate) refuse_questions: VecDeque<ApiError>,
-    /// Neither hellos nor heartbeats are answered.
+    /// Handshakes and heartbeats get no response.
     pub(crate) silent: bool,
     pub(crate) since_poll_ms: i64,
     pub(crate) session_ms: i64,
@@ -78,7 +78,7 @@ impl Groups {
         let _ = stream.send(Ok(v1::JoinResponse { kind: Some(kind) }));
     }
 
-    /// Gives these partitions; of those that are new, where the group stands.
+    /// Assigns `partitions`, with committed offsets for those in `new`.
     pub(crate) fn assign(&self, epoch: i64, partitions: &[i32], new: &[i32]) {
         let committed = self.0.lock().committed.clone();
         let start = |partition: &i32| v1::StartPosition {
@@ -98,7 +98,7 @@ impl Groups {
         }));
     }
 
-    /// Ends the membership, and the stream in order.
+    /// Ends the membership and closes the stream gracefully.
     pub(crate) fn fail(&self, reason: Reason) {
         let error = Some(ApiError::new(reason, "scripted").to_item());
         self.say(Down::Failure(v1::JoinFailure { error }));
@@ -111,7 +111,7 @@ impl Groups {
         let _ = stream.expect("nobody has joined").send(lost);
     }
 
-    /// Waits until this holds of what it heard.
+    /// Waits until the condition holds.
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Script) -> bool) {
         for _ in 0..10_000 {
             if holds(&self.0.lock()) {
@@ -122,7 +122,7 @@ impl Groups {
         panic!("never: {what}; heard {:?}", self.heard());
     }
 
-    /// Waits for so many hellos in all.
+    /// Waits for a total of `times` handshakes.
     pub(crate) async fn joined(&self, times: usize) {
         let joined = |script: &Script| script.hellos.len() >= times && script.stream.is_some();
         self.until("a hello", joined).await;
@@ -209,7 +209,7 @@ impl GroupService for Groups {
         let (sender, receiver) = mpsc::unbounded_channel();
         let script = self.0.clone();
         tokio::spawn(async move {
-            // The script has the only other end: without it the stream is over.
+            // The script holds the only strong sender, so dropping it ends the stream.
             let weak = sender.downgrade();
             let mut first = Some(sender);
             while let Ok(Some(request)) = requests.message().await {
