@@ -1,4 +1,5 @@
-//! Scaling by lag on one machine: starts and stops workers by the rule of `deploy/kubernetes/consumer/hpa.yaml`.
+//! Lag-based scaling on one machine: starts and stops workers using the policy in
+//! `deploy/kubernetes/consumer/hpa.yaml`.
 //!
 //! ```sh
 //! cargo build -p timberline-worker --examples
@@ -6,8 +7,10 @@
 //!     target/debug/examples/billing --snapshots snapshots/billing --work-ms 5
 //! ```
 //!
-//! It wants a worker for each `--lag-ms` that the group is behind. It at most doubles their number in a step, and removes one when fewer
-//! were enough for `--hold-ms`. Like a pod, each worker starts with an empty directory, in `WORKER_DIRECTORY`, and is stopped with SIGTERM.
+//! The target is one worker per `--lag-ms` of group lag. Each step at most doubles the number of
+//! workers. A worker is removed once fewer workers have been sufficient for `--hold-ms`. Like a
+//! pod, each worker starts with an empty directory (`WORKER_DIRECTORY`) and is stopped with
+//! SIGTERM.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
@@ -19,10 +22,10 @@ use timberline_client::{Client, ClientOptions};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Keeps as many workers running as their group's lag calls for.
+/// Scales the number of workers according to their group's lag.
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(
         long,
         env = "TIMBERLINE_BOOTSTRAP",
@@ -32,22 +35,22 @@ struct Args {
     bootstrap: Vec<String>,
     /// The job's name.
     group: String,
-    /// The workers' directories are made in this one.
+    /// Parent directory for the workers' directories.
     #[arg(long)]
     directory: PathBuf,
-    /// Lag for each worker; well above the checkpoint interval.
+    /// Lag per worker. Keep it well above the checkpoint interval.
     #[arg(long, default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(1..))]
     lag_ms: u64,
-    /// Between two looks at the lag.
+    /// Interval between lag checks.
     #[arg(long, default_value_t = 1_000)]
     step_ms: u64,
     /// How long fewer workers must be enough before one is stopped.
     #[arg(long, default_value_t = 600_000)]
     hold_ms: u64,
-    /// Workers at most; never more than the partitions.
+    /// Maximum number of workers. Also limited by the partition count.
     #[arg(long, default_value_t = 12)]
     max: usize,
-    /// A worker's program and arguments.
+    /// The worker's binary and arguments.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -79,13 +82,14 @@ impl Replica {
                 .status()
                 .await?;
         }
-        // One that takes longer is killed by the drop, and its partitions go back to their last checkpoints.
+        // A slower worker is killed on drop, and its partitions revert to their last checkpoints.
         let _ = tokio::time::timeout(Duration::from_secs(60), self.process.wait()).await;
         Ok(())
     }
 }
 
-/// The age of the oldest record that the group has not committed, and its partitions; `None` while a leader does not say.
+/// Returns the age of the oldest uncommitted record and the partition count, or `None` if any lag
+/// is unknown.
 async fn lag(client: &Client, group: &str) -> Option<(Duration, usize)> {
     let partitions = client
         .admin()
@@ -107,7 +111,7 @@ async fn main() -> anyhow::Result<()> {
     let mut replicas: Vec<Replica> = Vec::new();
     let (mut count, mut needed_at) = (1, Instant::now());
     loop {
-        // Those that have ended are replaced.
+        // Replace workers that have exited.
         replicas.retain_mut(|replica| matches!(replica.process.try_wait(), Ok(None)));
         while replicas.len() < count {
             replicas.push(Replica::start(&args)?);

@@ -1,11 +1,13 @@
-//! Keyed state: for each order `CUSTOMER:CENTS` in the topic `orders`, the customer's new total goes to the topic `totals`.
+//! Keyed state: for each order `CUSTOMER:CENTS` in the topic `orders`, the customer's new total
+//! goes to the topic `totals`.
 //!
 //! ```sh
 //! for topic in orders totals orders-dead; do timberline topic create $topic --partitions 6; done
 //! cargo run -p timberline-worker --example billing -- --directory state/a --snapshots snapshots/billing
 //! ```
 //!
-//! Start more of them, each with its own directory, and kill any: each order still yields exactly one total.
+//! Start more of them, each with its own directory, and kill any: each order still yields exactly
+//! one total.
 
 mod common;
 
@@ -20,7 +22,8 @@ use timberline_worker::{Event, Job, Keyed, Output};
 struct Args {
     #[command(flatten)]
     worker: common::Flags,
-    /// Makes the worker slow, to build up lag: milliseconds for each order, one order at a time.
+    /// Processing time per order in milliseconds, to build up lag. Orders are processed one at a
+    /// time.
     #[arg(long, default_value_t = 0)]
     work_ms: u64,
 }

@@ -1,4 +1,5 @@
-//! The load and the jobs behind the figures in `docs/worker.md`; `tests/worker/measure` runs it.
+//! The load generator and jobs that produce the figures in `docs/worker.md`. Run by
+//! `tests/worker/measure`.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use timberline_worker::{
 
 #[derive(Parser)]
 struct Args {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
@@ -25,7 +26,8 @@ struct Args {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Writes records with keys of 10 bytes: each key once in a scattered order, or `--random` ones.
+    /// Writes records with 10-byte keys: each key once in scattered order, or random keys with
+    /// `--random`.
     Fill {
         keys: u64,
         #[arg(long)]
@@ -42,14 +44,14 @@ struct Count {
     snapshots: String,
     #[arg(long)]
     partitions: usize,
-    /// Keeps this many bytes for each key, in place of a number.
+    /// Stores this many bytes per key instead of a counter.
     #[arg(long)]
     state_bytes: Option<usize>,
     #[arg(long, default_value_t = 256)]
     cache_mib: usize,
     #[arg(long, default_value_t = 10)]
     checkpoint_s: u64,
-    /// Goes on until it is killed.
+    /// Keep running until killed.
     #[arg(long)]
     stay: bool,
 }

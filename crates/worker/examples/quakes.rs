@@ -1,4 +1,5 @@
-//! Windows of event time: the number of earthquakes and the strongest one, for each seismic network and hour.
+//! Windows of event time: the number of earthquakes and the strongest one, for each seismic network
+//! and hour.
 //!
 //! ```sh
 //! for topic in quakes quakes-hourly quakes-dead; do timberline topic create $topic --partitions 3; done
@@ -7,7 +8,8 @@
 //! timberline consume quakes-hourly --committed
 //! ```
 //!
-//! A window waits 6 hours for stragglers. Reports that come later than that, and events that are no earthquakes, go to `quakes-dead`.
+//! A window waits 6 hours for stragglers. Reports that come later than that, and events that are no
+//! earthquakes, go to `quakes-dead`.
 
 mod common;
 

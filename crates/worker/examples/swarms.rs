@@ -1,4 +1,5 @@
-//! Timers and a database: a row in SQLite for each series of a network's seismic events that ends with a quiet hour.
+//! Timers and a database: a row in SQLite for each series of a network's seismic events that ends
+//! with a quiet hour.
 //!
 //! ```sh
 //! timberline topic create quakes --partitions 3
@@ -7,7 +8,8 @@
 //! sqlite3 swarms.db 'SELECT * FROM swarms ORDER BY events DESC LIMIT 5'
 //! ```
 //!
-//! Rows, dead letters and the checkpoint are written in one transaction, so each row is there exactly once.
+//! Rows, dead letters and the checkpoint are written in one transaction, so each row is there
+//! exactly once.
 
 mod common;
 
@@ -22,7 +24,7 @@ use timberline_worker::{BoxError, Checkpoint, Commit, Database, Event, Job, Json
 
 const QUIET_MS: i64 = 3_600_000;
 
-/// No unique key on `swarms`: nothing hides a row that came twice.
+/// `swarms` has no unique key, so duplicates would be visible.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS swarms (network TEXT, first_ms INTEGER, last_ms INTEGER, events INTEGER);
     CREATE TABLE IF NOT EXISTS dead_letters (part INTEGER, offset INTEGER, kind TEXT, reason TEXT, value BLOB);
@@ -34,7 +36,7 @@ const SCHEMA: &str = "
 struct Args {
     #[command(flatten)]
     worker: common::Flags,
-    /// The file, the same for all workers; is created when it is not there.
+    /// Database file shared by all workers. Created if missing.
     database: PathBuf,
 }
 
@@ -117,7 +119,8 @@ impl Database for Sqlite {
 
     fn commit(&self, commit: Commit<'_, Row>) -> Result<bool, BoxError> {
         let mut connection = self.0.lock();
-        // Takes the write lock before it reads, so that nobody commits between the comparison and the write.
+        // Take the write lock first, so that no other worker commits between the comparison and the
+        // write.
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if stored(&transaction, commit.partition)?.as_ref() != commit.previous {
             return Ok(false);

@@ -1,15 +1,16 @@
-//! Entries as bytes, in snapshots and in the local store.
+//! The binary encoding of entries in snapshots and in the local store.
 //!
-//! An entry is: the key's length, the value's length plus one or 0 for a deletion (both LEB128), the key, the value.
+//! An entry consists of the key length, the value length plus one (0 for a deletion), the key and
+//! the value. Both lengths are LEB128.
 
 use std::ops::Range;
 
-/// Where an entry lies in a buffer.
+/// An entry's position in a buffer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entry {
     key: Range<usize>,
     is_deleted: bool,
-    /// Where the next one begins.
+    /// The start of the next entry.
     pub(crate) end: usize,
 }
 
@@ -21,7 +22,7 @@ impl Entry {
         bytes.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// `None` unless a whole entry begins there.
+    /// Returns `None` unless a complete entry starts at `at`.
     #[inline]
     pub(crate) fn parse(bytes: &[u8], mut at: usize) -> Option<Entry> {
         let key_bytes = get_length(bytes, &mut at)?;
@@ -36,7 +37,7 @@ impl Entry {
         })
     }
 
-    /// The entries of a buffer that is known to be whole.
+    /// Iterates over the entries of a validated buffer.
     pub(crate) fn all(bytes: &[u8]) -> impl Iterator<Item = Entry> {
         std::iter::successors(Entry::parse(bytes, 0), |entry| {
             Entry::parse(bytes, entry.end)

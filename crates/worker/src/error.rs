@@ -1,38 +1,38 @@
-//! The one error type of this crate.
+//! The error type of this crate.
 
 use std::path::PathBuf;
 
 use timberline_client::Reason;
 
-/// What an operation of this crate returns.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error of the application's code.
+/// An error returned by application code.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a worker ended. The last checkpoint of each partition stands.
+/// An error that stopped a worker. Each partition's last checkpoint remains valid.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// An option, or a setting of the job, is out of range.
     #[error("invalid option {option}: {message}")]
     InvalidOption {
-        /// Its name.
+        /// The option's name.
         option: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         message: String,
     },
 
-    /// The cluster refused, or did not answer.
+    /// The cluster rejected a request or did not respond.
     #[error(transparent)]
     Client(#[from] timberline_client::Error),
 
-    /// The snapshot store refused, is full, or did not answer in time.
+    /// The snapshot store rejected a request, is full, or timed out.
     #[error("the snapshot store failed at {path}: {cause}")]
     SnapshotStore {
         /// The file or directory.
         path: String,
-        /// What the store said.
+        /// The underlying error.
         cause: BoxError,
     },
 
@@ -43,15 +43,15 @@ pub enum Error {
     SnapshotDamaged {
         /// The file.
         path: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         problem: &'static str,
     },
 
-    /// The snapshots are of another job, topic, kind of state, or of a newer version.
+    /// The snapshots belong to a different job, topic or state type, or to a newer version.
     #[error("the snapshots do not fit this job: {0}")]
     Incompatible(String),
 
-    /// There are snapshots, but no checkpoint that names one.
+    /// Snapshots exist, but no checkpoint references any of them.
     #[error(
         "partition {partition} has snapshots but no checkpoint: its offset expired, was deleted or was set by hand. \
          Set `adopt_snapshots` to continue from the newest snapshot, or choose an empty location to start without state"
@@ -61,21 +61,21 @@ pub enum Error {
         partition: i32,
     },
 
-    /// The local store can't be opened, read or written.
+    /// The local store cannot be opened, read or written.
     #[error("the local store {} failed: {cause}", path.display())]
     LocalStore {
-        /// Its file.
+        /// The store's file.
         path: PathBuf,
-        /// What the store said.
+        /// The underlying error.
         cause: BoxError,
     },
 
-    /// The state of a key can't be encoded or decoded, or is too large.
+    /// The state of a key cannot be encoded or decoded, or is too large.
     #[error("the state of key {key:?} cannot be used: {cause}")]
     State {
         /// The key; bytes that are not UTF-8 are replaced.
         key: String,
-        /// Why.
+        /// The underlying error.
         cause: BoxError,
     },
 
@@ -83,7 +83,7 @@ pub enum Error {
     #[error("the database failed: {0}")]
     Database(BoxError),
 
-    /// Another worker commits this partition.
+    /// Another worker has taken over this partition.
     #[error(
         "another worker has taken partition {partition}. Check that no other job has the same name or table of checkpoints"
     )]
@@ -97,11 +97,11 @@ pub enum Error {
     Thread {
         /// The partition.
         partition: i32,
-        /// What the system or the panic said.
+        /// The system error or panic message.
         message: String,
     },
 
-    /// Ends a task that was told to stop. A worker does not return it.
+    /// Ends a task after a stop request. Never returned by a worker.
     #[doc(hidden)]
     #[error("stopped")]
     Stopped,
@@ -146,7 +146,7 @@ impl Error {
     }
 }
 
-/// Refuses an option unless the condition holds.
+/// Rejects an option unless the condition holds.
 pub(crate) fn ensure(holds: bool, option: &'static str, message: &str) -> Result<()> {
     match holds {
         true => Ok(()),

@@ -1,21 +1,22 @@
-//! How a task's thread waits for the network, and how it is told to stop.
+//! Lets a task's thread block on async I/O and receive stop requests.
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
-/// What the worker wants of a task.
+/// A command from the worker to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     Run,
-    /// Take a checkpoint and end; the local store stays for the next start.
+    /// Take a checkpoint and exit, keeping the local store for the next start.
     Stop,
-    /// Take a checkpoint and end; the partition goes to another worker.
+    /// Take a checkpoint and exit, because the partition is moving to another worker.
     Release,
 }
 
-/// The runtime and the worker's orders. When the sender of the orders is dropped, every wait ends with [`Error::Stopped`].
+/// The runtime and the worker's command channel. Dropping the sender ends every wait with
+/// [`Error::Stopped`].
 #[derive(Clone)]
 pub(crate) struct Io {
     pub(crate) runtime: Handle,
@@ -35,7 +36,7 @@ impl Io {
         })
     }
 
-    /// As [`wait`](Self::wait), but any order to stop ends the wait.
+    /// Like [`wait`](Self::wait), but also ends on a stop request.
     pub(crate) fn wait_running<T>(&self, future: impl Future<Output = T>) -> Result<T> {
         let mut orders = self.orders.clone();
         self.runtime.block_on(async {

@@ -1,4 +1,5 @@
-//! A job: the topic that it reads, how records become events, and what it does with them. It does no I/O.
+//! Job definitions: the input topic, how records are parsed into events, and how events are
+//! processed. This module performs no I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +15,20 @@ use crate::value::State;
 use crate::watermark::{Timing, millis};
 use crate::window::{Window, Windowed, Windows};
 
-/// Of an event's key.
+/// Maximum size of an event's key.
 pub(crate) const KEY_BYTES_MAX: usize = 16 << 10;
 /// Event times and window sizes within this distance from 0 can be added without overflow.
 pub(crate) const TIME_MS_MAX: i64 = 1 << 60;
 
-/// What a record means to a job.
+/// A parsed record: its key, event time and value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event<T> {
-    /// Whose state it concerns; at most 16 KiB. State belongs to a partition, so all records of a key must be in the same one.
+    /// The state key; at most 16 KiB. State is per partition, so all records of a key must be in
+    /// the same partition.
     pub key: Bytes,
-    /// When it happened, milliseconds since the Unix epoch.
+    /// The event time in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// What the job's logic gets.
+    /// The value passed to the job's functions.
     pub value: T,
 }
 
@@ -57,22 +59,23 @@ pub struct Source<T> {
     parse: Parser<T>,
 }
 
-/// What workers run. `O` is what it emits: records for topics, or rows for a database.
+/// A stream-processing job. `O` is its output type: records for topics, or rows for a database.
 ///
-/// Its functions run on one thread for each partition and may block. After a failure they see the records since the last
-/// checkpoint again, so effects other than state and output happen at least once.
+/// The job's functions run on one thread per partition and may block. After a failure, records
+/// since the last checkpoint are replayed, so effects other than state and output happen at least
+/// once.
 pub struct Job<O> {
     pub(crate) name: String,
     pub(crate) topic: String,
     pub(crate) timing: Timing,
-    /// How state is laid out. Snapshots of another layout are refused.
+    /// The state layout. Snapshots with a different layout are rejected.
     pub(crate) layout: String,
     pub(crate) state_version: u8,
     windows: Option<Windows>,
     pub(crate) logic: Arc<dyn Logic<O>>,
 }
 
-/// A job's functions without their types of events and state.
+/// A job's functions with the event and state types erased.
 pub(crate) trait Logic<O>: Send + Sync {
     fn record(&self, record: &Record, scope: &mut Scope<O>) -> Result<()>;
     fn timer(&self, time_ms: i64, key: &[u8], scope: &mut Scope<O>) -> Result<()>;
@@ -80,14 +83,15 @@ pub(crate) trait Logic<O>: Send + Sync {
 
 /// What a job does with parsed events.
 pub(crate) trait Operator<T, O>: Send + Sync {
-    /// False: the event came too late to be used.
+    /// Processes an event. Returns false if it arrived too late.
     fn event(&self, event: Event<T>, scope: &mut Scope<O>) -> Result<bool>;
     fn timer(&self, time_ms: i64, key: &[u8], scope: &mut Scope<O>) -> Result<()>;
 }
 
 impl Job<()> {
-    /// Begins a job that reads the committed records of `topic`. `name` is also the consumer group of its workers. A record for which
-    /// `parse` fails becomes a dead letter with the error as its reason.
+    /// Begins a job that reads the committed records of `topic`. `name` is also the consumer group
+    /// of its workers. A record for which `parse` fails becomes a dead letter with the error as its
+    /// reason.
     pub fn read<T>(
         name: impl Into<String>,
         topic: impl Into<String>,
@@ -111,28 +115,30 @@ impl<O> Job<O> {
 }
 
 impl<T: 'static> Source<T> {
-    /// How far the watermark stays behind the newest event of a partition. Default zero.
+    /// Sets how far the watermark lags a partition's newest event. Default zero.
     #[must_use]
     pub fn out_of_order(mut self, by: Duration) -> Self {
         self.timing.out_of_order_ms = millis(by);
         self
     }
 
-    /// When a partition has had no records for this long, its watermark advances by the time that passes. Default: it waits for records.
+    /// Advances a partition's watermark with elapsed time once the partition has had no records for
+    /// this long. By default, only records advance the watermark.
     #[must_use]
     pub fn idle_after(mut self, quiet: Duration) -> Self {
         self.timing.idle_after = Some(quiet);
         self
     }
 
-    /// An event that is further ahead of the worker's clock is processed, but does not move the watermark. Default 1 min.
+    /// Events more than `skew` ahead of the worker's clock are processed but do not advance the
+    /// watermark. Default 1 min.
     #[must_use]
     pub fn clock_skew(mut self, skew: Duration) -> Self {
         self.timing.clock_skew_ms = millis(skew);
         self
     }
 
-    /// Calls `on_event` for each event, late ones too, with the state of its key.
+    /// Calls `on_event` with the key's state for each event, including late events.
     pub fn process<S: State, O: 'static>(
         self,
         on_event: impl Fn(&mut Keyed<'_, S, O>, T) + Send + Sync + 'static,
@@ -140,7 +146,8 @@ impl<T: 'static> Source<T> {
         self.process_with_timers(on_event, |_| {})
     }
 
-    /// As [`process`](Self::process), and calls `on_timer` when the watermark reaches a timer that was [set](Keyed::set_timer).
+    /// Like [`process`](Self::process), but also calls `on_timer` when the watermark reaches a
+    /// timer that was [set](Keyed::set_timer).
     pub fn process_with_timers<S: State, O: 'static>(
         self,
         on_event: impl Fn(&mut Keyed<'_, S, O>, T) + Send + Sync + 'static,
@@ -153,8 +160,9 @@ impl<T: 'static> Source<T> {
         self.finish::<S, O>(None, process)
     }
 
-    /// Folds the events of each key and window with `add`. When the watermark reaches a window's end, what `close` returns is
-    /// emitted and the state is deleted. An event whose windows are all closed becomes a dead letter.
+    /// Folds the events of each key and window with `add`. When the watermark reaches a window's
+    /// end, what `close` returns is emitted and the state is deleted. An event whose windows are
+    /// all closed becomes a dead letter.
     pub fn windows<S: State, O: 'static, I: IntoIterator<Item = O>>(
         self,
         windows: Windows,

@@ -1,11 +1,11 @@
-//! What a job's functions see of one key: its state, its timers and the output.
+//! Per-key access to state, timers and output.
 
 use crate::error::Result;
 use crate::job::{Event, Operator};
 use crate::scope::Scope;
 use crate::value::State;
 
-/// The key of the event or timer at hand.
+/// The context for the key of the current event or timer.
 pub struct Keyed<'a, S, O> {
     key: &'a [u8],
     time_ms: i64,
@@ -25,7 +25,8 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.time_ms
     }
 
-    /// The partition's watermark; `i64::MIN` at its first event. An event with a lower time is late.
+    /// The partition's watermark; `i64::MIN` at its first event. An event with a lower time is
+    /// late.
     pub fn watermark_ms(&self) -> i64 {
         self.scope.watermark.ms
     }
@@ -35,13 +36,13 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.state.as_ref()
     }
 
-    /// The key's state, to be changed; the default if it has none.
+    /// Returns the key's state for modification, inserting the default if it has none.
     pub fn state(&mut self) -> &mut S {
         self.is_changed = true;
         self.state.get_or_insert_with(S::default)
     }
 
-    /// Deletes the key's state and returns it. Its timers stay.
+    /// Deletes and returns the key's state. The key's timers remain set.
     pub fn take(&mut self) -> Option<S> {
         self.is_changed = true;
         self.state.take()
@@ -52,7 +53,8 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.scope.emit(output);
     }
 
-    /// Has the job's timer function called when the watermark reaches this time. A key has at most one timer for each time.
+    /// Sets a timer that fires when the watermark reaches `time_ms`. A key has at most one timer
+    /// per timestamp.
     pub fn set_timer(&mut self, time_ms: i64) {
         self.scope.store.timers.set(time_ms, self.key);
     }

@@ -1,7 +1,7 @@
 //! Stateful stream processing: keyed state, windows and timers that resume from snapshots.
 //!
-//! A [`Job`] says what to do with the records of a topic. A [`Worker`] runs it, alone or with others that have the same job, and
-//! commits its [`Output`] exactly once.
+//! A [`Job`] says what to do with the records of a topic. A [`Worker`] runs it, alone or with
+//! others that have the same job, and commits its [`Output`] exactly once.
 //!
 //! ```no_run
 //! # async fn run(client: timberline_client::Client) -> Result<(), timberline_worker::Error> {
@@ -18,8 +18,9 @@
 //! # }
 //! ```
 //!
-//! **Architecture invariants.** Partitions share nothing. State, position and output of a partition change in one commit, and every
-//! failure leads back to the last one. Nothing here knows the broker's internals. `docs/adr/0038` has the protocol.
+//! **Architecture invariants.** Partitions share nothing. State, position and output of a partition
+//! change in one commit, and every failure leads back to the last one. Nothing here knows the
+//! broker's internals. `docs/adr/0038` has the protocol.
 #![forbid(unsafe_code)]
 
 mod entry;
@@ -55,7 +56,7 @@ pub use value::{Json, State};
 pub use window::{Window, Windows};
 pub use worker::Worker;
 
-/// The code in `docs/worker.md` compiles.
+/// Checks that the code in `docs/worker.md` compiles.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/worker.md")]
 struct WorkerPage;

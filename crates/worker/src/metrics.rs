@@ -1,4 +1,4 @@
-//! What a worker counts for each partition that it holds, as values and in Prometheus' text format.
+//! Per-partition worker metrics, as values and in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
-/// One partition, since this worker got it.
+/// A partition's metrics since it was assigned to this worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionMetrics {
-    /// Of the job's input.
+    /// The input partition.
     pub partition: i32,
     /// False during a restore and after a failure.
     pub is_reading: bool,
-    /// Records from the position to the high watermark last heard of.
+    /// The last reported high watermark minus the position.
     pub lag_records: Option<u64>,
-    /// Milliseconds since the Unix epoch; `None` before the first event.
+    /// The watermark in milliseconds since the Unix epoch; `None` before the first event.
     pub watermark_ms: Option<i64>,
-    /// Processed records, repeated ones too.
+    /// Records processed, including replays.
     pub records: u64,
     /// Committed dead letters of the kind `invalid`.
     pub invalid_records: u64,
@@ -27,27 +27,27 @@ pub struct PartitionMetrics {
     pub late_records: u64,
     /// Events too far ahead of the worker's clock to move the watermark.
     pub future_records: u64,
-    /// Times that the partition went back to its last checkpoint.
+    /// Rollbacks to the last checkpoint.
     pub failures: u64,
     /// Committed snapshots.
     pub snapshots: u64,
-    /// Since a checkpoint last committed, or found nothing new.
+    /// Time since a checkpoint last committed or found no changes.
     pub snapshot_age: Duration,
-    /// Of the committed snapshot, in all its runs.
+    /// Total size of the committed snapshot's runs.
     pub snapshot_bytes: u64,
-    /// Of the changes in the last checkpoint.
+    /// Size of the changes in the last checkpoint.
     pub snapshot_changed_bytes: u64,
-    /// Of the last checkpoint: upload, commit and write to the local store.
+    /// Duration of the last checkpoint: upload, commit and local write.
     pub snapshot_duration: Duration,
-    /// Of changes and merged runs.
+    /// Bytes uploaded for changes and merged runs.
     pub uploaded_bytes: u64,
-    /// Downloaded to fill the local store.
+    /// Bytes downloaded to restore the local store.
     pub restored_bytes: u64,
-    /// Of the last claim and restore.
+    /// Duration of the last claim and restore.
     pub restore_duration: Duration,
 }
 
-/// A name, its help, and its value. Names that end with `_total` are counters.
+/// A metric's name, help text and value function. Names that end with `_total` are counters.
 type Family = (
     &'static str,
     &'static str,
@@ -81,11 +81,11 @@ pub struct Metrics {
     partitions: Arc<Mutex<BTreeMap<i32, Recorder>>>,
 }
 
-/// Where one partition's thread writes.
+/// The handle that a partition's thread uses to update its metrics.
 #[derive(Clone)]
 pub(crate) struct Recorder {
     pub(crate) partition: i32,
-    /// With the time at which the snapshot was last current.
+    /// The metrics, and when the snapshot was last up to date.
     values: Arc<Mutex<(PartitionMetrics, Instant)>>,
 }
 
@@ -127,7 +127,7 @@ impl Metrics {
         self.partitions.lock().remove(&partition);
     }
 
-    /// The partitions that the worker holds, in the order of their numbers.
+    /// Returns the metrics of each assigned partition, sorted by partition.
     pub fn partitions(&self) -> Vec<PartitionMetrics> {
         self.partitions
             .lock()
@@ -136,7 +136,8 @@ impl Metrics {
             .collect()
     }
 
-    /// The same in Prometheus' text format: `timberline_worker_…` with the labels `group` and `partition`.
+    /// Encodes the metrics in the Prometheus text format, as `timberline_worker_…` with `group` and
+    /// `partition` labels.
     pub fn encode(&self) -> String {
         self.try_encode()
             .expect("names and labels are valid, and each is used once")

@@ -1,4 +1,4 @@
-//! Where a worker keeps state, and its bounds.
+//! Worker options: state locations and resource limits.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,34 +8,40 @@ use timberline_client::Position;
 use crate::error::{Result, ensure};
 use crate::snapshot::SnapshotStore;
 
-/// How a worker runs. Workers of a job must have the same `snapshots`; all else may differ.
+/// Worker options. All workers of a job must share `snapshots`; other options may differ.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// For the local stores, one file for each partition. Each worker has its own. It may be deleted while the worker is stopped.
+    /// This worker's private directory for local stores, one file per partition. It may be deleted
+    /// while the worker is stopped.
     pub directory: PathBuf,
-    /// Where the job's snapshots are.
+    /// The store for the job's snapshots.
     pub snapshots: SnapshotStore,
-    /// A worker that restarts with this id within its session gets its partitions back at once. Default: none.
+    /// A worker that restarts with this ID before its session expires regains its partitions
+    /// immediately. Default: none.
     pub instance_id: Option<String>,
-    /// How long a silent worker keeps its partitions. Default zero: the broker's.
+    /// How long a worker keeps its partitions without a heartbeat. Default zero, which selects the
+    /// broker's setting.
     pub session_timeout: Duration,
-    /// Between checkpoints; output becomes visible with each. Default 5 s.
+    /// Interval between checkpoints. Output becomes visible at each checkpoint. Default 5 s.
     pub checkpoint_interval: Duration,
-    /// For cached state, shared among the partitions that the worker holds. Default 256 MiB.
+    /// Size of the state cache, shared by the worker's partitions. Default 256 MiB.
     pub cache_bytes: usize,
-    /// Output and dead letters of a partition that bring a checkpoint forward. Default 16 MiB.
+    /// Bytes of pending output and dead letters per partition that trigger an early checkpoint.
+    /// Default 16 MiB.
     pub output_bytes: usize,
-    /// For one request to the snapshot store, of at most 4 MiB and one state. Default 60 s.
+    /// Timeout for a snapshot store request, which transfers at most 4 MiB plus one state value.
+    /// Default 60 s.
     pub store_timeout: Duration,
     /// How long a partition may keep failing before the worker ends with the error. Default 5 min.
     pub patience: Duration,
     /// Where a partition without a checkpoint starts. Default: at its first record.
     pub start: Position,
-    /// Continue from the newest snapshot where the checkpoint is lost. Exact after a clean stop; after a kill, the output of one
-    /// checkpoint may be missing. Default false.
+    /// Resume from the newest snapshot if the checkpoint is lost. This is exact after a clean stop;
+    /// after a crash, one checkpoint's output may be missing. Default false.
     pub adopt_snapshots: bool,
-    /// Continue although partitions were added. Keys that have moved start again without state. Default false.
+    /// Whether to continue after partitions were added. Keys that moved to another partition
+    /// restart without state. Default false.
     pub accept_added_partitions: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The thread of one partition: it reads records into a task, says when checkpoints are due, and opens the task again after a failure.
+//! A partition's thread: feeds records to a task, schedules checkpoints, and reopens the task after
+//! a failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,16 +16,16 @@ use crate::watermark::now_ms;
 
 /// The longest wait for records.
 const TICK: Duration = Duration::from_millis(100);
-/// Between two advances of an idle partition's watermark; each asks the leader.
+/// Interval between advances of an idle partition's watermark. Each queries the leader.
 const IDLE_STEP: Duration = Duration::from_millis(500);
-/// Records and timers between two looks at the clock and the worker's orders.
+/// Records and timers processed between checks of the clock and the worker's commands.
 const STEPS: u32 = 16;
 const PREFETCH_BYTES: usize = 4 << 20;
 const CACHE_BYTES_MIN: usize = 64 << 10;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// What a worker's threads share.
+/// State shared by a worker's threads.
 pub(crate) struct Shared<O> {
     pub(crate) setup: Arc<Setup<O>>,
     pub(crate) output: Output<O>,
@@ -34,7 +35,7 @@ pub(crate) struct Shared<O> {
     pub(crate) partitions: AtomicUsize,
 }
 
-/// Runs a partition until the worker orders otherwise, or an error lasts.
+/// Runs a partition until the worker stops it or an error persists.
 pub(crate) fn run<O>(shared: &Shared<O>, io: &Io, recorder: &Recorder) -> Result<()> {
     let (mut failing_since, mut backoff) = (None, BACKOFF_MIN);
     loop {
@@ -76,12 +77,13 @@ struct Runner<'a, O> {
     cache_bytes: usize,
     checkpoint_due: Instant,
     steps: u32,
-    /// Since the metrics took them.
+    /// Records processed since the last metrics update.
     records: u64,
-    /// Time without records, and how much of it the watermark has not had. Counted in ticks, so that a pause of the process adds nothing.
+    /// Idle time, and the part not yet applied to the watermark. Counted in ticks, so that a
+    /// process pause adds nothing.
     quiet: Duration,
     quiet_unused: Duration,
-    /// A checkpoint has committed something, or found that nothing is left to read.
+    /// Whether a checkpoint has committed progress or found no records left to read.
     has_progressed: bool,
 }
 
@@ -138,7 +140,8 @@ impl<'a, O> Runner<'a, O> {
         if !matches!(ended, Error::Stopped) {
             return Err(ended);
         }
-        // A checkpoint that was interrupted ends this one as well: the orders are gone.
+        // If the command channel has closed, a checkpoint may have been interrupted, so do not
+        // start another.
         self.io.wait(async {})?;
         self.checkpoint()?;
         if self.io.order() == Order::Release {
@@ -148,7 +151,7 @@ impl<'a, O> Runner<'a, O> {
     }
 
     fn read(&mut self) -> Result<std::convert::Infallible> {
-        // A checkpoint may lie between two timers.
+        // The last checkpoint may have been taken between two due timers.
         self.fire_timers()?;
         loop {
             let wait = TICK.min(
@@ -199,7 +202,8 @@ impl<'a, O> Runner<'a, O> {
             return Ok(());
         }
         let passed = std::mem::take(&mut self.quiet_unused);
-        // Records that are on their way, or in an open transaction, would be late.
+        // Advancing past unread records, including those of open transactions, would make them
+        // late.
         let end = offset_of(
             &self.shared.member,
             self.recorder.partition,
@@ -213,7 +217,7 @@ impl<'a, O> Runner<'a, O> {
         Ok(())
     }
 
-    /// After each record and timer.
+    /// Runs after each record and timer.
     fn step(&mut self) -> Result<()> {
         if self.task.is_full(self.cache_bytes) {
             self.checkpoint()?;

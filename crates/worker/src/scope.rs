@@ -1,4 +1,4 @@
-//! What a job's logic changes between two checkpoints of a partition.
+//! The partition state that a job modifies between checkpoints.
 
 use crate::Record;
 use crate::output::{DeadLetter, DeadLetterKind, Pending};
@@ -9,11 +9,11 @@ pub(crate) struct Scope<O> {
     pub(crate) store: Store,
     pub(crate) watermark: Watermark,
     pub(crate) pending: Pending<O>,
-    /// The memory that an output takes.
+    /// Returns the memory size of an output.
     pub(crate) weigh: fn(&O) -> usize,
-    /// The worker's clock when the batch at hand came.
+    /// The worker's clock when the current batch arrived.
     pub(crate) now_ms: i64,
-    /// Events that were too far ahead of that clock, since the metrics took them.
+    /// Events too far ahead of the clock since the last metrics update.
     pub(crate) future_events: u64,
 }
 

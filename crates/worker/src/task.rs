@@ -1,7 +1,9 @@
-//! One partition under one owner: the claim, the restore, records and timers, checkpoints.
+//! A task processes one partition for one owner: it claims the partition, restores state, handles
+//! records and timers, and takes checkpoints.
 //!
-//! A checkpoint may be taken between any two records or timers. After an error the task must be dropped; the next one starts from
-//! what is committed. It knows no consumer and no schedule: [`runner`](crate::runner) drives it.
+//! A checkpoint may be taken between any two records or timers. After an error the task must be
+//! dropped; the next task starts from the committed state. [`runner`](crate::runner) drives the
+//! task and handles consuming and scheduling.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,22 +20,23 @@ use crate::snapshot::{Chain, FileId, Folder, Manifest, newest_files};
 use crate::state::{Label, Store};
 use crate::watermark::Watermark;
 
-/// Begins the text of a [`Pointer`].
+/// The prefix of a serialized [`Pointer`].
 const POINTER: &str = "worker-1";
 
-/// What all tasks of a worker have in common.
+/// The configuration shared by all tasks of a worker.
 pub(crate) struct Setup<O> {
     pub(crate) job: Job<O>,
     pub(crate) options: Options,
     pub(crate) weigh: fn(&O) -> usize,
 }
 
-/// What a checkpoint says beside its offset.
+/// The snapshot reference stored with a checkpoint's offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pointer {
-    /// Drawn at the first checkpoint, so that a local store of an earlier life of the job is not taken for current.
+    /// Chosen randomly at the first checkpoint, to detect local stores from an earlier incarnation
+    /// of the job.
     history: u64,
-    /// Rises with each claim.
+    /// Increases with each claim.
     epoch: u64,
     manifest: Option<FileId>,
 }
@@ -67,13 +70,14 @@ pub(crate) struct Task<O> {
     committed: Checkpoint,
     chain: Chain,
     scope: Scope<O>,
-    /// The next record to read.
+    /// The offset of the next record to read.
     offset: i64,
     recorder: Recorder,
 }
 
 impl<O> Task<O> {
-    /// Takes the partition from whoever had it, and restores its state. `start` is the offset for one without a checkpoint.
+    /// Claims the partition from its previous owner and restores its state. `start` supplies the
+    /// offset if there is no checkpoint.
     pub(crate) fn open(
         setup: &Arc<Setup<O>>,
         mut ledger: Box<dyn Ledger<O>>,
@@ -162,7 +166,7 @@ impl<O> Task<O> {
         Ok(())
     }
 
-    /// Passes offsets without records.
+    /// Skips offsets that have no records.
     pub(crate) fn skip_to(&mut self, offset: i64) {
         self.offset = self.offset.max(offset);
     }
@@ -180,18 +184,19 @@ impl<O> Task<O> {
         self.scope.store.has_timers()
     }
 
-    /// Advances the watermark by time without records.
+    /// Advances the watermark by idle time.
     pub(crate) fn pass(&mut self, idle: Duration, now_ms: i64) {
         self.scope.watermark.pass(idle, now_ms);
     }
 
-    /// Whether memory calls for a checkpoint.
+    /// Whether memory use requires a checkpoint.
     pub(crate) fn is_full(&self, cache_bytes: usize) -> bool {
         self.scope.pending.bytes >= self.setup.options.output_bytes
             || self.scope.store.is_full(cache_bytes)
     }
 
-    /// Commits state, position and output, if anything is new, and leaves a quarter of the cache free. Whether it committed.
+    /// Commits any new state, position and output, and ensures that a quarter of the cache is free.
+    /// Returns whether it committed.
     pub(crate) fn checkpoint(&mut self, cache_bytes: usize) -> Result<bool> {
         let is_new = self.offset != self.committed.offset
             || self.scope.store.is_changed()
@@ -257,7 +262,7 @@ impl<O> Task<O> {
     }
 }
 
-/// Commits the next epoch, and nothing else.
+/// Claims the partition by committing only the next epoch.
 fn claim<O>(
     ledger: &mut dyn Ledger<O>,
     folder: &Folder,

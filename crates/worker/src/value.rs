@@ -1,4 +1,4 @@
-//! The state of a key as bytes, and how a new version of a job reads that of an old one.
+//! Encoding and versioning of keyed state.
 
 use std::ops::{Deref, DerefMut};
 
@@ -7,12 +7,13 @@ use serde::de::DeserializeOwned;
 
 use crate::error::BoxError;
 
-/// What a job keeps for a key or a window. It is decoded for each event, and encoded again when it has changed.
+/// The state of a key or window. It is decoded for each event and re-encoded if it changes.
 pub trait State: Default + 'static {
-    /// Names the encoding. Snapshots with another name are refused.
+    /// The encoding's name. Snapshots with a different name are rejected.
     const NAME: &'static str;
 
-    /// Is stored with each value. Raise it when the encoding changes; snapshots of a higher version are refused.
+    /// The version stored with each value. Increase it when the encoding changes. Snapshots with a
+    /// higher version are rejected.
     const VERSION: u8 = 1;
 
     /// Appends the value in the encoding of [`VERSION`](Self::VERSION); at most 64 MiB.
@@ -60,8 +61,9 @@ impl State for Vec<u8> {
     }
 }
 
-/// State in JSON. A new version of the job may add fields with `#[serde(default)]`. JSON has no NaN and no infinity, and floats
-/// keep their last bit only with serde_json's feature `float_roundtrip`.
+/// State in JSON. A new version of the job may add fields with `#[serde(default)]`. JSON has no NaN
+/// and no infinity, and floats keep their last bit only with serde_json's feature
+/// `float_roundtrip`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Json<T>(pub T);
 

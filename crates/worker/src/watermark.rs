@@ -1,8 +1,9 @@
-//! How far event time has come in one partition. The watermark never goes back, and never passes the worker's clock.
+//! Tracks a partition's event-time progress. The watermark never decreases and never passes the
+//! worker's clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What a job says about event time.
+/// A job's event-time settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     pub(crate) out_of_order_ms: i64,
@@ -31,8 +32,8 @@ impl Watermark {
         Watermark { timing, ms }
     }
 
-    /// Takes in an event's time. False, and no effect, if that is too far ahead of the clock: one producer with a wrong clock
-    /// would make the events of all others late.
+    /// Advances the watermark for an event. Ignores events too far ahead of the clock and returns
+    /// false, so that one producer's wrong clock cannot make all other events late.
     pub(crate) fn observe(&mut self, time_ms: i64, now_ms: i64) -> bool {
         let is_plausible = time_ms <= now_ms.saturating_add(self.timing.clock_skew_ms);
         if is_plausible {
@@ -41,7 +42,7 @@ impl Watermark {
         is_plausible
     }
 
-    /// Lets event time pass in a partition without records.
+    /// Advances event time in an idle partition.
     pub(crate) fn pass(&mut self, idle: Duration, now_ms: i64) {
         self.raise(self.ms.saturating_add(millis(idle)), now_ms);
     }

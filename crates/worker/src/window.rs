@@ -1,4 +1,5 @@
-//! Windows of event time. A window is state under its key and start, with a timer at its end.
+//! Event-time windows. A window's state is stored under its key and start time, with a timer at its
+//! end.
 
 use std::time::Duration;
 
@@ -8,10 +9,11 @@ use crate::scope::Scope;
 use crate::value::State;
 use crate::watermark::millis;
 
-/// Windows that one event may belong to.
+/// Maximum number of windows per event.
 const OVERLAP_MAX: i64 = 1_000;
 
-/// How event time is divided. Windows start at multiples of their slide, counted from the Unix epoch.
+/// How event time is divided. Windows start at multiples of their slide, counted from the Unix
+/// epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Windows {
     size_ms: i64,
@@ -19,12 +21,13 @@ pub struct Windows {
 }
 
 impl Windows {
-    /// Windows that follow each other without overlap.
+    /// Creates consecutive, non-overlapping windows.
     pub fn tumbling(size: Duration) -> Windows {
         Windows::sliding(size, size)
     }
 
-    /// A window of `size` starts after each `slide`. The size is 1 to 1,000 slides.
+    /// Creates windows of length `size` that start every `slide`. The size must be 1 to 1,000 times
+    /// the slide.
     pub fn sliding(size: Duration, slide: Duration) -> Windows {
         Windows {
             size_ms: millis(size),
@@ -60,9 +63,9 @@ impl Windows {
 pub struct Window<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its first millisecond.
+    /// The start time, inclusive.
     pub start_ms: i64,
-    /// One after its last millisecond.
+    /// The end time, exclusive.
     pub end_ms: i64,
 }
 

@@ -1,6 +1,8 @@
-//! A member of a job's group. It starts a thread for each partition that it holds, and ends it before the partition moves.
+//! A worker is a member of a job's consumer group. It starts a thread for each assigned partition
+//! and stops the thread before the partition moves.
 //!
-//! The group's consumer only keeps the membership; each thread reads with a consumer of its own, so a slow partition holds up no other.
+//! The group consumer only maintains the membership. Each thread reads with its own consumer, so a
+//! slow partition does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -25,10 +27,10 @@ use crate::runner::{self, Shared};
 use crate::snapshot::Identity;
 use crate::task::Setup;
 
-/// Between two looks at what the member holds.
+/// Interval between checks of the assignment.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Runs a job's partitions, as many as the job's group gives it.
+/// Runs the partitions that the job's group assigns to it.
 pub struct Worker<O> {
     job: Job<O>,
     output: Output<O>,
@@ -37,7 +39,7 @@ pub struct Worker<O> {
 }
 
 impl<O: 'static> Worker<O> {
-    /// A worker that has not started.
+    /// Creates a worker without starting it.
     pub fn new(job: Job<O>, output: Output<O>, options: Options) -> Worker<O> {
         let metrics = Metrics::new(&job.name);
         Worker {
@@ -48,18 +50,21 @@ impl<O: 'static> Worker<O> {
         }
     }
 
-    /// A handle on its metrics.
+    /// Returns a handle to the worker's metrics.
     pub fn metrics(&self) -> Metrics {
         self.metrics.clone()
     }
 
-    /// Joins the group and works until `stop` is ready. Then it takes a last checkpoint of each partition and leaves.
+    /// Joins the group and runs until `stop` completes, then takes a final checkpoint of each
+    /// partition and leaves.
     ///
-    /// Cancel-safe: dropping it is like a kill. Work since the last checkpoints is done again by the next worker.
+    /// Cancel-safe: dropping the future acts like a crash, and the next worker repeats the work
+    /// since the last checkpoints.
     ///
     /// # Errors
-    /// Those that repeating can't cure at once, others after [`patience`](Options#structfield.patience). `INSTANCE_FENCED`: another
-    /// worker has started with the same instance id.
+    /// Permanent errors are returned immediately, and transient ones after
+    /// [`patience`](Options#structfield.patience). `INSTANCE_FENCED` means that another worker
+    /// started with the same instance ID.
     pub async fn run(self, client: &Client, stop: impl Future<Output = ()>) -> Result<()> {
         let Worker {
             job,
@@ -122,16 +127,16 @@ impl<O: 'static> Worker<O> {
     }
 }
 
-/// Partitions that go to others as soon as the sender is dropped.
+/// Revoked partitions, which are released when the sender is dropped.
 type Release = (Vec<i32>, oneshot::Sender<()>);
-/// A partition whose thread has ended, and how.
+/// A partition whose thread has exited, and the thread's result.
 type Ended = (i32, Result<()>);
 
 struct Listener(mpsc::Sender<Release>);
 
 impl RebalanceListener for Listener {
     fn assigned<'a>(&'a self, partitions: &'a mut [AssignedPartition]) -> ListenerFuture<'a> {
-        // There is least to fetch there before the partition is paused.
+        // Start at the end, to fetch as little as possible before the partition is paused.
         partitions
             .iter_mut()
             .for_each(|one| one.start = Some(Position::Latest));
@@ -157,10 +162,11 @@ struct Supervisor<O> {
     identity: Identity,
     metrics: Metrics,
     consumer: GroupConsumer,
-    /// Threads that have not ended. Without its sender a thread ends as soon as it can, without a checkpoint.
+    /// The running threads. Dropping a sender makes its thread exit as soon as possible, without a
+    /// checkpoint.
     threads: BTreeMap<i32, Option<watch::Sender<Order>>>,
     is_stopping: bool,
-    /// The first one.
+    /// The first error.
     failure: Option<Error>,
 }
 
@@ -170,7 +176,7 @@ impl<O: 'static> Supervisor<O> {
         mut revocations: mpsc::Receiver<Release>,
         stop: impl Future<Output = ()>,
     ) -> Result<()> {
-        // Bounded by the threads: each sends once.
+        // The channel is bounded by the number of threads, because each thread sends once.
         let (ending, mut ended) = mpsc::unbounded_channel::<Ended>();
         let mut releases: Vec<Release> = Vec::new();
         let mut stop = std::pin::pin!(stop);
@@ -214,7 +220,8 @@ impl<O: 'static> Supervisor<O> {
         for one in &assigned {
             self.consumer.pause(&one.topic, one.partition)?;
         }
-        // Those that are starting count too: the consumer waits for a dead owner's transaction, which only the task aborts early.
+        // Include partitions that are still starting: the consumer waits for a dead owner's
+        // transaction, which only the task can abort early.
         let held = assigned.into_iter().chain(self.consumer.starting());
         let held: BTreeSet<i32> = held.map(|one| one.partition).collect();
         self.shared.partitions.store(held.len(), Ordering::Relaxed);
@@ -281,7 +288,8 @@ impl<O: 'static> Supervisor<O> {
     }
 }
 
-/// Other errors of the group's consumer concern the reading of one partition, which its thread meets by itself, or end with a new join.
+/// Whether an error is fatal to the membership. Other errors lead to a rejoin, or concern one
+/// partition and also reach its thread.
 fn ends_membership(error: &timberline_client::Error) -> bool {
     let is_final = |reason| reason != Reason::PollTimeout && !error.is_retriable();
     error.reason().is_some_and(is_final) || *error == timberline_client::Error::Closed

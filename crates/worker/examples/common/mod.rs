@@ -1,4 +1,4 @@
-//! What the examples have in common: the flags of a worker, its metrics over HTTP, and stopping on a signal.
+//! Code shared by the examples: worker flags, metrics over HTTP, and shutdown on a signal.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(clap::Args)]
 pub(crate) struct Flags {
-    /// Brokers to ask first.
+    /// Bootstrap brokers.
     #[arg(
         long,
         env = "TIMBERLINE_BOOTSTRAP",
@@ -19,13 +19,14 @@ pub(crate) struct Flags {
         value_delimiter = ','
     )]
     bootstrap: Vec<String>,
-    /// For this worker's local stores.
+    /// Directory for this worker's local stores.
     #[arg(long, env = "WORKER_DIRECTORY")]
     directory: PathBuf,
-    /// The same for all workers of the job: a directory, s3://BUCKET/PREFIX or hdfs://HOST:PORT/PATH.
+    /// Snapshot location shared by all workers of the job: a directory, s3://BUCKET/PREFIX or
+    /// hdfs://HOST:PORT/PATH.
     #[arg(long, env = "WORKER_SNAPSHOTS")]
     snapshots: String,
-    /// A worker that restarts with the same id gets its partitions back at once.
+    /// A worker that restarts with the same ID regains its partitions immediately.
     #[arg(long, env = "WORKER_INSTANCE_ID")]
     instance_id: Option<String>,
     /// Milliseconds between checkpoints.

@@ -9,40 +9,45 @@ use crate::error::{BoxError, Error, Result};
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Commit<'a, R> {
-    /// Of the job's input.
+    /// The input partition.
     pub partition: i32,
-    /// What the database must have for the partition; `None`: nothing.
+    /// The checkpoint that the database must currently hold, or `None` if it must hold none.
     pub previous: Option<&'a Checkpoint>,
-    /// What it has afterwards.
+    /// The checkpoint to store.
     pub next: &'a Checkpoint,
-    /// What the job emitted, in order.
+    /// The emitted rows, in order.
     pub rows: Vec<R>,
     /// Records that the job could not use.
     pub dead_letters: Vec<DeadLetter>,
 }
 
-/// A database with transactions, which all workers of a job share.
+/// A transactional database that all workers of a job share.
 ///
-/// Each partition calls it from its own thread, inside the context of the worker's runtime: it may block, also with
-/// `Handle::current().block_on`. Give its calls a time limit, because the worker can't interrupt them.
+/// Each partition calls these methods from its own thread, in the context of the worker's runtime.
+/// They may block, including with `Handle::current().block_on`. Set a timeout on database calls,
+/// because the worker cannot interrupt them.
 pub trait Database: Send + Sync + 'static {
-    /// What the job emits.
+    /// The type of row that the job emits.
     type Row;
 
-    /// The partition's last committed checkpoint.
+    /// Returns the partition's last committed checkpoint.
     ///
     /// # Errors
-    /// The worker tries again, for [`patience`](crate::Options#structfield.patience).
+    /// After an error, the worker retries for the duration set in
+    /// [`patience`](crate::Options#structfield.patience).
     fn checkpoint(&self, partition: i32) -> Result<Option<Checkpoint>, BoxError>;
 
-    /// In one durable transaction: if the partition's checkpoint equals `previous`, replaces it with `next`, writes rows and dead letters,
-    /// and returns true. Otherwise changes nothing and returns false; this is what fences a worker that has lost the partition.
+    /// In one durable transaction: if the partition's checkpoint equals `previous`, replaces it
+    /// with `next`, writes rows and dead letters, and returns true. Otherwise changes nothing and
+    /// returns false; this is what fences a worker that has lost the partition.
     ///
     /// # Errors
-    /// The transaction may have been committed or not. The worker continues from what [`checkpoint`](Self::checkpoint) says.
+    /// The transaction may have been committed or not. The worker continues from what
+    /// [`checkpoint`](Self::checkpoint) says.
     fn commit(&self, commit: Commit<'_, Self::Row>) -> Result<bool, BoxError>;
 
-    /// The memory that a row takes, for [`output_bytes`](crate::Options#structfield.output_bytes). The default allows 64 bytes on the heap.
+    /// The memory that a row takes, for [`output_bytes`](crate::Options#structfield.output_bytes).
+    /// The default allows 64 bytes on the heap.
     fn size_bytes(row: &Self::Row) -> usize {
         size_of_val(row) + 64
     }
@@ -51,7 +56,7 @@ pub trait Database: Send + Sync + 'static {
 pub(crate) struct DatabaseLedger<D> {
     pub(crate) database: Arc<D>,
     pub(crate) partition: i32,
-    /// Is told each committed offset.
+    /// Called with each committed offset.
     pub(crate) report: Box<dyn Fn(i64)>,
 }
 

@@ -1,22 +1,23 @@
-//! Records that a job can't use, with the reason.
+//! Dead letters: records that a job cannot process, with the reason.
 
 use bytes::Bytes;
 
 use crate::Record;
 
-/// Of key, value and headers together. A dead letter that its topic refused would stop the partition.
+/// Maximum combined size of key, value and headers. A dead letter rejected as too large would stop
+/// the partition.
 const CONTENT_BYTES_MAX: usize = 256 << 10;
 const REASON_CHARS_MAX: usize = 1_024;
-/// Memory of a header beside its bytes.
+/// Memory overhead per header.
 const HEADER_BYTES: usize = 64;
 
-/// Why a record was not used.
+/// The reason that a record was not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeadLetterKind {
-    /// The job's parser refused it, or its key or time is out of range.
+    /// Parsing failed, or the event's key or time is out of range.
     Invalid,
-    /// All its windows were closed.
+    /// All of the event's windows were already closed.
     Late,
 }
 
@@ -30,17 +31,17 @@ impl DeadLetterKind {
     }
 }
 
-/// A record that was not used. It is committed exactly once, like output.
+/// A record that could not be processed. It is committed exactly once, like output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// Why.
+    /// The category of the failure.
     pub kind: DeadLetterKind,
     /// The parser's error, or the event's time and the watermark; at most 1,024 characters.
     pub reason: String,
-    /// Of the record in its partition.
+    /// The record's offset.
     pub offset: i64,
-    /// Of the record, milliseconds since the Unix epoch.
+    /// The record's timestamp in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
     /// The record's key.
     pub key: Option<Bytes>,
@@ -48,7 +49,7 @@ pub struct DeadLetter {
     pub value: Option<Bytes>,
     /// The record's headers.
     pub headers: Vec<(String, Option<Bytes>)>,
-    /// Key, value and headers had more than 256 KiB, and what exceeded that is left out.
+    /// Whether the key, value and headers were truncated to 256 KiB in total.
     pub is_truncated: bool,
 }
 
@@ -95,7 +96,7 @@ impl DeadLetter {
     }
 }
 
-/// The memory behind a record's key, value and headers.
+/// Returns the memory used by a record's key, value and headers.
 pub(super) fn content_bytes(
     key: &Option<Bytes>,
     value: &Option<Bytes>,

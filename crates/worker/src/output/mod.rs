@@ -1,4 +1,5 @@
-//! Where output goes, and with it each partition's checkpoint. This commit is the only one that counts.
+//! Commits output together with each partition's checkpoint. This commit is the single source of
+//! truth.
 
 mod database;
 mod dead_letter;
@@ -16,16 +17,17 @@ use tokio::sync::watch;
 use crate::error::Result;
 use crate::io::Io;
 
-/// How far a partition is committed.
+/// A partition's committed progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The next record to read.
+    /// The offset of the next record to read.
     pub offset: i64,
-    /// Names the snapshot and the partition's owner, in less than 128 bytes. Only the worker reads it.
+    /// Identifies the snapshot and the partition's owner in less than 128 bytes. Only the worker
+    /// interprets this value.
     pub snapshot: String,
 }
 
-/// What waits for the next checkpoint.
+/// Output waiting for the next checkpoint.
 pub(crate) struct Pending<O> {
     pub(crate) outputs: Vec<O>,
     pub(crate) dead_letters: Vec<DeadLetter>,
@@ -42,12 +44,12 @@ impl<O> Default for Pending<O> {
     }
 }
 
-/// The checkpoints of one partition, as one would-be owner sees them.
+/// A prospective owner's access to one partition's checkpoints.
 pub(crate) trait Ledger<O> {
     fn read(&mut self) -> Result<Option<Checkpoint>>;
 
-    /// Commits all or nothing, and nothing if another ledger has committed since `previous` was read or committed here. After an
-    /// error the outcome is unknown.
+    /// Commits atomically, unless another ledger has committed since this one read or wrote
+    /// `previous`. After an error the outcome is unknown.
     fn commit(
         &mut self,
         previous: Option<&Checkpoint>,
@@ -56,7 +58,7 @@ pub(crate) trait Ledger<O> {
     ) -> Result<()>;
 }
 
-/// A worker's place in its job's group.
+/// A worker's membership in its job's group.
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) client: Client,
@@ -77,8 +79,9 @@ pub struct Output<O> {
 }
 
 impl Output<ProducerRecord> {
-    /// Writes each record to the topic that it names, and dead letters to this topic, in transactions. The checkpoints are the offsets
-    /// of the job's group. Partition 3 of the job `billing` has the transactional id `billing/3`.
+    /// Transactionally writes each record to its own topic and dead letters to the topic
+    /// `dead_letters`. Checkpoints are stored as the offsets of the job's group. Partition 3 of the
+    /// job `billing` uses the transactional ID `billing/3`.
     pub fn topics(dead_letters: impl Into<Arc<str>>) -> Self {
         let dead_letters = dead_letters.into();
         Output {
@@ -93,7 +96,8 @@ impl Output<ProducerRecord> {
 }
 
 impl<O: 'static> Output<O> {
-    /// Writes rows, dead letters and checkpoints to a database. The group's offsets follow, only so that its lag is known.
+    /// Writes rows, dead letters and checkpoints to a database. Group offsets are committed
+    /// afterward, only for lag monitoring.
     pub fn database<D: Database<Row = O>>(database: D) -> Self {
         let database = Arc::new(database);
         Output {

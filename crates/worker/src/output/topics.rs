@@ -1,7 +1,8 @@
-//! Output into topics. The checkpoint is the group's offset with its metadata, in the same transaction.
+//! Output to topics. The checkpoint is the group's offset and its metadata, committed in the same
+//! transaction.
 //!
-//! Each partition has a transactional id. Taking it ends the transaction of the owner before and refuses its next one, so whoever
-//! commits has read the latest checkpoint.
+//! Each partition has a transactional ID. Acquiring it ends the previous owner's transaction and
+//! fences that owner, so a worker that commits has always read the latest checkpoint.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! The snapshots of a partition under one owner: restoring, adding a checkpoint, and deleting what is no longer needed.
+//! The snapshots of a partition under one owner: restoring, adding a checkpoint, and deleting what
+//! is no longer needed.
 //!
-//! The owner writes only files of its epoch. It deletes only files of that or a lower epoch, and only right after a commit that does
-//! not need them. After an error the chain must be dropped.
+//! The owner writes only files of its epoch. It deletes only files of that or a lower epoch, and
+//! only right after a commit that does not need them. After an error the chain must be dropped.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -14,20 +15,20 @@ use crate::error::{Error, Result};
 use crate::io::Order;
 use crate::state::{Label, Local, Store};
 
-/// Entries between two looks at the worker's orders during a restore.
+/// Entries restored between checks for a stop request.
 const RESTORE_STEP: u64 = 4_096;
 
 pub(crate) struct Chain {
     folder: Folder,
-    /// The last id that was used.
+    /// The most recently used file ID.
     last: FileId,
     /// The committed manifest.
     committed: Option<FileId>,
     runs: Vec<Run>,
     merge: Option<Merge>,
-    /// There may be more to delete than the manifest before the committed one.
+    /// Whether files other than the previous manifest may need deleting.
     has_garbage: bool,
-    /// Bytes of runs, merged ones too, since the metrics took them.
+    /// Bytes of new and merged runs uploaded since the last metrics update.
     pub(crate) uploaded_bytes: u64,
 }
 
@@ -51,7 +52,7 @@ impl Manifest {
 }
 
 impl Chain {
-    /// For an owner that has claimed `epoch`, and found this manifest committed.
+    /// Creates the chain for an owner that has claimed `epoch` and found this manifest committed.
     pub(crate) fn new(
         folder: Folder,
         epoch: u64,
@@ -69,7 +70,8 @@ impl Chain {
         }
     }
 
-    /// Brings a local store to the committed snapshot; it and the bytes that were downloaded.
+    /// Updates the local store to the committed snapshot. Returns the store and the bytes
+    /// downloaded.
     pub(crate) fn restore(&self, path: &Path, history: u64) -> Result<(Local, u64)> {
         let mut local = Local::open(path)?;
         let (Some(base), Some(last)) = (self.runs.first(), self.runs.last()) else {
@@ -83,7 +85,7 @@ impl Chain {
                 0,
             ));
         };
-        // A store that is older than the base may have keys whose deletions are gone.
+        // A store older than the base may contain keys whose tombstones were merged away.
         let fits = |label: Label| {
             label.history == history
                 && base.newest <= label.newest
@@ -114,12 +116,13 @@ impl Chain {
         self.last
     }
 
-    /// Whether a merged run waits for a checkpoint that names it.
+    /// Whether a merge has finished whose run is not yet referenced by a checkpoint.
     pub(crate) fn has_merged(&self) -> bool {
         self.merge.as_ref().is_some_and(Merge::is_finished)
     }
 
-    /// Uploads the store's changes and a manifest, whose runs are filled in here. Its id, and the bytes of the changes.
+    /// Uploads the store's changes and the manifest, filling in its runs. Returns the manifest's ID
+    /// and the size of the changes.
     pub(crate) fn upload(
         &mut self,
         store: &mut Store,
@@ -167,7 +170,7 @@ impl Chain {
         Ok(())
     }
 
-    /// The manifest of the last [`upload`](Self::upload) is committed.
+    /// Records that the manifest of the last [`upload`](Self::upload) is committed.
     pub(crate) fn commit(&mut self, id: FileId) -> Result<()> {
         if let Some(before) = self.committed.replace(id)
             && !self.has_garbage
@@ -177,7 +180,7 @@ impl Chain {
         self.maintain()
     }
 
-    /// Deletes what the committed manifest does not need, and starts a merge if one is due.
+    /// Deletes files that the committed manifest does not need, and starts a merge if one is due.
     pub(crate) fn maintain(&mut self) -> Result<()> {
         if self.has_garbage {
             match self.collect() {
@@ -213,7 +216,7 @@ impl Chain {
         self.folder.delete(&names)
     }
 
-    /// Of all runs of the snapshot.
+    /// Returns the total size of the snapshot's runs.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.bytes).sum()
     }

@@ -1,4 +1,5 @@
-//! `job.json`: whose snapshots a location has. It keeps a job from reading, or deleting, the files of another.
+//! `job.json` records which job owns a snapshot location, so that no job reads or deletes another's
+//! files.
 
 use object_store::{ObjectStoreExt, PutMode};
 use serde::{Deserialize, Serialize};
@@ -15,13 +16,13 @@ const ATTEMPTS: usize = 3;
 pub(crate) struct Identity {
     pub(crate) job: String,
     pub(crate) topic: String,
-    /// Differs in another cluster, and after the topic was created again.
+    /// The topic ID, which differs between clusters and changes when the topic is recreated.
     pub(crate) topic_id: String,
     pub(crate) partitions: usize,
 }
 
 impl Identity {
-    /// Makes an unused location this job's, or checks that it is.
+    /// Claims an unused location for this job, or verifies that the job owns it.
     pub(crate) async fn establish(&self, options: &Options) -> Result<()> {
         let (store, timeout) = (&options.snapshots, options.store_timeout);
         let path = store.prefix.clone().join(NAME);

@@ -1,13 +1,13 @@
-//! What a snapshot consists of, and the names of its files.
+//! Snapshot manifests and file names.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Names a manifest or a run. Ids rise along a partition's checkpoints.
+/// Identifies a manifest or a run. IDs increase with a partition's checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct FileId {
-    /// Of the owner that wrote it.
+    /// The epoch of the owner that wrote the file.
     pub(crate) epoch: u64,
     pub(crate) number: u64,
 }
@@ -19,7 +19,7 @@ impl fmt::Display for FileId {
 }
 
 impl FileId {
-    /// The id in a file's name, also in the temporary name that a store gives to an upload.
+    /// Parses the ID from a file name, including the temporary name of an upload.
     pub(crate) fn parse(name: &str) -> Option<FileId> {
         let id = name.trim_start_matches('.').split('.').next()?;
         let (epoch, number) = id.split_once('-').filter(|(epoch, _)| epoch.len() >= 10)?;
@@ -38,11 +38,12 @@ impl FileId {
     }
 }
 
-/// Entries in the order of their keys, each key once: the changes of one checkpoint, or several runs merged.
+/// A sorted sequence of entries with unique keys: the changes of one checkpoint, or the result of
+/// merging several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(super) id: FileId,
-    /// The last checkpoint whose changes it has.
+    /// The newest checkpoint whose changes the run includes.
     pub(super) newest: FileId,
     pub(super) parts: u32,
     pub(super) entries: u64,
@@ -54,9 +55,10 @@ pub(crate) struct Run {
 pub(crate) struct Manifest {
     pub(crate) layout: String,
     pub(crate) state_version: u8,
-    /// The next record to read.
+    /// The offset of the next record to read.
     pub(crate) offset: i64,
     pub(crate) watermark_ms: i64,
-    /// Oldest first; of a key the newest entry counts. The first is the *base*, which need not have deletions.
+    /// The runs, oldest first. A key's newest entry wins. The first run is the *base*, which needs
+    /// no tombstones.
     pub(crate) runs: Vec<Run>,
 }

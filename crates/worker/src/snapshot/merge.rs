@@ -1,4 +1,5 @@
-//! Merging keeps a snapshot's runs few and their bytes near those of the state. It runs on a thread beside the task.
+//! Merges runs on a background thread, to limit their number and keep the snapshot close to the
+//! state's size.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,18 +11,18 @@ use super::run;
 use super::store::Folder;
 use crate::error::{Error, Result};
 
-/// Runs that a merge takes at least.
+/// Minimum number of runs per merge.
 const RUNS_MIN: usize = 4;
-/// From so many runs on, the newest ones are merged.
+/// The run count at which the newest runs are merged.
 const RUNS_MANY: usize = 16;
-/// With so many runs a checkpoint waits for the merge.
+/// The run count at which a checkpoint waits for the merge.
 pub(super) const RUNS_MAX: usize = 32;
 
-/// From which run on the runs should be merged now.
+/// Returns the index of the first run to merge, if a merge is due.
 pub(super) fn plan(runs: &[Run]) -> Option<usize> {
     let (base, deltas) = runs.split_first().filter(|_| runs.len() >= RUNS_MIN)?;
     let sum = |runs: &[Run], size: fn(&Run) -> u64| runs.iter().map(size).sum::<u64>();
-    // Entries count as well, because a deletion is much smaller than what it frees.
+    // Compare entry counts too, because a deletion is much smaller than the data that it frees.
     if sum(deltas, |run| run.bytes) >= base.bytes || sum(deltas, |run| run.entries) >= base.entries
     {
         return Some(0);
@@ -29,7 +30,8 @@ pub(super) fn plan(runs: &[Run]) -> Option<usize> {
     if runs.len() < RUNS_MANY {
         return None;
     }
-    // An older run joins only if that doubles its size at least, so a byte is rewritten few times.
+    // Include an older run only if the merge at least doubles its size, to limit write
+    // amplification.
     let mut from = runs.len() - RUNS_MIN;
     while from > 1 && 2 * runs[from - 1].bytes <= sum(&runs[from..], |run| run.bytes) {
         from -= 1;
@@ -37,11 +39,11 @@ pub(super) fn plan(runs: &[Run]) -> Option<usize> {
     Some(from)
 }
 
-/// A merge at work. Dropping it ends the thread; the next owner deletes what it wrote.
+/// A merge in progress. Dropping it stops the thread; the next owner deletes its output.
 pub(super) struct Merge {
-    /// Of the run that it writes.
+    /// The ID of the output run.
     pub(super) id: FileId,
-    /// The runs that it replaces.
+    /// The indexes of the input runs.
     pub(super) replaces: Range<usize>,
     partition: i32,
     thread: JoinHandle<Result<Run>>,
@@ -66,7 +68,7 @@ impl Merge {
             run::write(&folder, id, newest, |put| {
                 run::read(&folder, &inputs, &mut |key, value| match value {
                     _ if is_cancelled.load(Ordering::Relaxed) => Err(Error::Stopped),
-                    // No older run is left in which the key could be.
+                    // Drop the tombstone, because no older run can contain the key.
                     None if from == 0 => Ok(()),
                     value => put(key, value),
                 })

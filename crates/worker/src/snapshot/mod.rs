@@ -1,12 +1,12 @@
-//! Snapshots: state and position of a partition in a store that outlives the machine.
+//! Snapshots: a partition's state and position, in a store that outlives the worker's host.
 //!
 //! ```text
-//! job.json                         whose snapshots these are
-//! 3/0000000002-0000000007.manifest partition 3, epoch 2, file 7: offset, watermark, and the runs of the state
+//! job.json                         identifies the owning job
+//! 3/0000000002-0000000007.manifest partition 3, epoch 2, file 7: offset, watermark and state runs
 //! 3/0000000002-0000000007.0        the first part of a run
 //! ```
 //!
-//! Files are written once. Which manifest counts is not said here, but by the partition's committed checkpoint.
+//! Files are written once. The partition's committed checkpoint determines the current manifest.
 
 mod chain;
 mod identity;

@@ -1,4 +1,5 @@
-//! Runs as files. A run is cut into parts, so that no store needs multipart uploads and memory stays bounded.
+//! Stores runs as files. A run is split into parts to avoid multipart uploads and to bound memory
+//! use.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ use crate::state::Put;
 
 /// A part ends with the entry that takes it to this size.
 const PART_BYTES: usize = if cfg!(test) { 256 } else { 4 << 20 };
-/// Parts on their way, of a run that is written and of the oldest run that is read. Other runs have one.
+/// Concurrent part transfers when writing a run or reading the oldest run. Other runs use one.
 const IN_FLIGHT: usize = 4;
 
 fn join<T>(folder: &Folder, id: FileId, request: JoinHandle<Result<T>>) -> Result<T> {
@@ -21,7 +22,7 @@ fn join<T>(folder: &Folder, id: FileId, request: JoinHandle<Result<T>>) -> Resul
     answer.map_err(|cause| failed(&folder.path(&id.to_string()), cause))?
 }
 
-/// Uploads the entries that `entries` gives, which must be in the order of their keys.
+/// Uploads the entries produced by `entries`, which must be sorted by key.
 pub(super) fn write(
     folder: &Folder,
     id: FileId,
@@ -66,7 +67,7 @@ pub(super) fn write(
     Ok(run)
 }
 
-/// Gives the newest entry of each key of these runs, in the order of the keys.
+/// Yields the newest entry of each key in these runs, in key order.
 pub(super) fn read(folder: &Folder, runs: &[Run], put: Put<'_>) -> Result<()> {
     let cursor = |(age, run): (usize, &Run)| Cursor::new(folder, *run, age);
     let started: Vec<_> = runs.iter().enumerate().map(cursor).collect();
@@ -85,7 +86,7 @@ pub(super) fn read(folder: &Folder, runs: &[Run], put: Put<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Advances a cursor and sorts it in, unless its run has ended.
+/// Advances a cursor and reinserts it in order, unless its run has ended.
 fn requeue<'a>(cursors: &mut Vec<Cursor<'a>>, mut cursor: Cursor<'a>) -> Result<()> {
     if cursor.advance()? {
         let at = cursors.partition_point(|other| other.rank() > cursor.rank());
@@ -94,21 +95,21 @@ fn requeue<'a>(cursors: &mut Vec<Cursor<'a>>, mut cursor: Cursor<'a>) -> Result<
     Ok(())
 }
 
-/// An entry of a run.
+/// A cursor over a run's entries.
 struct Cursor<'a> {
     folder: &'a Folder,
     run: Run,
-    /// Of the run among those that are read; 0 is the oldest.
+    /// The run's index among those being read; 0 is the oldest.
     place: usize,
     downloads: VecDeque<JoinHandle<Result<Bytes>>>,
     requested: u32,
     part: Bytes,
-    /// In `part`.
+    /// The current entry within `part`.
     entry: Entry,
 }
 
 impl<'a> Cursor<'a> {
-    /// Stands before the first entry.
+    /// Creates a cursor positioned before the first entry.
     fn new(folder: &'a Folder, run: Run, place: usize) -> Cursor<'a> {
         let mut cursor = Cursor {
             folder,

@@ -1,4 +1,5 @@
-//! The place of a job's snapshots, and the files of one partition in it. Each request has a time limit and each file a checksum.
+//! Access to a job's snapshot location and a partition's files. Each request has a timeout and each
+//! file a checksum.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,12 +19,12 @@ use crate::io::Io;
 const FORMAT: u8 = 1;
 const TRAILER_BYTES: usize = 5;
 
-/// Where the snapshots of one job are. All its workers must reach it.
+/// The location of a job's snapshots. All of the job's workers need access to it.
 #[derive(Clone)]
 pub struct SnapshotStore {
     pub(super) objects: Arc<dyn ObjectStore>,
     pub(super) prefix: Path,
-    /// The same place in the file system, where `object_store` hides the files of unfinished uploads.
+    /// The local directory, if any. Needed because `object_store` hides unfinished uploads.
     directory: Option<PathBuf>,
 }
 
@@ -34,12 +35,15 @@ impl fmt::Debug for SnapshotStore {
 }
 
 impl SnapshotStore {
-    /// A directory, `s3://BUCKET/PREFIX` with the feature `s3`, or `hdfs://HOST:PORT/PATH` with the feature `hdfs`.
+    /// A directory, `s3://BUCKET/PREFIX` with the feature `s3`, or `hdfs://HOST:PORT/PATH` with the
+    /// feature `hdfs`.
     ///
-    /// S3 is configured by the `AWS_…` variables that `object_store` reads, HDFS by the files in `HADOOP_CONF_DIR`.
+    /// S3 is configured by the `AWS_…` variables that `object_store` reads, HDFS by the files in
+    /// `HADOOP_CONF_DIR`.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`] for another scheme, a missing feature, or a directory that can't be created.
+    /// [`Error::InvalidOption`] for another scheme, a missing feature, or a directory that cannot
+    /// be created.
     pub fn open(location: &str) -> Result<SnapshotStore> {
         SnapshotStore::try_open(location).map_err(|cause| Error::InvalidOption {
             option: "snapshots",
@@ -47,7 +51,8 @@ impl SnapshotStore {
         })
     }
 
-    /// Any other store, or one with its own configuration. A completed `put` must be durable and visible to all workers.
+    /// Uses a custom or separately configured object store. A completed `put` must be durable and
+    /// visible to all workers.
     pub fn new(objects: Arc<dyn ObjectStore>, prefix: impl Into<Path>) -> SnapshotStore {
         SnapshotStore {
             objects,
@@ -79,7 +84,8 @@ fn remote(scheme: &str, authority: &str) -> Result<Arc<dyn ObjectStore>, BoxErro
         _ if authority.is_empty() => Err("the bucket or host is missing".into()),
         #[cfg(feature = "s3")]
         "s3" => {
-            // The HTTP client takes the process's provider. One that the application has installed stays.
+            // The HTTP client uses the process-wide crypto provider. Keep one that the application
+            // has installed.
             #[allow(deprecated, reason = "ring, as in timberline-tls")]
             let _ = rustls::crypto::ring::default_provider().install_default();
             let builder = object_store::aws::AmazonS3Builder::from_env();
@@ -99,7 +105,7 @@ fn remote(scheme: &str, authority: &str) -> Result<Arc<dyn ObjectStore>, BoxErro
     }
 }
 
-/// One request within its time. A file that is not there is `None`.
+/// Runs a request with a timeout. Returns `None` if the file does not exist.
 pub(super) async fn request<T>(
     path: &Path,
     timeout: Duration,
@@ -211,7 +217,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Deletes what killed workers left of their uploads into a directory.
+    /// Deletes unfinished uploads that crashed workers left in a local directory.
     pub(super) fn delete_unfinished(&self, is_garbage: impl Fn(&str) -> bool) {
         let directory = self.store.directory.iter();
         let listings = directory.flat_map(|one| one.join(self.partition.to_string()).read_dir());
@@ -221,7 +227,7 @@ impl Folder {
                 .to_str()
                 .is_some_and(|name| name.contains('#') && is_garbage(name))
             {
-                // The next collection tries again.
+                // On failure, the next garbage collection retries.
                 let _ = std::fs::remove_file(file.path());
             }
         }

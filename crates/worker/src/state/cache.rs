@@ -1,7 +1,7 @@
-//! The write-back cache: entries one after the other in one buffer, and a hash table of their offsets.
+//! The write-back cache: entries packed into one buffer, with a hash table of their offsets.
 //!
-//! An entry costs no allocation and about 18 bytes beside its key and value. One that outgrows its place moves to the end. Space comes
-//! back only when the whole cache is dropped.
+//! An entry needs no allocation and has about 18 bytes of overhead. An entry that outgrows its
+//! capacity moves to the end. Space is reclaimed only when the cache is dropped.
 
 use std::hash::BuildHasher;
 
@@ -10,19 +10,21 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use super::Put;
 use crate::error::Result;
 
-/// An entry is: flags (1 byte), key length (2), value length (4), room for the value (4), key, value.
+/// The entry layout is: flags (1 byte), key length (2), value length (4), value capacity (4), key,
+/// value.
 const HEADER_BYTES: usize = 11;
-/// It has a value; otherwise the key is deleted.
+/// The entry has a value. Without this flag, the key is deleted.
 const PRESENT: u8 = 1;
-/// It is listed in `changed`.
+/// The entry is listed in `changed`.
 const CHANGED: u8 = 2;
-/// The local store has a value for its key.
+/// The local store has a value for the entry's key.
 const STORED: u8 = 4;
 
-/// What sorting takes for a changed entry: the first bytes of its key decide most comparisons without a look into the buffer.
+/// A changed entry's key prefix and offset. The prefix decides most comparisons without reading the
+/// buffer.
 type SortKey = ([u64; 2], u32);
 
-/// Where an entry is, until it is written.
+/// An entry's position, valid until the entry is next written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot(u32);
 
@@ -62,12 +64,13 @@ impl Cache {
         (self.entries[at] & PRESENT != 0).then(|| &self.entries[start..end])
     }
 
-    /// Adds what the local store has for a key that is not here. [`write`](Self::write) leaves room for that.
+    /// Caches a value read from the local store. [`write`](Self::write) reserves headroom for this.
     pub(super) fn insert_stored(&mut self, key: &[u8], value: &[u8]) -> Slot {
         Slot(self.insert(key, value, value.len(), PRESENT | STORED))
     }
 
-    /// Sets or deletes a value. Without a slot the key must be neither here nor in the local store. False: no room is left.
+    /// Sets or deletes a value. Without a slot, the key must be in neither the cache nor the local
+    /// store. Returns false if the cache is full.
     pub(super) fn write(&mut self, key: &[u8], slot: Option<Slot>, value: Option<&[u8]>) -> bool {
         let bytes = value.unwrap_or_default();
         if self.entries.len() > 3 << 30 {
@@ -122,7 +125,7 @@ impl Cache {
         !self.changed.is_empty()
     }
 
-    /// With what the next checkpoint needs for sorting.
+    /// Returns the memory used, including what the next checkpoint needs for sorting.
     pub(super) fn size_bytes(&self) -> usize {
         let changed = self.changed.len() * (size_of::<u32>() + size_of::<SortKey>());
         self.entries.len() + self.table.capacity() * 6 + changed
@@ -131,7 +134,8 @@ impl Cache {
     pub(super) fn changes(&mut self, put: Put<'_>) -> Result<()> {
         self.sort();
         for &at in &self.changed {
-            // Neither: it has moved, or it came and went since the last checkpoint.
+            // An entry with neither flag has moved, or was created and deleted since the last
+            // checkpoint.
             if self.entries[at as usize] & (PRESENT | STORED) != 0 {
                 put(key_at(&self.entries, at), self.value(Slot(at)))?;
             }
@@ -157,7 +161,7 @@ impl Cache {
         self.changed.extend(keys.iter().map(|(_, at)| at));
     }
 
-    /// The local store has all changes now.
+    /// Marks all changes as written to the local store.
     pub(super) fn mark_stored(&mut self) {
         for at in std::mem::take(&mut self.changed) {
             let flags = &mut self.entries[at as usize];

@@ -1,6 +1,8 @@
-//! The local store: one redb file with a committed snapshot of a partition, and a label that says which.
+//! The local store: a redb file with a partition's committed snapshot and a label that identifies
+//! it.
 //!
-//! It is a copy. A file that can't be opened, read or written is deleted, and filled again from the snapshot store.
+//! The file is only a copy. If it cannot be opened, read or written, it is deleted and restored
+//! from the snapshot store.
 
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
@@ -16,17 +18,17 @@ use crate::snapshot::FileId;
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const LABEL: TableDefinition<'_, (), (u64, u64, u64)> = TableDefinition::new("label");
 
-/// For redb's inner pages; the system's page cache has the rest.
+/// Cache size for redb's branch pages. The OS page cache holds the rest.
 const PAGE_CACHE_BYTES: usize = 16 << 20;
 
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// Which snapshot a local store has.
+/// Identifies the snapshot that a local store contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Label {
-    /// Checkpoints with the same history follow each other.
+    /// Identifies an unbroken sequence of checkpoints.
     pub(crate) history: u64,
-    /// The last checkpoint whose changes it has.
+    /// The newest checkpoint whose changes the store includes.
     pub(crate) newest: FileId,
 }
 
@@ -44,7 +46,7 @@ fn failed(path: &Path, cause: impl Into<BoxError>) -> Error {
     }
 }
 
-/// Deletes the file, so that the next attempt does not meet the same damage.
+/// Deletes the file, so that the next attempt does not encounter the same corruption.
 fn unusable(path: &Path, cause: StorageError) -> Error {
     delete(path);
     failed(path, cause)
@@ -58,7 +60,7 @@ fn delete(path: &Path) {
 
 impl Local {
     pub(crate) fn open(path: &Path) -> Result<Local> {
-        // redb asserts some of what it reads.
+        // redb panics on some kinds of corruption.
         let opened = std::panic::catch_unwind(|| Local::try_open(path));
         let cause = match opened.unwrap_or_else(|_| Err("it is damaged".into())) {
             Ok(local) => return Ok(local),
@@ -75,7 +77,7 @@ impl Local {
         Local::replace(path)
     }
 
-    /// An empty store in the place of the file.
+    /// Replaces the file with an empty store.
     pub(crate) fn replace(path: &Path) -> Result<Local> {
         std::fs::remove_file(path).map_err(|cause| failed(path, cause))?;
         Local::try_open(path).map_err(|cause| failed(path, cause))
@@ -129,7 +131,7 @@ impl Local {
         find().map_err(|cause| unusable(&self.path, cause))
     }
 
-    /// At most `limit` entries in the order of their keys.
+    /// Reads at most `limit` entries in key order.
     pub(crate) fn scan(&self, from: Bound<&[u8]>, mut limit: usize, put: Put<'_>) -> Result<()> {
         let Some((_, rows)) = &self.content else {
             return Ok(());
@@ -153,7 +155,7 @@ impl Local {
         Ok(())
     }
 
-    /// Applies entries and the label, all or nothing. After an error the store must be opened again.
+    /// Applies the entries and the label atomically. After an error, the store must be reopened.
     pub(crate) fn write(
         &mut self,
         label: Label,
@@ -166,7 +168,7 @@ impl Local {
             .database
             .begin_write()
             .map_err(|cause| failed(path, cause))?;
-        // Otherwise the start after a kill reads the whole file.
+        // Without quick repair, startup after a crash reads the whole file.
         transaction.set_quick_repair(true);
         let mut rows = RowWriter::new(
             transaction

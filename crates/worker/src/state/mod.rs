@@ -1,6 +1,7 @@
 //! The state of one partition: a write-back cache and timers over the local store.
 //!
-//! The local store has a committed snapshot; all that changed since then is in memory. Both have one ordered space of entries:
+//! The local store has a committed snapshot; all that changed since then is in memory. Both have
+//! one ordered space of entries:
 //!
 //! | entry | key | value |
 //! |---|---|---|
@@ -23,19 +24,19 @@ use crate::value::State;
 const STATE: u8 = 0;
 const TIMER: u8 = 1;
 
-/// Of one encoded state.
+/// Maximum size of one encoded state value.
 const VALUE_BYTES_MAX: usize = 64 << 20;
-/// Of a partition's cache, so that its offsets fit 32 bits.
+/// Maximum size of a partition's cache, so that its offsets fit in 32 bits.
 const CACHE_BYTES_MAX: usize = 2 << 30;
 
-/// Takes entries in the order of their keys. `None` deletes.
+/// A sink for entries in key order. A `None` value is a deletion.
 pub(crate) type Put<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<()>;
 
 pub(crate) struct Store {
     pub(crate) local: Local,
     pub(crate) timers: Timers,
     cache: Cache,
-    /// The cache has all state, so a miss needs no look into the local store.
+    /// Whether the cache holds all state, so that a miss need not read the local store.
     is_complete: bool,
     key: Vec<u8>,
     value: Vec<u8>,
@@ -53,7 +54,7 @@ impl Store {
         }
     }
 
-    /// A key's state, and its place in the cache for the [`save`](Self::save) that follows.
+    /// Returns a key's cache slot, for the following [`save`](Self::save), and its state.
     pub(crate) fn load<S: State>(&mut self, key: &[u8]) -> Result<(Option<Slot>, Option<S>)> {
         entry_key(&mut self.key, key);
         let mut slot = self.cache.find(&self.key);
@@ -100,7 +101,7 @@ impl Store {
         }
     }
 
-    /// Removes the earliest timer at or before the watermark; its time and key.
+    /// Removes the earliest timer at or before the watermark, and returns its time and key.
     pub(crate) fn pop_timer(&mut self, watermark_ms: i64) -> Result<Option<(i64, Vec<u8>)>> {
         self.timers.pop_due(watermark_ms, &self.local)
     }
@@ -117,7 +118,7 @@ impl Store {
         self.cache.size_bytes() + self.timers.size_bytes() >= budget_bytes.min(CACHE_BYTES_MAX)
     }
 
-    /// All that changed since the last [`persist`](Self::persist).
+    /// Yields all changes since the last [`persist`](Self::persist).
     pub(crate) fn changes(&mut self, put: Put<'_>) -> Result<()> {
         self.cache.changes(put)?;
         self.timers.changes(put)
@@ -134,7 +135,7 @@ impl Store {
         Ok(())
     }
 
-    /// Empties the cache, which must have no changes. Keys in use come back with one read each.
+    /// Empties the cache, which must have no changes. Keys are reloaded on demand.
     pub(crate) fn evict(&mut self) {
         debug_assert!(!self.is_changed());
         self.cache = Cache::default();

@@ -1,18 +1,19 @@
-//! How entries lie in redb: neighbours share a row, whose key is that of the last one.
+//! Packs adjacent entries into one redb row, keyed by the last entry's key.
 //!
-//! An insert costs redb microseconds whatever its size, and a checkpoint or restore writes millions of small entries in order. A row ends
-//! with the CRC-32C of its entries, because redb does not verify what it reads.
+//! Each redb insert costs microseconds regardless of size, and a checkpoint or restore writes
+//! millions of small sorted entries. Each row ends with a CRC-32C, because redb does not verify
+//! reads.
 
 use redb::{ReadableTable, StorageError, Table};
 
 use crate::entry::Entry;
 
-/// So that a row fills a page of 4 KiB. A larger entry has a row of its own.
+/// The target row size, chosen to fill a 4 KiB page. A larger entry gets its own row.
 const ROW_BYTES: usize = if cfg!(test) { 100 } else { 3_900 };
 
 type Result<T> = std::result::Result<T, StorageError>;
 
-/// The entries of a row.
+/// Verifies a row's checksum and returns its entries.
 pub(super) fn verified(row: &[u8]) -> Result<&[u8]> {
     match row.split_last_chunk() {
         Some((entries, crc)) if crc32c::crc32c(entries).to_le_bytes() == *crc => Ok(entries),
@@ -30,16 +31,16 @@ pub(super) struct RowWriter<'t> {
     merged: Vec<u8>,
 }
 
-/// The row that takes the keys at hand.
+/// The row that covers the keys being written.
 #[derive(Default)]
 struct OpenRow {
     /// `None`: the table had no rows.
     key: Option<Vec<u8>>,
-    /// It also takes all keys behind its own.
+    /// Whether this is the last row, which also receives all greater keys.
     is_last: bool,
     is_overwritten: bool,
     entries: Vec<u8>,
-    /// Entries before this are merged.
+    /// The entries before this position have been merged.
     at: usize,
 }
 
@@ -52,7 +53,7 @@ impl<'t> RowWriter<'t> {
         }
     }
 
-    /// `None` deletes.
+    /// Sets the key's value, or deletes the key if `value` is `None`.
     pub(super) fn put(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         if !self
             .open
@@ -104,7 +105,7 @@ impl<'t> RowWriter<'t> {
             self.merged.extend_from_slice(&row.entries[row.at..]);
         }
         while !self.merged.is_empty() {
-            // In equal parts: a full row would split again at its next new key.
+            // Split evenly, because a full row would split again at the next insertion.
             let rows = self.merged.len().div_ceil(ROW_BYTES);
             self.write_row(self.merged.len().div_ceil(rows))?;
         }
@@ -119,7 +120,7 @@ impl<'t> RowWriter<'t> {
         Ok(())
     }
 
-    /// Writes the first merged entries, at least one, and otherwise at most so many bytes.
+    /// Writes a row of up to `bytes` of merged entries, and at least one entry.
     fn write_row(&mut self, bytes: usize) -> Result<()> {
         let fitting = Entry::all(&self.merged)
             .take_while(|entry| entry.end <= bytes)

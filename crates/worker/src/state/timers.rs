@@ -1,4 +1,5 @@
-//! Timers in the order of their times. Memory has the earliest ones and those that changed; the local store has the rest.
+//! Timers ordered by time. The earliest timers and changed timers are in memory; the rest are in
+//! the local store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -6,9 +7,9 @@ use std::ops::Bound;
 use super::{Local, Put, TIMER};
 use crate::error::Result;
 
-/// Timers that are read from the local store at a time.
+/// The number of timers read from the local store at a time.
 const CHUNK: usize = if cfg!(test) { 4 } else { 1_024 };
-/// Memory of a changed timer beside its two keys.
+/// Memory overhead of a changed timer, excluding its two keys.
 const OVERHEAD_BYTES: usize = 128;
 const KEY_AT: usize = 9;
 
@@ -29,7 +30,7 @@ pub(crate) struct Timers {
     is_all_read: bool,
     changes: BTreeMap<Vec<u8>, Change>,
     changes_bytes: usize,
-    /// No timer is earlier. Spares most records a look into the queue.
+    /// A lower bound on all timers, which lets most records skip the queue check.
     not_before_ms: Option<i64>,
 }
 
@@ -129,7 +130,7 @@ impl Timers {
             .try_for_each(|(entry, change)| put(entry, (*change != Change::Removed).then_some(&[])))
     }
 
-    /// The local store has all changes now.
+    /// Marks all changes as written to the local store.
     pub(super) fn mark_stored(&mut self) {
         self.changes.clear();
         self.changes_bytes = 0;

@@ -1,4 +1,4 @@
-//! A snapshot store and a database in memory that fail before or after they have done what was asked.
+//! An in-memory snapshot store and database that can fail before or after applying a request.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,9 +23,9 @@ use crate::{BoxError, Checkpoint, Commit, Database};
 pub(super) struct Faults {
     rng: Mutex<SmallRng>,
     pub(super) per_mille: AtomicU32,
-    /// Uploads are refused.
+    /// Uploads are rejected.
     pub(super) is_full: AtomicBool,
-    /// Uploads get no answer.
+    /// Uploads get no response.
     pub(super) hangs: AtomicBool,
 }
 
@@ -130,7 +130,7 @@ impl ObjectStore for Objects {
     }
 }
 
-/// What is committed for one partition.
+/// The committed data of one partition.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Committed {
     pub(super) checkpoint: Option<Checkpoint>,

@@ -1,8 +1,9 @@
-//! Random histories of one partition: several would-be owners, kills, lost disks, failing stores. What is committed must be what a
-//! model without failures computes.
+//! Random histories of one partition with competing owners, kills, lost disks and failing stores.
+//! The committed output must match a failure-free model.
 //!
-//! `WORKER_SEEDS=1000 cargo test -p timberline-worker --lib histories` runs more. A seed fixes the input and the owners' moves; when
-//! merges end, and which upload a fault hits, depends on threads.
+//! `WORKER_SEEDS=1000 cargo test -p timberline-worker --lib histories` runs more seeds. A seed
+//! determines the input and the owners' actions. Thread scheduling determines when merges finish
+//! and which upload a fault hits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +131,7 @@ impl History {
         self.rng.borrow_mut().random_range(0..bound)
     }
 
-    /// Some timers and records, and perhaps a checkpoint.
+    /// Processes some timers and records, and sometimes takes a checkpoint.
     fn work(&self, task: &mut Task<String>) -> Result<()> {
         for _ in 0..self.below(16) {
             if !task.fire_timer()?
@@ -146,7 +147,7 @@ impl History {
         }
     }
 
-    /// `None` after an error, which must be one that a worker survives.
+    /// Returns `None` on error, and asserts that a worker can recover from the error.
     fn survive<T>(&self, result: Result<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
@@ -161,7 +162,7 @@ impl History {
         None
     }
 
-    /// Sometimes another machine takes the partition and works, while the caller stands still.
+    /// Occasionally lets another host claim and process the partition while the caller is paused.
     fn interrupt(&self) {
         if self.below(25) == 0 {
             let opened = self.world.open(MACHINES, job(self.kind));
@@ -196,7 +197,7 @@ fn input(rng: &mut SmallRng) -> Vec<Record> {
     let one = |offset| {
         let delay = if rng.random_ratio(1, 10) { 200 } else { 30 };
         let time = offset * 3 - rng.random_range(0..delay);
-        // Some keys are equal in the bytes that the cache sorts by first.
+        // Some keys share the prefix that the cache sorts by first.
         let key = rng.random_range(0..keys);
         let key = format!("{}{key}", ["", "a-long-common-prefix-"][key % 2]);
         match rng.random_ratio(1, 40) {
@@ -207,7 +208,7 @@ fn input(rng: &mut SmallRng) -> Vec<Record> {
     (0..RECORDS).map(one).collect()
 }
 
-/// How often an owner was fenced.
+/// Runs one history and returns the number of times an owner was fenced.
 fn run(seed: u64, kind: Kind) -> u32 {
     println!("seed {seed}");
     let mut rng = SmallRng::seed_from_u64(seed);

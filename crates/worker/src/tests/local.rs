@@ -1,4 +1,5 @@
-//! The local store against a map: batches of any size, values of any size, ranges of deletions.
+//! Compares the local store with a map, using batches and values of varying size and range
+//! deletions.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

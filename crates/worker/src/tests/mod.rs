@@ -1,4 +1,5 @@
-//! Tasks without brokers: real local stores and snapshot files, in a world whose snapshot store and database fail when told to.
+//! Tests tasks without brokers, using real local stores and injected snapshot store and database
+//! faults.
 
 mod faults;
 mod histories;

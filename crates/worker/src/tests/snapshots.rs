@@ -1,4 +1,4 @@
-//! Single stories: what a snapshot costs, and snapshots or stores that are not as they should be.
+//! Scenario tests: snapshot sizes, and damaged or failing snapshots and stores.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -30,7 +30,7 @@ fn add(task: &mut Task<String>, keys: Range<u32>) -> Result<()> {
     task.checkpoint(ROOMY).map(drop)
 }
 
-/// A world in which machine 0 has added 1 to so many keys.
+/// Returns a world in which machine 0 has added 1 to each of `keys` keys.
 fn world_with(keys: u32) -> World {
     let world = World::new(0);
     add(&mut world.open(0, sums()).unwrap(), 0..keys).unwrap();
@@ -74,7 +74,7 @@ fn files_stay_bounded() {
     let mut task = world.open(0, sums()).unwrap();
     for _ in 0..100 {
         add(&mut task, 0..2).unwrap();
-        // The runs at their bound, one that is being merged, and a manifest.
+        // The maximum number of runs, plus a merge output and a manifest.
         assert!(world.files().len() <= 34, "{:?}", world.files());
     }
     drop(task);
@@ -161,7 +161,7 @@ fn a_merge_that_misses_a_file_is_replaced_by_the_local_store() {
     let lost = file(&world, ".0");
     world.runtime.block_on(world.files.delete(&lost)).unwrap();
     let mut task = world.open(0, sums()).unwrap();
-    // At the latest the bound on runs makes a checkpoint wait for the merge.
+    // The limit on runs eventually forces a checkpoint to wait for the merge.
     (0..34).for_each(|_| add(&mut task, 1..11).unwrap());
     assert_eq!(next_row(&world, 1), "k0000=2");
 }
@@ -215,7 +215,7 @@ fn a_local_store_in_use_is_left_alone() {
     );
 }
 
-/// The second version of a sum: it counts, too.
+/// The second version of the sum state, which adds a count.
 #[derive(Default)]
 struct SumAndCount(u64, u64);
 

@@ -19,7 +19,7 @@ use crate::{BoxError, Event, Job, Metrics, Options, Record, Result, SnapshotStor
 
 /// The worker's clock, ahead of all events.
 pub(super) const NOW_MS: i64 = 1 << 40;
-/// More than any test here caches.
+/// A cache size that no test exceeds.
 pub(super) const ROOMY: usize = 1 << 30;
 
 pub(super) struct World {
@@ -123,7 +123,7 @@ pub(super) fn record(offset: i64, time_ms: i64, key: &str, value: &str) -> Recor
     )
 }
 
-/// The value is a number.
+/// Parses the record's value as a number.
 pub(super) fn parse(record: &Record) -> Result<Event<u64>, BoxError> {
     let value = str::from_utf8(record.value.as_deref().unwrap_or_default())?;
     Ok(Event::of(record, value.parse()?))

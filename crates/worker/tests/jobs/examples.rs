@@ -1,4 +1,5 @@
-//! The examples as processes, which are killed, paused, added and removed in the middle of their work.
+//! The examples as processes, which are killed, paused, added and removed in the middle of their
+//! work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ const BILLING: &[(&str, i32)] = &[("orders", 4), ("totals", 2), ("orders-dead", 
 const QUAKES: &str = include_str!("../../examples/data/earthquakes.txt");
 const HOUR_MS: i64 = 3_600_000;
 
-/// The customer and the cents of an order; each hundredth has no number.
+/// Returns an order's customer and amount. Every hundredth amount is invalid.
 fn order(number: u64) -> (String, String) {
     let cents = if number % 100 == 99 {
         format!("order {number}")
@@ -62,7 +63,7 @@ impl Orders {
     }
 }
 
-/// Each order has yielded one running total, in order, or one dead letter.
+/// Asserts that each order produced one running total, in order, or one dead letter.
 async fn assert_exact(broker: &Broker, orders: u64) {
     let (mut expected, mut dead) = (BTreeMap::<String, Vec<u64>>::new(), Vec::new());
     for (customer, cents) in (0..orders).map(order) {
@@ -149,7 +150,7 @@ async fn workers_grow_and_shrink_with_the_lag() {
     let billing = example("billing");
     let scaler =
         "billing --directory state --lag-ms 700 --step-ms 100 --hold-ms 500 --max 3 --".split(' ');
-    // One worker does 250 orders a second, and 800 come.
+    // One worker handles 250 orders per second, while 800 arrive.
     let worker = "--snapshots snapshots --checkpoint-ms 100 --work-ms 4".split(' ');
     let args: Vec<&str> = scaler.chain(billing.to_str()).chain(worker).collect();
     let mut scaler = broker.run("autoscale", &args);
@@ -160,7 +161,7 @@ async fn workers_grow_and_shrink_with_the_lag() {
     let orders = orders.stop().await;
     broker.caught_up("billing").await;
     broker.shared_by("billing", 1).await;
-    // The last worker has the state of all.
+    // The remaining worker holds all state.
     let more = (orders..orders + 106).map(order);
     broker
         .write(more.map(|(customer, cents)| ProducerRecord::keyed("orders", customer, cents)))
@@ -181,7 +182,8 @@ fn quake(line: &str) -> (&str, i64, f64, &str) {
     )
 }
 
-/// Writes the lines in four parts, and kills the worker at work on each of the first three. Each start is on a new machine.
+/// Writes the lines in four parts and kills the worker while it processes each of the first three.
+/// Each start simulates a new machine.
 async fn feed_and_kill(broker: &Broker, name: &str, args: &str, input: &[&str]) {
     for (round, part) in input.chunks(input.len().div_ceil(4)).enumerate() {
         let worker = broker.worker(name, &format!("--directory {round} --instance-id a{args}"));

@@ -1,4 +1,4 @@
-//! A broker and examples as processes, and what tests write to topics and read from them.
+//! Runs a broker and examples as processes, with helpers to write and read topics.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use timberline_client::{
     Position, ProducerOptions, ProducerRecord,
 };
 
-/// Nothing that a test waits for may take longer.
+/// Timeout for every wait in these tests.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Asks again until the answer is yes.
+/// Polls until the condition holds.
 pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
@@ -24,7 +24,7 @@ pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Where the build puts binaries: this test is in `deps` below.
+/// Returns the build's binary directory. This test runs from its `deps` subdirectory.
 fn target() -> PathBuf {
     std::env::current_exe()
         .unwrap()
@@ -34,7 +34,7 @@ fn target() -> PathBuf {
         .to_owned()
 }
 
-/// `TIMBERLINE`, or the binary that a test of the whole workspace has built. A test of this crate alone may have to build it.
+/// Returns the binary in `TIMBERLINE` or the workspace's binary, which is built if necessary.
 fn timberline() -> PathBuf {
     let binary = std::env::var_os("TIMBERLINE").map_or(target().join("timberline"), PathBuf::from);
     if !binary.exists() {
@@ -62,7 +62,7 @@ pub(crate) fn example(name: &str) -> PathBuf {
 pub(crate) struct Process {
     child: Child,
     out: PathBuf,
-    /// It has processes of its own, which only it can stop.
+    /// Whether the process has children that only it can stop.
     pub(crate) is_parent: bool,
 }
 
@@ -115,7 +115,7 @@ impl Process {
         self.signal("KILL");
     }
 
-    /// SIGTERM, after which it must end well.
+    /// Sends SIGTERM and expects a successful exit.
     pub(crate) async fn stop(mut self) {
         self.signal("TERM");
         until("a process ends", async || {
@@ -140,7 +140,8 @@ impl Drop for Process {
     }
 }
 
-/// A broker in a temporary directory, in which the examples run too. A killed worker holds its partitions for 2 s.
+/// A broker in a temporary directory, in which the examples run too. A killed worker holds its
+/// partitions for 2 s.
 pub(crate) struct Broker {
     process: Option<Process>,
     address: String,
@@ -181,7 +182,7 @@ async fn serve(directory: &Path, address: &str) -> (Process, String) {
 }
 
 impl Broker {
-    /// With these topics and their numbers of partitions.
+    /// Starts a broker with these topics and partition counts.
     pub(crate) async fn start(topics: &[(&str, i32)]) -> Broker {
         let directory = TempDir::new().unwrap();
         let (process, address) = serve(directory.path(), "127.0.0.1:0").await;
@@ -203,13 +204,14 @@ impl Broker {
         }
     }
 
-    /// SIGKILL, and up again on the same port.
+    /// Kills the broker and restarts it on the same port.
     pub(crate) async fn kill_and_restart(&mut self) {
         self.process.take().unwrap().kill();
         self.process = Some(serve(self.directory.path(), &self.address).await.0);
     }
 
-    /// Starts an example with frequent checkpoints into `snapshots`; other arguments are separated by spaces.
+    /// Starts an example with frequent checkpoints into `snapshots`; other arguments are separated
+    /// by spaces.
     pub(crate) fn worker(&self, name: &str, args: &str) -> Process {
         let args = format!("--snapshots snapshots --checkpoint-ms 50 {args}");
         self.run(name, &args.split(' ').collect::<Vec<_>>())
@@ -254,7 +256,7 @@ impl Broker {
                 .await
                 .unwrap();
             until("a topic is read", async || {
-                // The last offset may be a transaction's marker, behind which no record comes.
+                // The last offset may be a transaction marker with no record after it.
                 while let Ok(record) =
                     tokio::time::timeout(Duration::from_millis(10), consumer.recv()).await
                 {
@@ -301,7 +303,7 @@ impl Broker {
         .await;
     }
 
-    /// Waits until so many members hold partitions.
+    /// Waits until `members` members own partitions.
     pub(crate) async fn shared_by(&self, group: &str, members: usize) {
         until("the partitions are shared", async || {
             let all = self.group(group).await.members;

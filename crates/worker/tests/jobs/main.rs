@@ -1,4 +1,4 @@
-//! Jobs against a broker that is a process of its own.
+//! Tests jobs against a broker that runs as a separate process.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 mod examples;

@@ -1,4 +1,4 @@
-//! Workers inside the test: how they meet bad input, wrong settings and each other.
+//! In-process worker tests: invalid input, wrong settings and competing workers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -228,7 +228,7 @@ async fn a_store_that_refuses_holds_the_job_back_and_ends_it_after_its_patience(
     let broker = Broker::start(TOPICS).await;
     let worker = start(&broker, sums(), options(&broker, "a"));
     broker.caught_up("job").await;
-    // A file in the place of the partition's directory.
+    // Put a file where the partition's directory should be.
     let obstacle = broker.directory.path().join("snapshots/0");
     std::fs::write(&obstacle, "").unwrap();
     broker.write([record("1")]).await;
