@@ -1,4 +1,4 @@
-//! Who may do what: rules, limits and users' names are copied when that is asked for. Passwords can't be: a cluster does not tell them.
+//! Copies ACLs, quotas and usernames on request. Passwords cannot be read from the source.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use uuid::Uuid;
 
 use crate::{Error, Mirror};
 
-/// Kafka knows kinds of principals; here there are users.
+/// The only Kafka principal type that Timberline supports.
 const USER: &str = "User:";
-/// Everybody, and each that has no limit of its own.
+/// The wildcard for all users in ACLs, and for the default quota.
 const EACH: &str = "*";
-/// What the name of a user begins with who came by certificate.
+/// The prefix of the common name in a certificate principal.
 const COMMON_NAME: &str = "CN=";
-/// Kafka's limit of requests is in percent of a thread.
+/// Thread time per second for each point of Kafka's `request_percentage` quota.
 const PER_PERCENT: Duration = Duration::from_millis(10);
 const DENY: i8 = 2;
 const PREFIXED: i8 = 4;
 
 impl Mirror {
-    /// Copies rules, limits and users' names, or only says what would be copied. What is here already stays as it is. Gives what there is
-    /// to do, and what can't be copied.
+    /// Copies ACLs, quotas and usernames, or only reports them if `writes` is false. Existing
+    /// target entries are kept. Returns notes on follow-up steps and skipped entries.
     ///
     /// # Errors
-    /// Those of asking both clusters.
+    /// A request to either cluster fails.
     pub async fn copy_access(&mut self, writes: bool) -> Result<Vec<String>, Error> {
         let admin = self.client.admin();
         let mut notes = Vec::new();
@@ -44,7 +44,7 @@ impl Mirror {
                 continue;
             }
             if writes {
-                // Nobody knows it: whoever looks after the cluster gives another one.
+                // Set a random password, which the administrator must replace.
                 let password = format!("{}{}", Uuid::new_v4(), Uuid::new_v4());
                 if let Err(error) = admin.set_password(&user, &password).await {
                     if error.is_retriable() {
@@ -75,7 +75,8 @@ impl Mirror {
     }
 }
 
-/// What the other cluster told, or nothing if it has none or is too old to tell.
+/// Returns the listed items, or none if the source has security disabled, rejects the request or is
+/// too old.
 fn told<T>(
     what: &str,
     answer: Result<Vec<T>, Error>,
@@ -186,7 +187,7 @@ fn read_acl(
     })
 }
 
-/// Who came by certificate has its whole subject as a name in Kafka, and its common name here.
+/// Maps a certificate principal, which in Kafka is the full subject, to its common name.
 fn common_name(user: &str) -> Result<String, &'static str> {
     let mut parts = user.split(',').map(str::trim);
     match parts.find_map(|part| part.strip_prefix(COMMON_NAME)) {
@@ -255,7 +256,7 @@ fn shown(entry: &describe_client_quotas::EntryData) -> String {
     parts.join(" with ")
 }
 
-/// Limits as they are here, and the names of those that are not.
+/// Converts Kafka quotas. Also returns the keys of unsupported ones.
 fn read_limits(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits>, Vec<String>) {
     let mut quota = Quota::default();
     let all = || entry.values.iter().map(|one| one.key.clone()).collect();

@@ -1,4 +1,4 @@
-//! Records of one leader, and making sure of them.
+//! Copies records from one source leader and stores checkpoints.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,16 +13,17 @@ use crate::Error;
 use crate::partition::{ARRIVE_WITHIN, Halt, Partition, Target};
 use crate::source::{Connection, End, fetch_from, offset_of};
 
-/// Pause when a leader refuses everything.
+/// Delay when none of a leader's partitions is ready.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Pause when nothing more may be sent.
+/// Delay while the send buffer is full.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
-/// How long positions may take to be stored.
+/// Timeout for committing offsets.
 const STORE_WITHIN: Duration = Duration::from_secs(5);
-/// Checkpoints that are stored at a time: each may have some kilobytes.
+/// Checkpoints per request. Each may be several kilobytes.
 const CHECKPOINTS_AT_ONCE: usize = 256;
 
-/// Copies what one broker leads until it is time, until the end if that is asked for, or until it leads no more.
+/// Copies one broker's partitions until the deadline, until none is ready or, if `ends` is set,
+/// until caught up.
 pub(crate) async fn from_leader(
     mut leader: Connection,
     mut partitions: Vec<&mut Partition>,
@@ -38,7 +39,7 @@ pub(crate) async fn from_leader(
         .collect();
     partitions.iter_mut().for_each(|one| one.refused = None);
     if stop.load(Ordering::Relaxed) {
-        // Nothing is copied any more, but what is left is told as it is.
+        // When stopping, only refresh the end offsets so that the reported lag is accurate.
         for one in partitions.iter_mut().filter(|one| one.is_ready()) {
             match offset_of(&mut leader, (&*one.topic, one.number), End::Last).await {
                 Ok(end) => one.set_end(end),
@@ -48,7 +49,7 @@ pub(crate) async fn from_leader(
         }
         return Ok(leader);
     }
-    // Each is first in turn: an answer may be full before the last.
+    // Rotate the first partition, because a response may fill up before reaching the last.
     for first in (0..partitions.len()).cycle() {
         if !partitions.iter().any(|one| one.is_ready()) {
             tokio::time::sleep(PAUSE).await;
@@ -78,7 +79,7 @@ pub(crate) async fn from_leader(
                 };
                 match data.error_code {
                     0 => match partition.take(data, target).await {
-                        // Of the cluster here: it is tried again.
+                        // A retriable error from the target cluster.
                         Err(error) if error.passes() => {
                             partition.halted = Some(Halt::Again(error.to_string()));
                         }
@@ -91,7 +92,7 @@ pub(crate) async fn from_leader(
                             start => partition.go_on_at(start?),
                         }
                     }
-                    // Asked again in the next round, perhaps of another leader.
+                    // Retry in the next pass, possibly with another leader.
                     code => partition.refused = Some(code),
                 }
             }
@@ -100,7 +101,7 @@ pub(crate) async fn from_leader(
     Ok(leader)
 }
 
-/// Waits until everything that was sent is written, and stores how far the copy is.
+/// Waits for outstanding writes and stores checkpoints.
 pub(crate) async fn make_sure(
     partitions: &mut BTreeMap<(Arc<str>, i32), Partition>,
     target: &Target<'_>,
@@ -131,7 +132,7 @@ pub(crate) async fn make_sure(
                     }
                 }
             }
-            // What is written behind a checkpoint is found again, whenever that was.
+            // An old checkpoint is safe, because records written after it are detected on restart.
             Err(error) if error.is_retriable() => {
                 tracing::warn!(%error, "could not store checkpoints");
             }
@@ -141,10 +142,10 @@ pub(crate) async fn make_sure(
     Ok(())
 }
 
-/// Stores positions of a group, and gives what was refused. A group that has no coordinator keeps nobody waiting for long.
+/// Commits a group's offsets with a short timeout, and returns the per-offset errors.
 ///
 /// # Errors
-/// Of all positions.
+/// The whole request fails.
 pub(crate) async fn commit(
     admin: &Admin,
     group: &str,
@@ -154,7 +155,7 @@ pub(crate) async fn commit(
     Ok(told.into_iter().flatten().collect())
 }
 
-/// As [`commit`], with an outcome for each.
+/// Like [`commit`], with one outcome per offset.
 async fn commit_each(
     admin: &Admin,
     group: &str,

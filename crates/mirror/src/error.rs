@@ -1,56 +1,56 @@
-//! Why a copy ends.
+//! The mirror's error type.
 
 use timberline_kafka::Code;
 
-/// Why the copy can't go on.
+/// An error that stops the mirror.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No broker of the other cluster answers.
+    /// No source broker responds.
     #[error("no broker responds at {address}: {cause}")]
     Unreachable {
-        /// Where one was looked for.
+        /// The address that was tried.
         address: String,
-        /// What the system said.
+        /// The underlying error.
         cause: String,
     },
-    /// The other cluster refuses.
+    /// The source cluster rejected a request.
     #[error("the source cluster rejected {what}: {}", .code.map_or_else(|| "an unknown error".to_owned(), |code| format!("{code:?}")))]
     Refused {
-        /// The question.
+        /// A description of the request.
         what: &'static str,
-        /// Its answer.
+        /// The Kafka error code, if recognized.
         code: Option<Code>,
     },
-    /// The other cluster does not let this user in.
+    /// Authentication with the source cluster failed.
     #[error("authentication with the source cluster failed: {0}")]
     Login(String),
-    /// What came is no answer.
+    /// A response could not be decoded.
     #[error("{address} sent an invalid response: {cause}")]
     Unreadable {
-        /// Who.
+        /// The broker's address.
         address: String,
-        /// Why.
+        /// The decoding error.
         cause: String,
     },
-    /// The cluster here refuses.
+    /// A request to the target cluster failed.
     #[error(transparent)]
     Here(#[from] timberline_client::Error),
-    /// A broker of the other cluster is too old or too new.
+    /// A source broker supports no compatible version of an API.
     #[error("{address} supports no compatible version of {call}; Kafka 2.1 or later is required")]
     NotSpoken {
-        /// Who.
+        /// The broker's address.
         address: String,
-        /// The call.
+        /// The API name.
         call: &'static str,
     },
-    /// All that can be copied is, and this can't.
+    /// The mirror finished, but the listed items could not be copied.
     #[error("{}", listed(.0))]
     Incomplete(Vec<String>),
-    /// Both are one.
+    /// The source and the target are the same cluster.
     #[error("the source and the target are the same cluster")]
     Itself,
-    /// A named topic is not there.
+    /// A requested topic does not exist in the source.
     #[error("the source cluster has no topic {topic}")]
     NoTopic {
         /// The topic.
@@ -58,7 +58,7 @@ pub enum Error {
     },
 }
 
-/// Troubles that an error names; the others were told before.
+/// Maximum problems listed in an error. The rest were reported earlier.
 const NAMED_MAX: usize = 10;
 
 fn listed(troubles: &[String]) -> String {
@@ -69,7 +69,7 @@ fn listed(troubles: &[String]) -> String {
     named
 }
 
-/// What the cluster here said, without advice for whoever asked.
+/// Returns the target cluster's error message without the client's advice.
 pub(crate) fn told(error: &timberline_client::Error) -> String {
     match error {
         timberline_client::Error::Api(error) => error.message.clone(),
@@ -85,7 +85,7 @@ impl Error {
         }
     }
 
-    /// What happened, without advice for whoever asked.
+    /// Returns the error message without the client's advice.
     pub(crate) fn cause(&self) -> String {
         match self {
             Error::Here(error) => told(error),
@@ -93,7 +93,7 @@ impl Error {
         }
     }
 
-    /// Whether it may go on if it is tried again.
+    /// Whether a retry may succeed.
     pub(crate) fn passes(&self) -> bool {
         match self {
             Error::Unreachable { .. } | Error::Refused { .. } => true,

@@ -1,4 +1,4 @@
-//! Groups go on here where they are at the source.
+//! Translates the source's group offsets and commits them in the target cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,25 +13,25 @@ use crate::partition::{Partition, STORE_AGAIN};
 use crate::positions::Positions;
 use crate::source::{Committed, Group, Source};
 
-/// What mirrors call the groups in which they store how far they are.
+/// The name prefix of the groups in which mirrors store checkpoints.
 pub(crate) const OWN: &str = "mirror-";
 
-/// Groups whose positions are stored at a time.
+/// The number of groups committed concurrently.
 const AT_ONCE: usize = 16;
-/// Longest text that is kept with a position, in bytes.
+/// Maximum size of an offset's metadata in bytes.
 const METADATA_BYTES_MAX: usize = 4096;
-/// Notes that are not told again.
+/// Maximum notes kept to suppress repeats.
 const TOLD_MAX: usize = 1000;
-/// Characters of a group's name in a message.
+/// Maximum characters of a group name in a message.
 const NAME_CHARS_MAX: usize = 60;
 
-/// Positions that were stored here, and what was said of groups.
+/// The offsets committed to the target and the notes already reported.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// A tree, because a hash table would keep the size that it had with most groups.
+    /// A `BTreeMap`, because a hash table would retain its peak capacity.
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
     told: BTreeSet<String>,
-    /// Groups that can't be here.
+    /// Groups that cannot be copied.
     barred: BTreeSet<String>,
 }
 
@@ -41,19 +41,20 @@ struct Stored {
     since: Instant,
 }
 
-/// What a round found out about groups.
+/// The result of one pass over the groups.
 #[derive(Default)]
 pub(crate) struct Followed {
-    /// Groups that read topics that are copied.
+    /// The number of groups that consume mirrored topics.
     pub(crate) count: usize,
-    /// What can't be copied; each once.
+    /// Permanent problems, each reported once.
     pub(crate) notes: Vec<String>,
-    /// What may pass.
+    /// Problems that may be transient.
     pub(crate) troubles: BTreeSet<String>,
 }
 
 impl Groups {
-    /// Stores where groups are. One that has members here, or is further here, has moved over and is left alone.
+    /// Copies group offsets. A group that has members or higher offsets in the target has already
+    /// migrated and is left unchanged.
     pub(crate) async fn follow(
         &mut self,
         source: &mut Source,
@@ -73,7 +74,7 @@ impl Groups {
             }
             let group = name;
             let offsets = match source.offsets(&group).await {
-                // One group without a coordinator keeps the others from nothing.
+                // A group without a coordinator must not block the others.
                 Err(error) if error.passes() => {
                     let trouble =
                         format!("{}: could not fetch its offsets: {error}", shown(&group));
@@ -93,7 +94,7 @@ impl Groups {
                     continue;
                 };
                 is_known = true;
-                // What is not written yet is no place to go on.
+                // Do not commit an offset whose records may not be written yet.
                 if !partition.is_late && partition.halted.is_none() {
                     let here = partition.positions.here_of(one.offset);
                     moved.extend(self.due(&group, one, here, admin).await?);
@@ -113,7 +114,7 @@ impl Groups {
             let name = shown(&group);
             let notes = match refused {
                 Ok(refused) => refused.iter().map(|one| of_position(&name, one)).collect(),
-                // It has moved over.
+                // The group has already migrated.
                 Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => Vec::new(),
                 Err(error) if error.is_retriable() => {
                     let trouble = format!("{name}: could not commit its offsets: {error}");
@@ -145,7 +146,7 @@ impl Groups {
         Ok(followed)
     }
 
-    /// Groups that are there once are gone for ever.
+    /// Drops the state of groups that no longer exist in the source.
     fn forget_others(&mut self, there: &[Group]) {
         let there: BTreeSet<&str> = there.iter().map(|group| &*group.name).collect();
         self.stored
@@ -156,7 +157,7 @@ impl Groups {
         }
     }
 
-    /// What is to be stored of a position, if it is news.
+    /// Returns a commit if the offset has changed or needs refreshing.
     async fn due(
         &self,
         group: &str,
@@ -174,7 +175,8 @@ impl Groups {
             return Ok(Some(commit));
         };
         if here < stored.offset {
-            // It was set back there. Here it is, unless it has moved over and read on.
+            // The group was rewound in the source. Rewind the target too, unless the group has
+            // committed there.
             let wanted = TopicSelection {
                 topic: commit.topic.to_string(),
                 partitions: vec![one.partition],
@@ -193,13 +195,13 @@ impl Groups {
     }
 }
 
-/// Whether a mirror stores in this group how far it is.
+/// Whether the group holds a mirror's checkpoints.
 pub(crate) fn is_checkpoints(group: &str, offsets: &[Committed]) -> bool {
     let is_one = |one: &Committed| Positions::from_text(&one.metadata).is_some();
     group.starts_with(OWN) && !offsets.is_empty() && offsets.iter().all(is_one)
 }
 
-/// Kafka's groups whose members share partitions keep no positions.
+/// Builds the note for a share group, which has no committed offsets to copy.
 pub(crate) fn not_shared(group: &str) -> String {
     format!(
         "{} is not copied: share groups are not supported",
@@ -207,7 +209,7 @@ pub(crate) fn not_shared(group: &str) -> String {
     )
 }
 
-/// Why a position was not taken.
+/// Builds the note for a rejected offset commit.
 fn of_position(name: &str, error: &timberline_client::ApiError) -> String {
     match error.reason {
         Some(Reason::CommitBehind) => {
@@ -220,7 +222,7 @@ fn of_position(name: &str, error: &timberline_client::ApiError) -> String {
     }
 }
 
-/// A group as messages name it: any bytes may be in its name.
+/// Escapes and truncates a group name for messages.
 pub(crate) fn shown(group: &str) -> String {
     let name: String = group
         .chars()

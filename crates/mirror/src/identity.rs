@@ -1,4 +1,4 @@
-//! Whether a topic is the one that was copied, where topics have no ids: Kafka before 2.8. Then its records tell.
+//! Detects recreated topics by comparing records, for sources without topic IDs (Kafka before 2.8).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,25 +11,26 @@ use tokio::time::timeout;
 use crate::positions::Positions;
 use crate::{Error, Mirror};
 
-/// How long a record here may take to be read.
+/// Timeout for reading a record from the target.
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a partition at the source is to its copy.
+/// How a source partition relates to its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// The same, as far as records tell.
+    /// The compared records show no difference.
     Same,
-    /// It belongs to another topic of the same name.
+    /// The source topic was recreated.
     Other,
-    /// It has lost records that were copied.
+    /// The source has lost records that were already copied.
     Shorter,
 }
 
 impl Mirror {
-    /// Compares records that were copied with what the source has at their offsets. `here`: what this cluster still has.
+    /// Compares copied records with the source records at the corresponding offsets, within the
+    /// range that the target retains.
     ///
     /// # Errors
-    /// Those of asking both clusters.
+    /// A request to either cluster fails.
     pub(crate) async fn identify(
         &mut self,
         (topic, partition, leader): (&Arc<str>, i32, i32),
@@ -45,7 +46,7 @@ impl Mirror {
             let wanted = read(&self.client, topic, partition, copy).await?;
             let place = (Arc::clone(topic), partition, source);
             let found = self.source.record(leader, place).await?;
-            // Compaction may have taken it.
+            // Compaction may have removed the record.
             let (Some(found), Some(wanted)) = (found, wanted) else {
                 continue;
             };
@@ -63,7 +64,7 @@ impl Mirror {
     }
 }
 
-/// Key and value of the record here at this offset, if there is one.
+/// Reads the key and value of the target record at `offset`, if any.
 async fn read(
     client: &Client,
     topic: &str,

@@ -1,18 +1,21 @@
-//! Copies a Kafka cluster: topics with their configuration, records with keys, headers and timestamps, and how far groups have read.
+//! Mirrors a Kafka cluster: topics and their configuration, records with keys, headers and
+//! timestamps, and group offsets.
 //!
 //! ```text
-//!  source ── committed records ──► copy ──► producer ──► topics here
+//!  source ── committed records ──► copy ──► producer ──► target topics
 //!     │                             │
-//!     │                          positions: which offset there is which one here
-//!     │                             ├──► stored with each checkpoint, in a group of the mirror's own
-//!     └── groups' offsets ──────────┴──► groups here
+//!     │                          positions: maps source offsets to target offsets
+//!     │                             ├──► stored with each checkpoint, in the mirror's own group
+//!     └── groups' offsets ──────────┴──► target groups
 //! ```
 //!
-//! It works in rounds of a few seconds. At the end of each, all that was sent is acknowledged, and a *checkpoint* says how far the copy is.
+//! The mirror works in passes of a few seconds. Each pass ends by waiting for acknowledgements and
+//! storing a *checkpoint* of its progress.
 //!
-//! **Invariants.** A record is copied once, also when the mirror is killed: what stands here behind the last checkpoint is compared with
-//! what the source has next, and not copied again. Nobody else writes to these topics meanwhile. A group never goes on behind a record that it has not read.
-//! What can't be copied keeps nothing else from being copied, and is named.
+//! **Invariants.** Each record is copied once, even after a crash: target records after the last
+//! checkpoint are compared with the source instead of copied again. No other producer may write to
+//! the target topics. A group never skips an unread record. An item that cannot be copied is
+//! reported and does not block the others.
 #![forbid(unsafe_code)]
 
 mod access;
@@ -47,46 +50,47 @@ pub use source::{Access, Login};
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};
 use source::{Source, View};
 
-/// How long a round copies before it is made sure of.
+/// How long a pass copies before it stores a checkpoint.
 const ROUND: Duration = Duration::from_secs(5);
-/// A round takes at least so long: there may be nothing to copy.
+/// Minimum duration of a pass, to avoid spinning when there is nothing to copy.
 const ROUND_MIN: Duration = Duration::from_millis(500);
-/// Pause before a source that does not answer is asked again.
+/// Delay before retrying a failed pass.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Rounds in a row that may fail with the source.
+/// Maximum consecutive passes that may fail with a retriable error.
 const FAILURES_MAX: u32 = 60;
-/// For as long as a record is tried to be written.
+/// The producer's delivery timeout.
 const DELIVERY: Duration = Duration::from_secs(3600);
 
-/// How far the copy is.
+/// The mirror's progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Topics that are copied.
+    /// The number of mirrored topics.
     pub topics: usize,
-    /// Their partitions.
+    /// The number of mirrored partitions.
     pub partitions: usize,
     /// Records that were copied since the start.
     pub copied: u64,
-    /// Records, at most, that are at the source and not here.
+    /// An upper bound on the source records not yet copied.
     pub behind: u64,
     /// Records that the source deleted before they could be copied.
     pub missed: u64,
-    /// Records that can't be copied.
+    /// Records skipped because they cannot be copied.
     pub left_out: u64,
-    /// Groups that go on here where they are there.
+    /// The number of groups whose offsets are mirrored.
     pub groups: usize,
 }
 
-/// What a mirror has to say while it copies.
+/// An event reported by a running mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News<'a> {
-    /// Something is or was not copied as it is. What is known beforehand comes before the topic's first record is written. Each comes once.
+    /// A notice that something is not copied exactly. Each is reported once, if possible before the
+    /// topic's first record is written.
     Note(&'a str),
-    /// How far it is, after each round.
+    /// The progress after a pass.
     Progress(&'a Progress),
 }
 
-/// A copy that is going on.
+/// A running mirror.
 pub struct Mirror {
     source: Source,
     client: Client,
@@ -94,35 +98,36 @@ pub struct Mirror {
     options: Options,
     stop: Arc<AtomicBool>,
     partitions: BTreeMap<(Arc<str>, i32), Partition>,
-    /// Partitions that are not copied yet, because they have no leader here that says what there is.
+    /// Partitions that have not started because no target leader has reported their offsets.
     absent: BTreeSet<(Arc<str>, i32)>,
-    /// Partitions that this mirror can't copy, and why.
+    /// Partitions that this mirror cannot copy, with the reasons.
     left: BTreeMap<(Arc<str>, i32), String>,
-    /// Since when topics are not there any more.
+    /// When each topic was first missing from the source.
     missing: BTreeMap<Arc<str>, Instant>,
-    /// What partitions did that are not copied any more.
+    /// Record counts of partitions that are no longer mirrored.
     before: Done,
     groups: groups::Groups,
     /// The group in which checkpoints are stored.
     store: String,
-    /// Whether named topics are there, and whether what an earlier mirror sent has arrived.
+    /// Whether the startup checks have run: the requested topics exist, and an earlier mirror's
+    /// writes have arrived.
     has_begun: bool,
-    /// Settings of topics at the source, since when they are known, and what differs here.
+    /// Source topic settings, when they were fetched, and how the target differs.
     settings: BTreeMap<Arc<str>, Vec<settings::Setting>>,
     settings_since: Instant,
     differences: settings::Differences,
-    /// Whether offsets are other ones here, and that was said.
+    /// Whether the mirror has reported that target offsets differ from source offsets.
     has_moved: bool,
     is_advised: bool,
-    /// Copies that begin keep their offsets: the cluster here has the feature level for it.
+    /// Whether new copies preserve offsets, which depends on the target's feature level.
     keeps_offsets: bool,
     notes: Vec<String>,
-    /// What could not be copied in the last round, and what was said of it.
+    /// The problems of the last pass, and those already reported.
     refused: BTreeSet<String>,
     told: BTreeSet<String>,
 }
 
-/// Records that partitions are done with.
+/// Counts of copied, missed and skipped records.
 #[derive(Clone, Copy, Default)]
 struct Done {
     copied: u64,
@@ -139,10 +144,10 @@ impl Done {
 }
 
 impl Mirror {
-    /// Reaches both clusters. The copy ends soon after `stop` is set.
+    /// Connects to both clusters. The mirror stops soon after `stop` is set.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] and the like.
+    /// [`Error::Unreachable`] and other connection errors.
     pub async fn connect(
         client: Client,
         options: Options,
@@ -184,15 +189,17 @@ impl Mirror {
         })
     }
 
-    /// Copies until it is told to stop, or to the end. `tell` hears of it after each round.
+    /// Copies until stopped or, if so configured, until caught up. Reports events to the callback
+    /// after each pass.
     ///
     /// # Errors
-    /// When the copy can't go on: [`Error`] says why. Started again, it goes on where it was. [`Error::Incomplete`] when it is done but for
-    /// what can't be copied.
+    /// An [`Error`] if the mirror cannot continue; a restart resumes from the checkpoint.
+    /// [`Error::Incomplete`] if it finished but some data could not be copied.
     pub async fn run(&mut self, mut tell: impl FnMut(News<'_>)) -> Result<Progress, Error> {
         let mut failures = 0;
         loop {
-            // Told to stop in the middle of a round, it does another one, which copies nothing: groups may have committed meanwhile.
+            // After a stop request, run one more pass without copying records, to pick up the
+            // latest group commits.
             let stopped = self.stop.load(Ordering::Relaxed);
             let next = Instant::now() + ROUND_MIN;
             let round = self.round(&mut tell).await;
@@ -250,7 +257,7 @@ impl Mirror {
         let target = Target::new(&self.producer, &self.client, &self.store);
         let mut leaders: BTreeMap<i32, Vec<&mut Partition>> = BTreeMap::new();
         for partition in self.partitions.values_mut() {
-            // Unless its leader is reached, what is known of its end is old.
+            // The known end offset is stale until the leader is reached.
             partition.refused = Some(Code::LeaderNotAvailable.number());
             let led = leaders.entry(view.leader(&partition.topic, partition.number));
             led.or_default().push(partition);
@@ -267,7 +274,7 @@ impl Mirror {
         for ended in join_all(copying).await {
             match ended {
                 Ok(connection) => self.source.give_back(connection),
-                // What that broker leads is asked for again in the next round: the others go on.
+                // Retry this broker's partitions in the next pass. Other brokers are unaffected.
                 Err(error) if error.passes() => {
                     tracing::warn!(%error, "could not fetch from a source broker")
                 }
@@ -301,7 +308,7 @@ impl Mirror {
         })
     }
 
-    /// Names what partitions had to say, and leaves those alone that can't be copied on.
+    /// Collects the partitions' notes and abandons those that failed permanently.
     fn note_partitions(&mut self) {
         let mut ended = Vec::new();
         for (key, one) in &mut self.partitions {
@@ -320,7 +327,7 @@ impl Mirror {
         }
     }
 
-    /// Names what can't be copied now, once as long as that lasts.
+    /// Reports each persistent problem once.
     fn note_refusals(&mut self, view: &View, mut refused: BTreeSet<String>) {
         for one in self.partitions.values() {
             let why = match (view.leader(&one.topic, one.number), one.refused) {
@@ -336,7 +343,7 @@ impl Mirror {
                 "{topic}/{number} has no leader in the target cluster"
             ));
         }
-        // A leader that has just changed is no news.
+        // Report only problems that last two passes, to ignore ordinary leader changes.
         let lasting = refused.intersection(&self.refused);
         let new = lasting.filter(|note| !self.told.contains(*note));
         self.notes.extend(new.cloned());

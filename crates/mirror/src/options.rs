@@ -1,19 +1,19 @@
-//! What is copied, and from where.
+//! The mirror's source and topic selection.
 
 use crate::source::Access;
 
-/// What is copied. A topic is named, or a pattern in which `*` stands for any characters.
+/// Mirror options. Topics are selected by name or by a pattern in which `*` matches any characters.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Brokers of the other cluster, HOST:PORT.
+    /// Bootstrap brokers of the source cluster, as HOST:PORT.
     pub from: Vec<String>,
-    /// Only these topics. Empty: all but those that a cluster keeps for itself.
+    /// The topics to copy. If empty, all non-internal topics.
     pub topics: Vec<String>,
-    /// Not these.
+    /// The topics to exclude.
     pub exclude: Vec<String>,
-    /// End as soon as nothing is behind.
+    /// Whether to stop once caught up.
     pub until_end: bool,
-    /// How the other cluster is reached.
+    /// TLS and authentication settings for the source cluster.
     pub access: Access,
 }
 
@@ -25,7 +25,7 @@ impl Options {
     }
 }
 
-/// Whether a name or a pattern is that of this topic.
+/// Whether a topic name matches a pattern.
 pub(crate) fn fits(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or_default()) else {
@@ -35,7 +35,7 @@ pub(crate) fn fits(pattern: &str, name: &str) -> bool {
         return rest.is_empty();
     };
     for part in parts {
-        // The first place leaves most to the others.
+        // The earliest match leaves the most text for the remaining parts.
         match rest.find(part) {
             Some(at) => rest = &rest[at + part.len()..],
             None => return false,

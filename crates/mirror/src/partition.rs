@@ -1,6 +1,7 @@
-//! A partition and its copy: what was sent, and whether it arrived where it should.
+//! Copies one partition and verifies that records get the expected target offsets.
 //!
-//! Here records go through a producer and are numbered anew; `at_offsets` is the way on which they keep their offsets.
+//! This module sends records through a producer, which renumbers them. `at_offsets` is the path
+//! that preserves offsets.
 
 mod at_offsets;
 
@@ -26,28 +27,30 @@ use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;
 use crate::written::Written;
 
-/// How long a round waits for what it has sent. A partition that is later has no leader here, and keeps the others waiting once.
+/// How long a pass waits for acknowledgements. A slower partition is assumed to have no target
+/// leader and delays the others only once.
 pub(crate) const ARRIVE_WITHIN: Duration = Duration::from_secs(5);
-/// Bytes of one partition on their way, and of all: beyond, only partitions that have nothing there get more. So those without a leader
-/// leave room for the others.
+/// Limits on in-flight bytes, per partition and in total. Above them only idle partitions may send,
+/// so leaderless partitions cannot fill the buffer.
 const SENT_BYTES_MAX: usize = 1 << 20;
 const BUFFERED_BYTES_MAX: usize = BUFFER_BYTES / 2;
-/// Room for records on their way.
+/// Buffer size for in-flight records.
 pub(crate) const BUFFER_BYTES: usize = 128 << 20;
-/// Positions are stored again after this time: groups without members forget what is older than a week.
+/// Interval for recommitting unchanged offsets, because an empty group's offsets expire after a
+/// week.
 pub(crate) const STORE_AGAIN: Duration = Duration::from_secs(24 * 3600);
-/// What a batch takes beside its records, and a record or header beside its bytes, at most.
+/// Upper bounds on the encoding overhead of a single-record batch and of a header.
 const BATCH_OVERHEAD: usize = 61 + 32;
 const HEADER_OVERHEAD: usize = 10;
-/// How records are sent.
+/// The compression used for the target.
 pub(crate) const CODEC: Codec = Codec::Lz4;
-/// How often a record is sent again after the topic was changed for it: brokers may hear of that later.
+/// Maximum resends while a topic change propagates to the brokers.
 const RESEND_MAX: u32 = 20;
 const RESEND_PAUSE: Duration = Duration::from_millis(100);
-/// Notes of one partition in a round; more are counted.
+/// Maximum notes per partition and pass. Further notes are only counted.
 const NOTES_MAX: usize = 20;
 
-/// The cluster here, as partitions need it.
+/// Handles to the target cluster.
 pub(crate) struct Target<'a> {
     pub(crate) producer: &'a Producer,
     pub(crate) admin: Admin,
@@ -65,12 +68,12 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Why a partition is not copied further.
+/// Why copying a partition has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Halt {
-    /// It is taken up again as soon as all that was sent has an outcome.
+    /// Copying resumes once all in-flight writes have an outcome.
     Again(String),
-    /// For as long as this mirror runs.
+    /// Copying stays stopped until the mirror restarts.
     ForGood(String),
 }
 
@@ -80,22 +83,22 @@ pub(crate) struct Partition {
     pub(crate) positions: Positions,
     pub(crate) copied: u64,
     pub(crate) missed: u64,
-    /// Records that can't be copied, and were named.
+    /// Records that were skipped and reported because they cannot be copied.
     pub(crate) left_out: u64,
-    /// Offset behind the last record at the source, once that is known.
+    /// The source's end offset, once known.
     end: Option<i64>,
     written: Option<Written>,
-    /// The log here is to begin at this offset, as it does there.
+    /// The offset to trim the target to, so that its log start matches the source's.
     log_start_due: Option<i64>,
     /// The topic's `max.message.bytes`.
     bytes_max: usize,
-    /// Records on their way: the last of each batch of the source.
+    /// In-flight writes, tracked by the last record of each source batch.
     sent: VecDeque<Sent>,
-    /// What was sent did not arrive in its round.
+    /// Whether writes were still unacknowledged at the end of their pass.
     pub(crate) is_late: bool,
-    /// The checkpoint that is stored, and since when.
+    /// The last stored checkpoint and when it was stored.
     stored: (String, Instant),
-    /// Why the source gave nothing in this round.
+    /// The source's error code for this pass, if any.
     pub(crate) refused: Option<i16>,
     pub(crate) halted: Option<Halt>,
     notes: Vec<String>,
@@ -103,11 +106,11 @@ pub(crate) struct Partition {
 }
 
 struct Sent {
-    /// The offset that it must get.
+    /// The expected target offset.
     here: i64,
-    /// Tells the one that it got.
+    /// Resolves to the actual offset.
     delivery: Pin<Box<dyn Future<Output = Result<i64, ClientError>> + Send + Sync>>,
-    /// Of it and those before it.
+    /// The size of the records that this entry covers.
     bytes: usize,
 }
 
@@ -139,34 +142,35 @@ impl Partition {
         }
     }
 
-    /// Where the source ends, without a record of it.
+    /// Records the source's end offset without a fetch.
     pub(crate) fn set_end(&mut self, end: i64) {
         self.end = Some(end);
     }
 
-    /// Records that are still to be copied; `None` before the source has said where it ends.
+    /// Returns the number of offsets left to copy, or `None` if the source's end is unknown.
     pub(crate) fn behind(&self) -> Option<u64> {
         let behind = self.end? - self.positions.source;
         Some(behind.max(0) as u64)
     }
 
-    /// Whether it has all that the source has, as far as that can be.
+    /// Whether the copy has caught up with the source.
     pub(crate) fn is_done(&self) -> bool {
         let is_copied = self.halted.is_none() && !self.is_late && self.behind() == Some(0);
         is_copied && self.refused.is_none()
     }
 
-    /// Whether nothing more of it is on its way.
+    /// Whether no writes are in flight.
     pub(crate) fn has_outcome(&self) -> bool {
         self.sent.is_empty()
     }
 
-    /// Whether it may be copied on now. Without a checkpoint nobody would know these records after a kill.
+    /// Whether copying may proceed. It requires a checkpoint, so that the records are recognized
+    /// after a crash.
     pub(crate) fn is_ready(&self) -> bool {
         self.refused.is_none() && self.halted.is_none() && !self.stored.0.is_empty()
     }
 
-    /// Names something about it, for people.
+    /// Adds a note for the user.
     pub(crate) fn note(&mut self, what: &str) {
         match self.notes.len() < NOTES_MAX {
             true => self
@@ -187,19 +191,19 @@ impl Partition {
     }
 
     fn halt(&mut self, why: Halt) {
-        // The first trouble is the cause of the next ones.
+        // Keep the first problem, which causes the later ones.
         self.halted.get_or_insert(why);
     }
 
-    /// Somebody else writes there.
+    /// Stops permanently because another producer writes to the target partition.
     fn not_a_copy(&mut self) {
         self.halt(Halt::ForGood(NOT_A_COPY.to_owned()));
     }
 
-    /// Copies what a fetch brought.
+    /// Copies the records of a fetch response.
     ///
     /// # Errors
-    /// Those after which no partition can be copied.
+    /// Only errors that affect all partitions.
     pub(crate) async fn take(
         &mut self,
         data: PartitionData,
@@ -208,7 +212,7 @@ impl Partition {
         let end = [data.last_stable_offset, data.high_watermark];
         let end = end.into_iter().find(|end| *end >= 0);
         if self.positions.keeps_offsets {
-            // No mirror has written what the source never had.
+            // Target records beyond the source's end cannot have come from a mirror.
             if self
                 .written
                 .as_ref()
@@ -249,7 +253,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Whether all were taken: the others come again.
+    /// Returns whether all records were handled. The rest are fetched again.
     async fn take_records(
         &mut self,
         records: Vec<Record>,
@@ -314,14 +318,14 @@ impl Partition {
         }));
     }
 
-    /// All that an earlier mirror wrote was found.
+    /// Finishes matching the records that an earlier mirror wrote.
     fn found_all(&mut self) {
         if let Some(written) = self.written.take() {
             self.positions.here = written.end();
         }
     }
 
-    /// Writes a record that may be too large, with nothing behind it. False: not yet.
+    /// Writes a possibly oversized record on its own. Returns false if it must be retried.
     async fn take_large(
         &mut self,
         record: Record,
@@ -361,19 +365,20 @@ impl Partition {
             if error.reason() != Some(Reason::RecordTooLarge) {
                 return self.refuse(source, error, target).await;
             }
-            // Brokers hear of the change one after the other.
+            // The new limit may not have reached every broker.
             tokio::time::sleep(RESEND_PAUSE).await;
         }
         Ok(false)
     }
 
-    /// Has the topic take a large record, or says why it can't.
+    /// Raises the topic's size limit for a record if needed. Returns the reason if the record
+    /// cannot fit.
     async fn make_room_for(
         &mut self,
         record: &Record,
         target: &Target<'_>,
     ) -> Result<Option<String>, Error> {
-        // Nobody answers a call that is larger than brokers take at all.
+        // Check first, because a request above the brokers' own limit gets no response.
         let packed = match packed_len(record) {
             Ok(packed) if packed <= self.bytes_max => return Ok(None),
             Ok(packed) => packed,
@@ -385,7 +390,7 @@ impl Partition {
         }))
     }
 
-    /// Has the topic take a record of this size, and gives the largest that it may take.
+    /// Tries to raise the topic's size limit to `size`, and returns the attainable limit.
     async fn raise(
         &mut self,
         source: i64,
@@ -396,7 +401,7 @@ impl Partition {
         let entries = target.admin.describe_config(&topic).await?;
         let now = entries.iter().find(|one| one.key == MESSAGE_BYTES);
         let now = now.and_then(|one| one.value.parse().ok()).unwrap_or(0);
-        // Another partition may have needed it before.
+        // Another partition may already have raised the limit.
         if now >= size {
             self.bytes_max = now;
             return Ok(now);
@@ -413,7 +418,7 @@ impl Partition {
         Ok(possible)
     }
 
-    /// A record is refused. False: it comes again.
+    /// Handles a rejected record. Returns false if it must be retried.
     async fn refuse(
         &mut self,
         source: i64,
@@ -433,10 +438,10 @@ impl Partition {
         }
     }
 
-    /// Passes what can't be copied, and names it. False: it comes again.
+    /// Skips and reports records that cannot be copied. Returns false if this must be retried.
     ///
-    /// What stands here behind a checkpoint is held against the records of the source one by one. So this is stored before anything behind
-    /// it is written.
+    /// After a crash, target records past the checkpoint are matched one by one against the source,
+    /// so the skip is checkpointed before any later record is written.
     async fn leave_out(
         &mut self,
         next: i64,
@@ -474,7 +479,8 @@ impl Partition {
         OffsetCommit::new(Arc::clone(&self.topic), self.number, here).metadata(text)
     }
 
-    /// The checkpoint that is to be stored, if there is a new one. A partition that is late keeps its last one.
+    /// Returns the checkpoint to store, if one is due. A partition with overdue deliveries keeps
+    /// its previous checkpoint.
     pub(crate) fn due_checkpoint(&self) -> Option<(OffsetCommit, String)> {
         let text = self.positions.to_text();
         let (stored, since) = &self.stored;
@@ -502,7 +508,7 @@ impl Partition {
         }
     }
 
-    /// Looks at those that have arrived.
+    /// Checks the writes that have completed.
     pub(crate) fn check_sent(&mut self) {
         while let Some(sent) = self.sent.front_mut() {
             let Some(done) = sent.delivery.as_mut().now_or_never() else {
@@ -514,14 +520,14 @@ impl Partition {
         }
     }
 
-    /// Looks at what became of a record that must get this offset.
+    /// Checks a write's result against its expected offset.
     fn judge(&mut self, done: Result<i64, ClientError>, here: i64) {
         match done {
             Ok(at) if at == here => {}
             Ok(at) if at > here => self.not_a_copy(),
-            // One before it was not written, and is behind the last checkpoint.
+            // An earlier record after the last checkpoint was not written.
             Ok(_) => self.halt(Halt::Again("a record was not written".to_owned())),
-            // Whose records those are shows when it is taken up again.
+            // Resuming the partition determines whether this mirror wrote those records.
             Err(error) if error.reason() == Some(Reason::OffsetMismatch) => {
                 self.halt(Halt::Again(error.to_string()))
             }
@@ -541,7 +547,7 @@ impl Partition {
         self.sent.is_empty() || fits && !self.is_late
     }
 
-    /// Waits for what was sent, and not again for what was late before.
+    /// Waits for in-flight writes, unless the partition is already late.
     pub(crate) async fn arrive(&mut self, until: Instant) {
         while let Some(sent) = self.sent.front_mut() {
             let until = if self.is_late { Instant::now() } else { until };
@@ -556,12 +562,13 @@ impl Partition {
         self.is_late = false;
     }
 
-    /// What comes next was deleted at the source, or its log never began with 0.
+    /// Handles an out-of-range fetch: the next records were deleted, or the source log does not
+    /// start at 0.
     pub(crate) fn go_on_at(&mut self, log_start: i64) {
         let next = self.positions.source;
         let deleted = log_start - next;
         if deleted <= 0 && self.positions.topic_id == 0 {
-            // Its records tell whether it is another topic.
+            // On resume, comparing records shows whether the topic was recreated.
             self.halt(Halt::Again("the source offsets have restarted".to_owned()));
             return;
         }
@@ -583,18 +590,18 @@ impl Partition {
     }
 }
 
-/// Said of a partition that was copied up to `next`.
+/// Builds the message for a source partition that now ends before `next`.
 pub(crate) fn shorter(next: i64) -> String {
     format!(
         "the source lost records and ends before offset {next}, up to which it was copied. Delete the target topic to copy it again"
     )
 }
 
-/// Said of a topic that others write to.
+/// The message for a target topic that other producers have written to.
 pub(crate) const NOT_A_COPY: &str =
     "the target has records that this mirror did not copy: the target topic must be new or empty";
 
-/// Bytes of a batch with this record alone, as it is sent.
+/// Returns the compressed size of a batch containing only this record.
 fn packed_len(record: &Record) -> Result<usize, timberline_record::Error> {
     let mut batch = BatchBuilder::with_options(BatchOptions {
         codec: CODEC,
@@ -605,7 +612,7 @@ fn packed_len(record: &Record) -> Result<usize, timberline_record::Error> {
     Ok(batch.build(None)?.bytes().len())
 }
 
-/// The same without compression, at most.
+/// Returns an upper bound on the uncompressed size of a batch containing only this record.
 fn size_of(record: &Record) -> usize {
     let len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let headers = record.headers.iter();

@@ -1,4 +1,4 @@
-//! What a copy will be like, before anything is written.
+//! The dry run: reports what would be copied and what would differ.
 
 use std::sync::Arc;
 
@@ -11,33 +11,33 @@ use crate::settings;
 use crate::source::{Topic, View};
 use crate::{Error, Mirror};
 
-/// For whoever keeps offsets elsewhere.
+/// Advice for applications that store offsets externally.
 const ADVICE: &str = "Consumer group offsets are translated. Jobs that keep offsets themselves (in Flink or Spark checkpoints, or in a database) must restart from a timestamp or from a group's offsets; records keep their timestamps. From feature level 5, new copies keep their offsets: see `timberline cluster level`";
-/// Partitions whose first offsets are named, of each topic.
+/// Maximum partitions per topic whose start offsets are listed.
 const NAMED_MAX: usize = 5;
-/// Kafka has it as soon as somebody has used transactions.
+/// Kafka creates this topic when transactions are first used.
 const TRANSACTIONS: &str = "__transaction_state";
 
-/// What would be copied, and what would be different.
+/// A preview of what the mirror would copy and how the copy would differ from the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Topics that would be copied.
     pub topics: usize,
-    /// Their partitions.
+    /// The number of partitions in those topics.
     pub partitions: usize,
-    /// Records, at most, that are at the source.
+    /// An upper bound on the number of source records.
     pub records: u64,
-    /// Groups that would go on here where they are there.
+    /// The number of groups whose offsets would be copied.
     pub groups: usize,
-    /// What would differ here, or can't be copied, in words.
+    /// Descriptions of what would differ in the target or cannot be copied.
     pub differences: Vec<String>,
 }
 
 impl Mirror {
-    /// Compares both clusters. Nothing is written.
+    /// Compares both clusters without writing anything.
     ///
     /// # Errors
-    /// Those of asking both.
+    /// A request to either cluster fails.
     pub async fn plan(&mut self) -> Result<Plan, Error> {
         let view = self.source.view().await?;
         self.check_named(&view)?;
@@ -63,7 +63,7 @@ impl Mirror {
         Ok(plan)
     }
 
-    /// What will differ between a topic and its copy.
+    /// Determines how a topic's copy will differ from the source.
     async fn compare_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<(), Error> {
         let admin = self.client.admin();
         let there = self.source.settings(name).await?;
@@ -107,7 +107,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Groups that read what is copied, and those that can't be copied.
+    /// Counts the groups that consume mirrored topics, and reports those that cannot be copied.
     async fn plan_groups(
         &mut self,
         view: &View,
@@ -149,13 +149,14 @@ impl Mirror {
         Ok(count)
     }
 
-    /// Names a topic that is compacted only there. The same feature level brings compaction and kept offsets.
+    /// Reports a topic that only the source compacts. Compaction and offset preservation need the
+    /// same feature level.
     pub(crate) fn note_compaction(&mut self, name: &Arc<str>, there: &[settings::Setting]) {
         let found = settings::not_compacted(there).filter(|_| !self.keeps_offsets);
         self.differences.add(name, found.into_iter().collect());
     }
 
-    /// Names a topic whose first records have other offsets here.
+    /// Reports a topic whose start offsets differ in the target.
     pub(crate) fn note_offsets(&mut self, name: &Arc<str>, firsts: &[(i32, i64)]) {
         let moved: Vec<_> = firsts.iter().filter(|(_, first)| *first > 0).collect();
         if moved.is_empty() || self.keeps_offsets {
@@ -177,7 +178,7 @@ impl Mirror {
         self.differences.add(name, vec![found]);
     }
 
-    /// What to do about offsets that differ, once.
+    /// Returns the advice on differing offsets, at most once.
     pub(crate) fn offsets_advice(&mut self, view: &View) -> Option<String> {
         let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.keeps_offsets;
         let why = match (self.has_moved, has_gaps) {

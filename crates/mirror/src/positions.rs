@@ -1,37 +1,37 @@
-//! Which offset at the source is which offset here. In a copy that does not keep offsets they differ where the source has none: behind deleted records, markers of
-//! transactions, and what compaction took.
+//! Maps source offsets to target offsets. Unless offsets are preserved, they diverge after each
+//! source gap: deleted records, transaction markers and compacted records.
 
-/// Runs that are remembered. Text of as many fits into a commit.
+/// Maximum runs kept, chosen so that their text form fits in a commit's metadata.
 const RUNS_MAX: usize = 90;
-/// What the topic's id begins with in text. Mirrors before it had one wrote none.
+/// The prefix of the topic ID in the text form. Older mirrors wrote no ID.
 const ID: &str = "id:";
-/// Says in text that offsets are kept.
+/// The marker for an offset-preserving copy in the text form.
 const KEEPS: &str = "keeps-offsets";
 
-/// Offsets that follow each other on both sides.
+/// The start of a range of offsets that is contiguous in both clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     source: i64,
     here: i64,
-    /// Otherwise runs that came behind it were forgotten.
+    /// False if runs following this one were discarded.
     is_whole: bool,
 }
 
-/// How far a partition was copied, and where the records before went.
+/// A partition's copy progress and offset mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Positions {
     runs: Vec<Run>,
-    /// The next record at the source, and the offset that it gets here.
+    /// The next source offset, and the target offset that it will get.
     pub(crate) source: i64,
     pub(crate) here: i64,
-    /// The topic's id at the source; 0: it has none, or it is not known.
+    /// The source topic's ID; 0 if absent or unknown.
     pub(crate) topic_id: u128,
-    /// Each record has the same offset on both sides.
+    /// Whether each record has the same offset in the source and the target.
     pub(crate) keeps_offsets: bool,
 }
 
 impl Positions {
-    /// Nothing of this topic is copied; its first record gets this offset here.
+    /// Creates an empty mapping whose first record gets the given target offset.
     pub(crate) fn begin(topic_id: u128, here: i64) -> Positions {
         Positions {
             runs: Vec::new(),
@@ -42,7 +42,7 @@ impl Positions {
         }
     }
 
-    /// The same for an empty partition, in which records keep their offsets.
+    /// Creates an offset-preserving mapping for an empty partition.
     pub(crate) fn keeping_offsets(topic_id: u128) -> Positions {
         Positions {
             keeps_offsets: true,
@@ -50,7 +50,7 @@ impl Positions {
         }
     }
 
-    /// Records that were copied, the newest first: their offsets there and here.
+    /// Returns the source and target offsets of two copied records, newest first.
     pub(crate) fn known(&self) -> impl Iterator<Item = (i64, i64)> {
         let ends = [self.runs.last(), self.runs.first()];
         ends.into_iter().flatten().map(|run| (run.source, run.here))
@@ -61,10 +61,10 @@ impl Positions {
         !self.runs.is_empty()
     }
 
-    /// The record at this offset got the next one here.
+    /// Records that this source offset was copied to the next target offset.
     pub(crate) fn copied(&mut self, source: i64) {
         if self.keeps_offsets {
-            // The first and the newest record tell whether it is the same topic.
+            // Keep the first and newest records, which are used to detect a recreated topic.
             self.runs.truncate(1);
             self.here = source;
         }
@@ -85,12 +85,12 @@ impl Positions {
         self.here += 1;
     }
 
-    /// There is nothing to copy before this offset.
+    /// Advances past source offsets that have nothing to copy.
     pub(crate) fn passed(&mut self, source: i64) {
         self.source = self.source.max(source);
     }
 
-    /// Every second run of the older half.
+    /// Discards every second run in the older half.
     fn forget_some(&mut self) {
         let half = self.runs.len() / 2;
         let mut at = 0;
@@ -104,7 +104,7 @@ impl Positions {
             .for_each(|run| run.is_whole = false);
     }
 
-    /// Where somebody goes on here who would read this offset next at the source: at that record, or at an earlier one.
+    /// Translates a consumer's source offset. The result may repeat records but never skips one.
     pub(crate) fn here_of(&self, source: i64) -> i64 {
         if self.keeps_offsets {
             return source.min(self.here);
@@ -123,7 +123,7 @@ impl Positions {
         }
     }
 
-    /// As text, to be stored.
+    /// Serializes the mapping for a checkpoint.
     pub(crate) fn to_text(&self) -> String {
         let run = |run: &Run| {
             let mark = if run.is_whole { '=' } else { '~' };
@@ -138,7 +138,7 @@ impl Positions {
         parts.join(" ")
     }
 
-    /// Reads what [`Positions::to_text`] made.
+    /// Parses the output of [`Positions::to_text`].
     pub(crate) fn from_text(text: &str) -> Option<Positions> {
         let mut parts = text.split(' ').peekable();
         let next = parts.next();
@@ -168,7 +168,8 @@ impl Positions {
 mod tests {
     use super::*;
 
-    /// Copies records at these offsets and checks every position between, by counting.
+    /// Copies records at these offsets and verifies every position in their range against a record
+    /// count.
     fn check(offsets: &[i64], exactly_from: i64) {
         let mut positions = Positions::begin(u128::MAX, 0);
         offsets.iter().for_each(|&offset| positions.copied(offset));
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn with_many_gaps_nobody_goes_on_too_late() {
-        // A marker behind each third record.
+        // A marker follows every third record.
         let offsets: Vec<i64> = (0..20_000).filter(|offset| offset % 4 != 3).collect();
         check(&offsets, 19_900);
     }

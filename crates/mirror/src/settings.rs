@@ -1,4 +1,5 @@
-//! Settings of topics: what takes effect at the source takes effect here, whoever has set it there. What can't be kept is named.
+//! Copies each topic's effective configuration, wherever it was set in the source, and reports
+//! settings that cannot be preserved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,34 +8,35 @@ use timberline_client::{Admin, ConfigChange, ConfigEntry, Error, NewTopic, Reaso
 
 use crate::error::told;
 
-/// Largest batch that a topic takes.
+/// The key for a topic's maximum batch size.
 pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
-/// With the brokers' time, records would lose the timestamps that they have.
+/// With `LogAppendTime`, copied records would lose their original timestamps.
 const TIMESTAMPS: &str = "message.timestamp.type";
 const BROKERS_TIME: &str = "LogAppendTime";
 const CLEANUP: &str = "cleanup.policy";
 const COMPACT: &str = "compact";
-/// What these say decides what a topic takes and keeps. So they are the same here even where nobody has set them.
+/// These keys determine what a topic accepts and retains, so even their defaults are copied.
 const DECISIVE: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "retention.ms"];
-/// From version 4 on, every cluster says that one will do. Here a majority has each record in any case.
+/// Kafka 4 and later always report this key as set, by default to 1. Timberline always writes to a
+/// majority.
 const IN_SYNC: &str = "min.insync.replicas";
-/// Every topic takes records of this size.
+/// Every topic accepts records of this size.
 const MESSAGE_BYTES_MIN: usize = 64;
-/// Longer spans are for ever.
+/// Longer durations count as unlimited.
 const FOR_EVER_MS: i64 = 36_500 * 86_400_000;
 
-/// Who has set a value at the source.
+/// Where a value is set in the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// It is set on the topic.
+    /// On the topic.
     Topic,
-    /// It is in the brokers' configuration.
+    /// In the broker configuration.
     Brokers,
-    /// Nobody has.
+    /// Nowhere: the built-in default applies.
     Nobody,
 }
 
-/// What takes effect for a topic at the source.
+/// An effective setting of a source topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
     pub(crate) key: String,
@@ -48,7 +50,7 @@ impl Setting {
         DECISIVE.contains(&self.key.as_str()) || self.origin != Origin::Nobody && !asks_nothing
     }
 
-    /// Whether setting it would change what is copied.
+    /// Whether applying this setting would alter the copied records.
     fn is_harmful(&self) -> bool {
         self.key == TIMESTAMPS && self.value == BROKERS_TIME
     }
@@ -57,7 +59,7 @@ impl Setting {
         format!("{}={} is not kept: {why}", self.key, self.value)
     }
 
-    /// Whether both values mean the same.
+    /// Whether the two values are equivalent.
     fn is_same(&self, here: &str) -> bool {
         let number = |text: &str| {
             let number: i64 = text.parse().ok()?;
@@ -68,7 +70,7 @@ impl Setting {
     }
 }
 
-/// What differs, and the topics of which it is true.
+/// Each difference, with the topics that it affects.
 #[derive(Default)]
 pub(crate) struct Differences(BTreeMap<String, Vec<Arc<str>>>);
 
@@ -79,7 +81,7 @@ impl Differences {
         }
     }
 
-    /// All that came since the last time, a line each.
+    /// Drains the differences, one line each.
     pub(crate) fn take(&mut self) -> Vec<String> {
         let found = std::mem::take(&mut self.0).into_iter();
         let line =
@@ -91,10 +93,11 @@ impl Differences {
 const HARMFUL: &str =
     "copied records keep their original timestamps. Set it after the producers have migrated";
 
-/// A topic as it can be made here, and what can't be kept, and why. Nothing is made.
+/// Returns a valid target topic definition and notes on unsupported settings, without creating the
+/// topic.
 ///
 /// # Errors
-/// Why there can't be such a topic.
+/// The topic cannot be created.
 pub(crate) async fn plan(
     admin: &Admin,
     name: &str,
@@ -136,10 +139,10 @@ pub(crate) async fn plan(
     Ok((topic, notes))
 }
 
-/// Makes a topic with these settings, and says which can't be kept, and why.
+/// Creates the target topic and returns notes on unsupported settings.
 ///
 /// # Errors
-/// Those of making a topic.
+/// Creating or configuring the topic fails.
 pub(crate) async fn create(
     admin: &Admin,
     name: &str,
@@ -149,7 +152,8 @@ pub(crate) async fn create(
     let (topic, notes) = plan(admin, name, partitions, there).await?;
     let set: Vec<String> = topic.config.keys().cloned().collect();
     admin.create_topic(topic).await?;
-    // What holds here anyway follows the brokers' configuration here, unless it stands on the topic there, too.
+    // Remove overrides that equal the target's default, unless the source sets them on the topic
+    // too.
     let here = admin.describe_config(name).await?;
     let on_topic = |key: &String| {
         let mut there = there.iter();
@@ -170,10 +174,10 @@ pub(crate) async fn create(
     Ok(notes)
 }
 
-/// Sets here what was changed there, and says what can't be kept.
+/// Applies changed source settings to the target and returns notes on unsupported ones.
 ///
 /// # Errors
-/// Those that may pass.
+/// Only retriable errors.
 pub(crate) async fn change(
     admin: &Admin,
     name: &str,
@@ -201,7 +205,8 @@ pub(crate) async fn change(
     Ok(notes)
 }
 
-/// What is said of a topic that is compacted there, while the feature level here is too low for that.
+/// Returns the note for a compacted source topic when the target's feature level is too low for
+/// compaction.
 pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
     let Setting { key, value, .. } = there
         .iter()
@@ -211,7 +216,7 @@ pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
     ))
 }
 
-/// What differs between a topic there and its copy.
+/// Lists the settings that differ between a source topic and its copy.
 pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String> {
     let differs = |one: &Setting| {
         let entry = here.iter().find(|entry| entry.key == one.key);
@@ -231,10 +236,10 @@ pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String
     counting.filter_map(differs).collect()
 }
 
-/// The largest `max.message.bytes` up to `wanted` that the topic may have.
+/// Returns the largest `max.message.bytes`, up to `wanted`, that the topic accepts.
 ///
 /// # Errors
-/// Those of a change.
+/// The errors of a configuration change.
 pub(crate) async fn largest_message(
     admin: &Admin,
     topic: &str,

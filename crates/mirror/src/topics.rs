@@ -1,4 +1,4 @@
-//! Topics here as they are at the source.
+//! Keeps the target's topics in sync with the source, and resumes partitions from checkpoints.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -20,22 +20,24 @@ use crate::source::{Topic, View};
 use crate::written::Written;
 use crate::{Error, Mirror};
 
-/// How long the next record here may take to be read.
+/// Timeout for reading a batch from the target.
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
-/// Settings at the source are looked at again after this time.
+/// Interval between checks of the source's topic settings.
 const SETTINGS_EVERY: Duration = Duration::from_secs(60);
-/// A broker that has just started may not know all topics: one that is missing for so long is deleted.
+/// How long a topic must be missing to count as deleted. A newly started broker may not know all
+/// topics.
 const GONE_AFTER: Duration = Duration::from_secs(10);
-/// What a mirror sent before it was killed may still arrive: the end of a partition counts when it has not moved for so long.
+/// How long a target's end offset must be unchanged to be trusted, because a crashed mirror's
+/// writes may still arrive.
 const SETTLE: Duration = Duration::from_millis(500);
-/// Looks at ends that move, and topics that are looked at together.
+/// Maximum checks for stable end offsets, and the number of topics checked concurrently.
 const SETTLE_MAX: u32 = 60;
 const SETTLE_AT_ONCE: usize = 16;
-/// Since then everything has arrived.
+/// A topic whose checkpoint is older than this is assumed to have no writes in flight.
 const SETTLED_AFTER: Duration = Duration::from_secs(600);
 
 impl Mirror {
-    /// Makes what is new at the source, and takes up copies that are there.
+    /// Creates topics that are new in the source and resumes existing copies.
     pub(crate) async fn follow_topics(&mut self, view: &View) -> Result<(), Error> {
         if !self.has_begun {
             self.check_named(view)?;
@@ -55,7 +57,7 @@ impl Mirror {
             }
             if !is_away {
                 match self.adopt(name, topic).await {
-                    // What is copied already goes on.
+                    // Topics already being copied are unaffected.
                     Err(error) if error.passes() => {
                         tracing::warn!(%name, %error, "could not start copying a topic; will retry");
                         is_away = true;
@@ -95,14 +97,14 @@ impl Mirror {
         }
     }
 
-    /// Sets here what was changed at the source since the last look.
+    /// Applies source settings that changed since the last check.
     async fn follow_settings(&mut self, view: &View) -> Result<(), Error> {
         self.settings
             .retain(|name, _| view.topics.contains_key(name));
         let admin = self.client.admin();
         for (name, known) in &mut self.settings {
             let now = match self.source.settings(name).await {
-                // It may be gone since.
+                // The topic may have been deleted.
                 Err(Error::Refused { .. }) => continue,
                 now => now?,
             };
@@ -113,7 +115,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Topics that were named should be there when the copy begins.
+    /// Checks that the requested topics exist in the source.
     pub(crate) fn check_named(&mut self, view: &View) -> Result<(), Error> {
         for pattern in &self.options.exclude {
             let mut names = view.topics.keys();
@@ -132,7 +134,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Forgets partitions that are gone at the source, that belong to another topic now, or that had trouble: those are taken up again.
+    /// Drops the state of deleted, recreated and temporarily halted partitions. Those still in the
+    /// source are then resumed.
     async fn let_go(&mut self, view: &View) -> Result<(), Error> {
         let is_there = |(name, number): &(Arc<str>, i32)| view.has(name, *number);
         self.absent.retain(is_there);
@@ -172,7 +175,8 @@ impl Mirror {
         self.settle(&unsure).await
     }
 
-    /// Has the topic here, and copies those of its partitions that can say what they have. Whether there is any new one.
+    /// Ensures that the target topic exists and starts its available partitions. Returns whether
+    /// any started.
     async fn adopt(&mut self, name: &Arc<str>, topic: &Topic) -> Result<bool, Error> {
         let count = topic.leaders.len() as i32;
         let mut here = self.topic(name, topic).await?;
@@ -180,7 +184,7 @@ impl Mirror {
         self.take_up(name, topic, here).await
     }
 
-    /// The topic here, with so many partitions.
+    /// Creates or expands the target topic to match the source, and describes it.
     async fn topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<TopicDescription, Error> {
         let admin = self.client.admin();
         let count = topic.leaders.len() as i32;
@@ -217,7 +221,7 @@ impl Mirror {
         }
     }
 
-    /// Goes on with partitions where an earlier mirror was, or begins them: those that have a leader here. Whether there was any.
+    /// Starts or resumes the partitions that have a target leader. Returns whether there were any.
     async fn take_up(
         &mut self,
         name: &Arc<str>,
@@ -283,7 +287,7 @@ impl Mirror {
             }
             positions.topic_id = topic_id;
             if positions.keeps_offsets && end < positions.here {
-                // The partition here has lost its end.
+                // The target partition was truncated.
                 (positions.source, positions.here) = (end, end);
             }
             let written = match end > positions.here {
@@ -306,25 +310,26 @@ impl Mirror {
         Ok(is_any_new)
     }
 
-    /// How far earlier mirrors were; without a selection, in all topics.
+    /// Fetches the stored checkpoints, for all topics if `wanted` is empty.
     pub(crate) async fn checkpoints(
         &self,
         wanted: &[TopicSelection],
     ) -> Result<Vec<CommittedOffset>, Error> {
         match self.client.admin().group_offsets(&self.store, wanted).await {
-            // The first checkpoint is yet to come.
+            // No checkpoint has been stored yet.
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(Vec::new()),
             found => Ok(found?),
         }
     }
 
-    /// Topics that a mirror copied until not long ago.
+    /// Returns the topics with a recent checkpoint.
     async fn unsettled(&self) -> Result<BTreeSet<String>, Error> {
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH);
         let recent_ms = now_ms.unwrap_or_default().saturating_sub(SETTLED_AFTER);
         let recent_ms = recent_ms.as_millis() as i64;
         let mut recent = self.checkpoints(&[]).await?;
-        // Of a topic that is gone, only the id is left. Others than those to be copied may have producers here already.
+        // Skip deleted topics, which have no name, and unselected topics, which may already have
+        // their own producers.
         recent.retain(|one| {
             let takes = !one.topic.is_empty() && self.options.takes(&one.topic, false);
             takes && one.committed_at_ms >= Some(recent_ms)
@@ -352,7 +357,8 @@ impl Mirror {
     }
 }
 
-/// The records here from this offset on; `None`: the partition has lost its leader meanwhile.
+/// Reads the target's records starting at `from`. Returns `None` on a timeout, such as after losing
+/// the leader.
 async fn read(
     client: &Client,
     topic: &str,

@@ -1,4 +1,4 @@
-//! What an earlier mirror wrote behind its last checkpoint.
+//! Detects the records that an earlier mirror wrote after its last checkpoint.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -6,20 +6,21 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use timberline_record::Record;
 
-/// Records behind the last checkpoint, from a mirror that was killed. What the source still has of them is not copied again.
+/// Target records after the last checkpoint of a crashed mirror. Matching source records are not
+/// copied again.
 pub(crate) struct Written {
-    /// Offset here of the next one.
+    /// The target offset of the next unmatched record.
     next: i64,
-    /// Offset behind all of them.
+    /// The target's end offset.
     end: i64,
-    /// Offset, digest and timestamp of those that neither retention nor compaction has taken since.
+    /// Offset, digest and timestamp of each record not yet removed by retention or compaction.
     records: VecDeque<(i64, u64, i64)>,
-    /// Whether records here have the timestamps that they had.
+    /// Whether the target preserves source timestamps.
     with_times: bool,
 }
 
 impl Written {
-    /// From the checkpoint `next` to the `end` of the log here.
+    /// Covers the range from the checkpoint `next` to the target's `end`.
     pub(crate) fn new(next: i64, end: i64, with_times: bool) -> Written {
         Written {
             next,
@@ -39,26 +40,27 @@ impl Written {
         self.records.push_back((offset, digest(key, value), time));
     }
 
-    /// Offset of the next one that is still here.
+    /// Returns the offset of the next record that the target still retains.
     pub(crate) fn next_record(&self) -> Option<i64> {
         self.records.front().map(|(offset, ..)| *offset)
     }
 
-    /// Tells whether one of them is this record.
+    /// Returns a predicate that matches copies of `record`.
     fn is_copy_of(&self, record: &Record) -> impl Fn(&(i64, u64, i64)) -> bool + use<> {
         let wanted = digest(record.key.as_ref(), record.value.as_ref());
-        // A record without a time got one here.
+        // A source record without a timestamp was given one when copied.
         let wanted_time = Some(record.timestamp).filter(|time| self.with_times && *time >= 0);
         move |(_, digest, time)| {
             *digest == wanted && wanted_time.is_none_or(|wanted| wanted == *time)
         }
     }
 
-    /// The offset that a record has here. Those before it are gone at the source.
+    /// Returns a record's target offset, discarding earlier entries, which the source no longer
+    /// has.
     pub(crate) fn take(&mut self, record: &Record) -> Option<i64> {
         match self.records.iter().position(self.is_copy_of(record)) {
             Some(at) => (self.next, ..) = self.records.drain(..=at).next_back()?,
-            // It came before one that is still here.
+            // The copy was removed from the target, but a later record remains.
             None if self.next < self.next_record()? => {}
             None => return None,
         }
@@ -66,7 +68,7 @@ impl Written {
         Some(self.next - 1)
     }
 
-    /// Whether another record stands here at the offset of this one. Asked in order of offsets.
+    /// Whether the target has a different record at this offset. Call in offset order.
     pub(crate) fn has_other_than(&mut self, record: &Record) -> bool {
         let passed = self
             .records
@@ -75,7 +77,7 @@ impl Written {
         last.is_some_and(|here| here.0 == record.offset && !self.is_copy_of(record)(&here))
     }
 
-    /// Offset behind all of them.
+    /// Returns the target's end offset.
     pub(crate) fn end(&self) -> i64 {
         self.end
     }

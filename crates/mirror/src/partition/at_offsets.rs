@@ -1,4 +1,5 @@
-//! A copy whose records keep their offsets. What one fetch brought goes as batches that cover each offset, with a record or without.
+//! Offset-preserving copies. Each fetch is written as batches that cover every offset, including
+//! those without a record.
 
 use std::sync::Arc;
 
@@ -16,25 +17,26 @@ use crate::Error;
 use crate::source::Part;
 use crate::written::Written;
 
-/// Bytes of a batch, unless one record has more or the topic takes less.
+/// The target batch size, unless a record is larger or the topic's limit is lower.
 const BATCH_BYTES: usize = 256 << 10;
-/// Of one call, unless one batch has more.
+/// The target request size, unless a single batch is larger.
 const CALL_BYTES: usize = 1 << 20;
 const CALL_BATCHES_MAX: usize = 1024;
-/// Offsets of one batch.
+/// The maximum offset span of a batch.
 const OFFSETS_MAX: i64 = i32::MAX as i64;
-/// A larger step than this between two offsets is not believed: it takes a batch for each [`OFFSETS_MAX`].
+/// Larger offset gaps are rejected as implausible, because a gap needs one batch per
+/// [`OFFSETS_MAX`] offsets.
 const GAP_MAX: i64 = 1 << 48;
 
-/// Bytes on their way, of all partitions.
+/// Limits the in-flight bytes of all partitions.
 static ROOM: Semaphore = Semaphore::const_new(BUFFER_BYTES);
 
-/// Batches that follow each other without a gap.
+/// Batches with contiguous offsets.
 struct Batches {
     done: Vec<Bytes>,
-    /// The offset behind them.
+    /// The offset after the finished batches.
     end: i64,
-    /// The one that begins there.
+    /// The open batch, which starts at `end`.
     open: Option<BatchBuilder>,
 }
 
@@ -57,7 +59,7 @@ impl Batches {
         Ok(())
     }
 
-    /// Covers all offsets below this one.
+    /// Closes the open batch so that the batches cover all offsets below `offset`.
     fn close_at(&mut self, offset: i64) -> timberline_record::Result<()> {
         if let Some(mut open) = self.open.take() {
             open.cover((offset - self.end).min(OFFSETS_MAX) as i32);
@@ -82,7 +84,8 @@ impl Batches {
 }
 
 impl Partition {
-    /// Copies what a fetch brought, when what the one before brought has arrived. Otherwise it comes again.
+    /// Copies fetched records once the previous write is acknowledged. Otherwise they are fetched
+    /// again.
     pub(super) async fn take_at_offsets(
         &mut self,
         parts: Vec<Part>,
@@ -117,7 +120,8 @@ impl Partition {
             match part.records {
                 Ok(records) => {
                     for record in records.iter().filter(|record| record.offset >= from) {
-                        // What was collected is not sent then, and must be in no checkpoint.
+                        // After an error the collected batches are not sent, so they must not be
+                        // checkpointed.
                         let added = self.add(record, &mut batches, target).await;
                         added.inspect_err(|error| self.halt(Halt::Again(error.to_string())))?;
                     }
@@ -209,7 +213,7 @@ impl Partition {
                     partition,
                     before_offset: log_start,
                 }];
-                // Readers get the same records without it.
+                // A failed trim is harmless: consumers see the same records.
                 if let Err(error) = admin.trim(&topic, &trim, false).await {
                     tracing::warn!(%topic, partition, %error, "could not advance the target's log start from 0");
                 }
@@ -217,7 +221,7 @@ impl Partition {
             Ok(last)
         });
         let delivery = Box::pin(async { sending.await.unwrap_or(Err(ClientError::Closed)) });
-        // The next fetch is made meanwhile, whatever the size of this one.
+        // Count zero bytes so that the next fetch always overlaps this write.
         self.sent.push_back(Sent {
             here: last,
             delivery,
@@ -242,7 +246,7 @@ async fn append(
         let (call, rest) = batches.split_at(fitting.count().max(1));
         match admin.append_copy(topic, partition, call).await {
             Ok(_) => batches = rest,
-            // Brokers hear of a new topic, or of a higher limit, one after the other.
+            // A new topic or a higher limit may not have reached every broker.
             Err(error)
                 if resent < RESEND_MAX
                     && matches!(

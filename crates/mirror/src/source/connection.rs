@@ -1,4 +1,4 @@
-//! A connection to one broker of the other cluster: a question, then its answer.
+//! A connection to a source broker, with one request in flight at a time.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,12 +18,12 @@ use crate::Error;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// Largest answer: what is asked for at a time, and the largest batch that a broker may have.
+/// Maximum response size: enough for a full fetch plus the largest batch.
 const ANSWER_MAX: usize = 256 << 20;
 const CLIENT: &str = "timberline-mirror";
-/// What an answer begins with that is no answer, but an alert of TLS.
+/// The first two bytes of a TLS alert.
 const TLS_ALERT: usize = 0x1503;
-/// Of the question what the broker speaks: all know the oldest.
+/// The `ApiVersions` version that all brokers support.
 const VERSIONS_VERSION: i16 = 0;
 
 pub(crate) struct Connection {
@@ -31,12 +31,12 @@ pub(crate) struct Connection {
     address: String,
     stream: Outgoing<TcpStream>,
     last_id: i32,
-    /// Lowest and highest version of each call that the broker speaks.
+    /// The broker's supported version range for each API.
     spoken: HashMap<i16, (i16, i16)>,
 }
 
 impl Connection {
-    /// Dials a broker and asks what it speaks.
+    /// Connects to a broker and requests its API versions.
     pub(super) async fn open(
         broker: i32,
         address: &str,
@@ -45,7 +45,7 @@ impl Connection {
         let opened = timeout(CONNECT_WITHIN, dial(address)).await;
         let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = opened.map_err(|error| unreachable_at(address, &error))?;
-        // Small questions wait for nobody.
+        // Send small requests without delay.
         let _ = stream.set_nodelay(true);
         let stream = match tls {
             None => Outgoing::Plain(stream),
@@ -70,7 +70,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Asks in the newest of these versions that the broker speaks. After an error the connection is of no more use.
+    /// Sends a request in the newest mutually supported version. The connection is unusable after
+    /// an error.
     pub(crate) async fn ask<R: Request>(
         &mut self,
         request: &R,
@@ -87,7 +88,7 @@ impl Connection {
         }
     }
 
-    /// Asks in this version.
+    /// Sends a request in the given version.
     pub(super) async fn ask_in<R: Request>(
         &mut self,
         request: &R,
@@ -130,7 +131,7 @@ impl Connection {
         }
         let mut answer = BytesMut::new();
         while answer.len() < length {
-            // Room is made for what comes, not for what is announced.
+            // Allocate as data arrives instead of trusting the declared length.
             answer.reserve((length - answer.len()).min(1 << 20));
             let left = (length - answer.len()) as u64;
             if (&mut self.stream).take(left).read_buf(&mut answer).await? == 0 {

@@ -1,4 +1,4 @@
-//! As whom the mirror comes to the other cluster, and how it proves that.
+//! TLS settings and SASL authentication for the source cluster.
 
 use bytes::Bytes;
 use timberline_client::ClientTls;
@@ -8,36 +8,36 @@ use timberline_login::{Mechanism, Prover, Refused};
 use super::connection::Connection;
 use crate::Error;
 
-/// Of both calls.
+/// The version used for `SaslHandshake` and `SaslAuthenticate`.
 const VERSION: i16 = 1;
 
-/// How the other cluster is reached.
+/// Security settings for the source cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Whom to trust, and the certificate to show; none: connections are plain.
+    /// Trusted CAs and the client certificate; `None` for plaintext.
     pub tls: Option<ClientTls>,
-    /// Who logs in.
+    /// The SASL credentials.
     pub login: Option<Login>,
 }
 
-/// A user and what proves it.
+/// SASL credentials.
 #[derive(Clone)]
 pub enum Login {
-    /// A password. It is proven by SCRAM where the cluster takes that, or else sent (PLAIN), over TLS only.
+    /// A password. Uses SCRAM if the source offers it, otherwise PLAIN over TLS.
     Password {
         /// The user.
         user: String,
-        /// Its password.
+        /// The user's password.
         password: String,
-        /// Send the password also where connections are plain, and everybody on the way can read it.
+        /// Allows PLAIN without TLS, which exposes the password on the network.
         in_clear: bool,
     },
-    /// A token that somebody has signed whom the cluster trusts (OAUTHBEARER).
+    /// A token signed by an issuer that the source trusts (OAUTHBEARER).
     Token(String),
 }
 
 impl std::fmt::Debug for Login {
-    /// Without what is secret.
+    /// Omits the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Login::Password { user, .. } => write!(f, "Login({user})"),
@@ -46,7 +46,7 @@ impl std::fmt::Debug for Login {
     }
 }
 
-/// A way to log in.
+/// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Scram(Mechanism),
@@ -65,7 +65,7 @@ impl Way {
 }
 
 impl Login {
-    /// The safest first.
+    /// Returns the usable mechanisms, most secure first.
     fn ways(&self, is_encrypted: bool) -> Vec<Way> {
         match self {
             Login::Token(_) => vec![Way::Token],
@@ -78,7 +78,7 @@ impl Login {
     }
 }
 
-/// A connection that is logged in, if a login is wanted.
+/// Opens a connection and authenticates if credentials are configured.
 pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<Connection, Error> {
     let tls = access.tls.as_ref();
     let Some(login) = &access.login else {
@@ -90,7 +90,7 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
         if !offered.as_ref().is_none_or(is_offered) {
             continue;
         }
-        // Who asked for another way is hung up.
+        // Reconnect each time, because brokers close the connection after an unsupported mechanism.
         let mut connection = Connection::open(broker, address, tls).await?;
         let request = sasl_handshake::Request {
             mechanism: way.name().to_owned(),
@@ -132,7 +132,7 @@ async fn prove(connection: &mut Connection, login: &Login, way: Way) -> Result<(
             let told = say(connection, message).await?;
             match told.is_empty() {
                 true => Ok(()),
-                // Why it is refused comes as an answer.
+                // A non-empty challenge carries the reason for the rejection.
                 false => Err(Error::Login(String::from_utf8_lossy(&told).into_owned())),
             }
         }

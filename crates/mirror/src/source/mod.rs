@@ -1,4 +1,4 @@
-//! The other cluster, as its clients see it.
+//! A minimal Kafka client for the source cluster.
 
 mod connection;
 mod login;
@@ -23,7 +23,7 @@ pub(crate) use connection::Connection;
 pub use login::{Access, Login};
 pub(crate) use records::{Part, committed};
 
-/// Versions that are understood here. Kafka has spoken the lowest of each since 2.1.
+/// Supported API versions. Kafka has supported the lowest of each since 2.1.
 mod version {
     use std::ops::RangeInclusive;
 
@@ -35,39 +35,40 @@ mod version {
     pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
     pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
     pub(super) const DESCRIBE_ACLS: RangeInclusive<i16> = 1..=3;
-    /// Since Kafka 2.6, and the next one since 2.7.
+    /// Quotas require Kafka 2.6, and users require 2.7.
     pub(super) const DESCRIBE_QUOTAS: RangeInclusive<i16> = 0..=1;
     pub(super) const DESCRIBE_USERS: RangeInclusive<i16> = 0..=0;
 }
 
-/// The broker is not known yet.
+/// The broker ID used until the real one is known.
 const UNKNOWN_BROKER: i32 = -1;
-/// Kafka's kind of a topic's configuration.
+/// Kafka's configuration resource type for topics.
 const TOPIC: i8 = 2;
-/// Where Kafka has a topic's value from: the topic itself, or nowhere. Everything between is a configuration of brokers.
+/// Kafka's configuration sources for a topic override and the built-in default. Values in between
+/// are broker settings.
 const SET_ON_TOPIC: i8 = 1;
 const SET_NOWHERE: i8 = 5;
-/// In filters.
+/// The wildcard in ACL filters.
 const ANY: i8 = 1;
-/// Only records of transactions that were committed.
+/// The isolation level that excludes records of open and aborted transactions.
 const READ_COMMITTED: i8 = 1;
-/// Bytes that are fetched at a time, in all and of one partition.
+/// Fetch size limits, per request and per partition.
 const FETCH_BYTES: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 4 << 20;
 const WAIT_MS: i32 = 500;
 
-/// What the cluster consists of.
+/// The source cluster's metadata.
 pub(crate) struct View {
     pub(crate) cluster: String,
     pub(crate) topics: BTreeMap<Arc<str>, Topic>,
 }
 
 pub(crate) struct Topic {
-    /// 0: it has none, before Kafka 2.8.
+    /// The topic ID; 0 before Kafka 2.8.
     pub(crate) id: u128,
-    /// Whether the cluster keeps it for itself.
+    /// Whether this is an internal topic.
     pub(crate) is_internal: bool,
-    /// The leader of each partition, in the order of their numbers; negative: it has none.
+    /// Leader IDs by partition; negative if there is no leader.
     pub(crate) leaders: Vec<i32>,
 }
 
@@ -101,7 +102,7 @@ impl Source {
         }
     }
 
-    /// Asks brokers until one answers.
+    /// Fetches metadata from the first broker that responds.
     pub(crate) async fn view(&mut self) -> Result<View, Error> {
         let request = metadata::Request {
             topics: None,
@@ -159,7 +160,7 @@ impl Source {
         }
     }
 
-    /// A connection to each of these brokers that can be reached; they are given back.
+    /// Takes a connection to each reachable broker. The caller returns them after use.
     pub(crate) async fn connections(
         &mut self,
         brokers: impl Iterator<Item = i32>,
@@ -195,7 +196,7 @@ impl Source {
         }
     }
 
-    /// Where partitions begin and end; those whose leader does not tell are left out.
+    /// Returns each partition's offset range, omitting partitions whose lookup fails.
     pub(crate) async fn ranges(&mut self, name: &str, topic: &Topic) -> Vec<(i32, Range<i64>)> {
         let mut found = Vec::new();
         for (number, leader) in topic.leaders.iter().enumerate() {
@@ -208,7 +209,7 @@ impl Source {
         found
     }
 
-    /// Where a partition begins and ends.
+    /// Returns a partition's start and end offsets.
     pub(crate) async fn range(
         &mut self,
         topic: &str,
@@ -254,7 +255,7 @@ impl Source {
         Ok(answer)
     }
 
-    /// All values that take effect for a topic.
+    /// Fetches a topic's effective configuration.
     pub(crate) async fn settings(&mut self, topic: &str) -> Result<Vec<Setting>, Error> {
         let request = describe_configs::Request {
             resources: vec![describe_configs::DescribeConfigsResource {
@@ -283,7 +284,7 @@ impl Source {
         Ok(told.configs.into_iter().filter_map(setting).collect())
     }
 
-    /// All rules of access.
+    /// Fetches all ACLs.
     pub(crate) async fn acls(&mut self) -> Result<Vec<describe_acls::DescribeAclsResource>, Error> {
         let request = describe_acls::Request {
             resource_type_filter: ANY,
@@ -298,7 +299,7 @@ impl Source {
         Ok(told.resources)
     }
 
-    /// All limits of users and clients.
+    /// Fetches all user and client quotas.
     pub(crate) async fn limits(&mut self) -> Result<Vec<describe_client_quotas::EntryData>, Error> {
         let request = describe_client_quotas::Request::default();
         let any = self.any_broker()?;
@@ -307,7 +308,7 @@ impl Source {
         Ok(told.entries.unwrap_or_default())
     }
 
-    /// Names of all users with a password for SCRAM.
+    /// Returns the names of all users with SCRAM credentials.
     pub(crate) async fn users(&mut self) -> Result<Vec<String>, Error> {
         let request = describe_user_scram_credentials::Request::default();
         let any = self.any_broker()?;
@@ -324,13 +325,13 @@ impl Source {
         })
     }
 
-    /// All groups that read records and that those brokers know which can be reached.
+    /// Lists the consumer and share groups of all reachable brokers.
     pub(crate) async fn groups(&mut self) -> Result<Vec<Group>, Error> {
         let mut groups = Vec::new();
         for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
             let request = list_groups::Request::default();
             let told = match self.ask(broker, &request, version::LIST_GROUPS).await {
-                // The groups of a broker that does not answer are told by its successor.
+                // An unresponsive broker's groups will be listed by their next coordinator.
                 Err(error) if error.passes() => {
                     tracing::debug!(broker, %error, "could not list groups");
                     continue;
@@ -341,7 +342,7 @@ impl Source {
                 tracing::debug!(broker, %error, "the group listing is incomplete");
             }
             let group = |one: list_groups::ListedGroup| {
-                // A group that only stores offsets has no kind.
+                // A group that only stores offsets has no protocol type.
                 let is_shared = match one.protocol_type.as_str() {
                     "" | "consumer" | "streams" => false,
                     "share" => true,
@@ -357,7 +358,7 @@ impl Source {
         Ok(groups)
     }
 
-    /// What a group reads next in each partition.
+    /// Fetches a group's committed offsets.
     pub(crate) async fn offsets(&mut self, group: &str) -> Result<Vec<Committed>, Error> {
         let request = find_coordinator::Request {
             key: group.to_owned(),
@@ -389,22 +390,22 @@ impl Source {
     }
 }
 
-/// A group that reads records.
+/// A consumer group.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) name: String,
-    /// Its members share partitions, and it has no positions.
+    /// Whether this is a share group, which has no committed offsets.
     pub(crate) is_shared: bool,
 }
 
-/// Where a group is in a partition.
+/// A group's committed offset in one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Committed {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: i32,
-    /// The next record that it reads.
+    /// The next offset to consume.
     pub(crate) offset: i64,
-    /// Text that it keeps with that.
+    /// Metadata stored with the commit.
     pub(crate) metadata: String,
 }
 
@@ -415,16 +416,16 @@ fn check(what: &'static str, code: i16) -> Result<(), Error> {
     }
 }
 
-/// Where a partition begins and ends.
+/// Which end of a partition to look up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The first offset that its leader still has.
+    /// The log start offset.
     First,
-    /// Behind the last record of a transaction that is over.
+    /// The last stable offset.
     Last,
 }
 
-/// An offset that the leader of a partition tells.
+/// Requests an offset from a partition's leader.
 pub(crate) async fn offset_of(
     leader: &mut Connection,
     (topic, partition): (&str, i32),
@@ -454,7 +455,8 @@ pub(crate) async fn offset_of(
     Ok(told.offset)
 }
 
-/// Records of partitions of one leader, each from its offset on. Who comes first gets something in any case.
+/// Fetches partitions from one leader. The first partition with data always gets at least one
+/// batch.
 pub(crate) async fn fetch_from(
     leader: &mut Connection,
     wanted: Vec<(Arc<str>, i32, i64)>,

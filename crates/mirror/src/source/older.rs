@@ -1,8 +1,8 @@
-//! Messages as Kafka stored them before 0.11 (formats 0 and 1). Topics that are older, or were kept at `message.format.version`, still
-//! have them.
+//! Decodes Kafka's message formats 0 and 1, found in topics that predate 0.11 or pin
+//! `message.format.version`.
 //!
-//! Behind offset and length, which all formats share: checksum, format, attributes, from format 1 on a timestamp, key and value, each
-//! behind its length. A compressed message has others as its value.
+//! Layout: offset, length, checksum, format, attributes, timestamp (format 1 only), and the
+//! length-prefixed key and value. A compressed message's value contains other messages.
 
 use std::io::{self, Read};
 
@@ -16,17 +16,18 @@ use xxhash_rust::xxh32::xxh32;
 
 use super::records::Part;
 
-/// Bytes of offset and length, and of what the checksum does not cover with them.
+/// Where the offset and length fields end, and where the checksummed bytes start.
 const LENGTH_END: usize = 12;
 const CHECKED_FROM: usize = 16;
-/// The bit of the attributes that says whose clock it was: the broker's.
+/// The attribute bit for `LogAppendTime`.
 const BROKERS_TIME: u8 = 8;
-/// Of a frame of LZ4: its own magic number, and where its flags stand; the one that announces the content's length, which takes as many bytes.
+/// LZ4 frame header: the magic number's length (the flags follow it), the content-size flag, and
+/// that field's length.
 const FRAME_MAGIC_LEN: usize = 4;
 const FLAG_CONTENT_LEN: u8 = 8;
 const CONTENT_LEN: usize = 8;
 
-/// What Java's streams of Snappy begin with.
+/// The header of Java's Snappy stream format.
 const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 
 struct Message {
@@ -38,7 +39,7 @@ struct Message {
     value: Option<Bytes>,
 }
 
-/// What a message stands for: itself, or those that are compressed in it.
+/// Decodes a message, expanding it if it is compressed.
 pub(super) fn part(message: Bytes) -> Part {
     let offset = message.as_ref().get_i64();
     let records = read(message).and_then(|message| match message.attributes & 7 {
@@ -63,7 +64,7 @@ fn record(message: Message) -> Record {
     }
 }
 
-/// Reads a message, with offset and length in front.
+/// Parses a message that is prefixed with its offset and length.
 fn read(mut message: Bytes) -> Result<Message, String> {
     let short = || "a message is truncated".to_owned();
     let mut checked = Crc::new();
@@ -97,7 +98,7 @@ fn read(mut message: Bytes) -> Result<Message, String> {
     })
 }
 
-/// The messages in a compressed one.
+/// Extracts the messages from a compressed wrapper message.
 fn unpack(outer: Message) -> Result<Vec<Record>, String> {
     let codec = Codec::from_attributes(i16::from(outer.attributes));
     let codec = codec.map_err(|why| why.to_string())?;
@@ -120,7 +121,7 @@ fn unpack(outer: Message) -> Result<Vec<Record>, String> {
         records.push(record);
     }
     if outer.format > 0 {
-        // They count from the first one on; the outer offset is that of the last.
+        // Inner offsets are relative. The outer offset is that of the last message.
         let last = records.last().map_or(0, |last| last.offset);
         let first = outer.offset - last;
         records.iter_mut().for_each(|one| one.offset += first);
@@ -128,7 +129,7 @@ fn unpack(outer: Message) -> Result<Vec<Record>, String> {
     Ok(records)
 }
 
-/// What a compressed value holds, in the streams that these formats have.
+/// Decompresses a value using the framing of the legacy formats.
 fn decompress(codec: Codec, packed: &[u8]) -> io::Result<Vec<u8>> {
     let limit = Limits::stored().max_decompressed_bytes as u64;
     let mut plain = Vec::new();
@@ -143,7 +144,7 @@ fn decompress(codec: Codec, packed: &[u8]) -> io::Result<Vec<u8>> {
             let Some(mut blocks) = packed.strip_prefix(SNAPPY_MAGIC) else {
                 return snappy(packed, limit);
             };
-            // Two numbers of versions, then blocks, each behind its length.
+            // Two version numbers, then length-prefixed blocks.
             blocks = blocks.get(8..).unwrap_or_default();
             while let Some((length, rest)) = blocks.split_first_chunk() {
                 let length = u32::from_be_bytes(*length) as usize;
@@ -160,14 +161,14 @@ fn decompress(codec: Codec, packed: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 fn snappy(block: &[u8], limit: u64) -> io::Result<Vec<u8>> {
-    // Room is made for what it claims to hold.
+    // The decoder allocates the declared length, so check it first.
     match decompress_len(block)? as u64 > limit {
         true => Err(io::Error::other("the decompressed size exceeds the limit")),
         false => Ok(Decoder::new().decompress_vec(block)?),
     }
 }
 
-/// A frame of LZ4 whose header has the right check. Kafka's clients had another one in format 0.
+/// Corrects an LZ4 frame's header checksum, which Kafka clients computed incorrectly in format 0.
 fn with_true_check(frame: &Bytes) -> Bytes {
     let flags = frame.get(FRAME_MAGIC_LEN).copied().unwrap_or_default();
     let length = match flags & FLAG_CONTENT_LEN {
@@ -226,7 +227,7 @@ mod tests {
         assert_eq!(plain, (7, 8, vec![(7, -1)]));
         let timed = shown(part(message(7, 0, Some(5), b"a")));
         assert_eq!(timed, (7, 8, vec![(7, 5)]));
-        // Offsets count from the first one on in format 1.
+        // Inner offsets are relative in format 1.
         let inner = [message(0, 0, Some(5), b"a"), message(1, 0, Some(6), b"b")].concat();
         let packed = shown(part(message(9, 1, Some(6), &gzip(&inner))));
         assert_eq!(packed, (8, 10, vec![(8, 5), (9, 6)]));

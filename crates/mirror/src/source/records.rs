@@ -1,4 +1,4 @@
-//! What a fetch brought: the records, without those of aborted transactions and without markers.
+//! Decodes fetched records, dropping aborted transactions and transaction markers.
 
 use std::collections::HashSet;
 
@@ -8,19 +8,19 @@ use timberline_record::{Batch, BatchHeader, Limits, Record};
 
 use super::older;
 
-/// Bytes in front of a batch's length, and it.
+/// Where a batch's length field ends.
 const LENGTH_END: usize = 12;
-/// Where its format stands, and how many offsets behind its first one it ends.
+/// Byte positions of the magic byte and of the last offset delta.
 const MAGIC_AT: usize = 16;
 const LAST_DELTA_AT: usize = 23;
-/// A batch that claims more offsets than this is damaged there, too.
+/// In a corrupt batch, a larger offset delta is assumed to be corrupt too.
 const DELTA_MAX: i64 = 10_000_000;
 
-/// Some records that follow each other, and the offsets that they stand for.
+/// The records of one batch and the offset range that it covers.
 pub(crate) struct Part {
     pub(crate) first_offset: i64,
     pub(crate) next_offset: i64,
-    /// Or why they can't be read.
+    /// The records, or the decoding error.
     pub(crate) records: Result<Vec<Record>, String>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn committed(mut data: PartitionData) -> Vec<Part> {
                 false => read(one).map_err(|why| why.to_string()),
             };
             if header.is_control() {
-                // It ends the transaction, whichever way.
+                // Both commit and abort markers end the transaction.
                 aborting.remove(&header.producer_id);
             }
             found.push(Part {
@@ -79,7 +79,7 @@ fn read(batch: Bytes) -> Result<Vec<Record>, timberline_record::Error> {
     batch.records(&Limits::stored())?.collect()
 }
 
-/// The first batch. The last one of an answer may be cut off.
+/// Splits off the first complete batch. A response's last batch may be truncated.
 fn take_batch(bytes: &mut Bytes) -> Option<Bytes> {
     let mut length = bytes.get(LENGTH_END - 4..LENGTH_END)?;
     let end = LENGTH_END + length.get_u32() as usize;
