@@ -1,4 +1,4 @@
-//! A cluster of brokers in processes of their own, on loopback.
+//! A local cluster of broker processes on loopback.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,32 +11,32 @@ use crate::identity::ProcessIdentity;
 use crate::ports::BrokerAddresses;
 use crate::process::{BrokerProcess, BrokerSpec, probe_options};
 
-/// Between two looks whether the cluster is ready.
+/// Interval between readiness checks.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Brokers of a cluster on one machine, at most.
+/// Maximum number of brokers in a local cluster.
 pub const BROKERS_MAX: usize = 64;
 
-/// What a cluster is made of.
+/// Options for a local cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// The `timberline` program.
+    /// Path of the `timberline` binary.
     pub program: PathBuf,
-    /// The program that brokers are started from later on, for instance the next version; `None`: the same.
+    /// The binary for later broker starts, such as the next version; defaults to `program`.
     pub next_program: Option<PathBuf>,
-    /// Logs and data go here, each broker's below `broker-N`.
+    /// Directory for logs and data, with a `broker-N` subdirectory per broker.
     pub dir: PathBuf,
     /// Number of brokers.
     pub brokers: usize,
-    /// Failure domains, dealt out to the brokers in turn; none: no racks.
+    /// Racks, assigned round-robin; empty for no racks.
     pub racks: Vec<String>,
-    /// The first port; `None`: free ones.
+    /// The first port to use, or `None` to choose free ports.
     pub base_port: Option<u16>,
-    /// More flags of every `timberline server`.
+    /// Additional flags for every `timberline server` process.
     pub flags: Vec<String>,
 }
 
 impl ClusterOptions {
-    /// So many brokers, each in a rack of its own (a, b, c, …), on free ports.
+    /// Options for brokers on free ports, each in its own rack (a, b, c, …).
     pub fn new(program: impl Into<PathBuf>, dir: impl Into<PathBuf>, brokers: usize) -> Self {
         let racks = ('a'..='z').take(brokers.min(26));
         ClusterOptions {
@@ -50,10 +50,11 @@ impl ClusterOptions {
         }
     }
 
-    /// How each broker is to be started, by their numbers from 1.
+    /// Returns each broker's launch specification, in ID order starting at 1.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: no brokers, too many, more racks than brokers, or ports beyond the last.
+    /// [`Error::Invalid`] if the broker count or a port is out of range, or there are more racks
+    /// than brokers.
     pub fn plan(&self) -> Result<Vec<BrokerSpec>> {
         if self.brokers == 0 || self.brokers > BROKERS_MAX {
             return Err(Error::Invalid(format!(
@@ -78,7 +79,7 @@ impl ClusterOptions {
     }
 }
 
-/// Brokers over these addresses. A cluster of one has no seeds.
+/// Builds broker specifications for these addresses. A single-broker cluster has no seeds.
 fn plan(
     dir: &Path,
     addresses: &[BrokerAddresses],
@@ -106,19 +107,19 @@ fn plan(
     addresses.iter().enumerate().map(spec).collect()
 }
 
-/// Running brokers. Dropped, they are killed.
+/// A running cluster. Dropping it kills the brokers.
 #[derive(Debug)]
 pub struct Cluster {
     program: PathBuf,
     brokers: Vec<Member>,
-    /// The highest number that one ever had: numbers are not given twice.
+    /// The highest broker ID assigned so far. IDs are never reused.
     last_id: i32,
 }
 
 #[derive(Debug)]
 struct Member {
     spec: BrokerSpec,
-    /// `None` while it is away.
+    /// `None` while the broker is down.
     process: Option<BrokerProcess>,
 }
 
@@ -132,7 +133,7 @@ impl Cluster {
         let Some(next) = &options.next_program else {
             return Cluster::start_all(&options.program, specs);
         };
-        // The program before may not know the flag for Kafka's clients.
+        // An older binary may not support the Kafka listener flag.
         let kafka: Vec<_> = specs
             .iter_mut()
             .map(|spec| spec.addresses.kafka.take())
@@ -145,10 +146,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts brokers that are described one by one.
+    /// Starts a broker for each specification.
     ///
     /// # Errors
-    /// [`Error::Io`]; those already started are killed then.
+    /// [`Error::Io`]. Any brokers already started are killed.
     pub fn start_all(program: &Path, specs: Vec<BrokerSpec>) -> Result<Cluster> {
         let mut cluster = Cluster {
             program: program.to_owned(),
@@ -161,11 +162,11 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until every broker that is not away answers, knows all others, and knows who leads the metadata. One that ends
-    /// because it was removed from its cluster is forgotten.
+    /// Waits until every running broker responds and knows all brokers and the controller. Drops
+    /// brokers that exit because they were removed.
     ///
     /// # Errors
-    /// [`Error::Process`]: a broker ended, or it took too long.
+    /// [`Error::Process`]: a broker exited or the wait timed out.
     pub async fn wait_ready(&mut self, patience: Duration) -> Result<ClusterInfo> {
         let begun = Instant::now();
         let mut known = None;
@@ -213,7 +214,7 @@ impl Cluster {
         }
     }
 
-    /// All clients' addresses, separated by commas.
+    /// The client addresses of all brokers, separated by commas.
     pub fn bootstrap(&self) -> String {
         let addresses: Vec<_> = self
             .specs()
@@ -222,23 +223,23 @@ impl Cluster {
         addresses.join(",")
     }
 
-    /// Options of a client that knows all brokers.
+    /// Client options with all brokers as bootstrap addresses.
     pub fn client_options(&self) -> ClientOptions {
         ClientOptions::default().bootstrap([self.bootstrap()])
     }
 
-    /// How the brokers were started, by their numbers.
+    /// The brokers' launch specifications, in ID order.
     pub fn specs(&self) -> impl Iterator<Item = &BrokerSpec> {
         self.brokers.iter().map(|member| &member.spec)
     }
 
-    /// Numbers of the brokers of a rack.
+    /// The IDs of the brokers in a rack.
     pub fn of_rack(&self, rack: &str) -> Vec<i32> {
         let of_rack = |spec: &&BrokerSpec| spec.rack.as_deref() == Some(rack);
         self.specs().filter(of_rack).map(|spec| spec.id).collect()
     }
 
-    /// The racks, each once, in the order of the brokers.
+    /// The distinct racks, in broker order.
     pub fn racks(&self) -> Vec<String> {
         let mut racks = Vec::new();
         for rack in self.specs().filter_map(|spec| spec.rack.clone()) {
@@ -249,10 +250,10 @@ impl Cluster {
         racks
     }
 
-    /// The process of a broker that is not away.
+    /// Returns a running broker's process.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there is none.
+    /// [`Error::Invalid`] if the broker is stopped or unknown.
     pub fn process(&mut self, id: i32) -> Result<&mut BrokerProcess> {
         self.member(id)?
             .process
@@ -260,30 +261,30 @@ impl Cluster {
             .ok_or_else(|| Error::Invalid(format!("broker {id} is away")))
     }
 
-    /// Kills a broker; it is away then.
+    /// Kills a broker and marks it as stopped.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: it is away, or there is none of this number. [`Error::Io`].
+    /// [`Error::Invalid`] if the broker is stopped or unknown, or [`Error::Io`].
     pub fn kill(&mut self, id: i32) -> Result<()> {
         self.process(id)?.kill()?;
         self.member(id)?.process = None;
         Ok(())
     }
 
-    /// Stops a broker with SIGTERM; it is away then. Returns how long it took.
+    /// Stops a broker with SIGTERM and returns the shutdown time.
     ///
     /// # Errors
-    /// As [`kill`](Self::kill), and [`Error::Process`].
+    /// The errors of [`kill`](Self::kill), or [`Error::Process`].
     pub async fn terminate(&mut self, id: i32, patience: Duration) -> Result<Duration> {
         let stopped = self.process(id)?.terminate(patience).await;
         self.member(id)?.process = None;
         stopped
     }
 
-    /// Starts a broker that is away, as it was started before.
+    /// Restarts a stopped broker with its previous options.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: it is not away, or there is none of this number. [`Error::Io`].
+    /// [`Error::Invalid`] if the broker is running or unknown, or [`Error::Io`].
     pub fn restart(&mut self, id: i32) -> Result<()> {
         let program = self.program.clone();
         let member = self.member(id)?;
@@ -294,11 +295,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts one more broker, which joins those that are there; returns its number. It gets a number that none had
-    /// before, a directory beside theirs, and those that are not away as its seeds.
+    /// Adds a broker with a new ID and directory, using the running brokers as seeds. Returns its
+    /// ID.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: nobody is there to be joined, or no port is free. [`Error::Io`].
+    /// [`Error::Invalid`]: no broker is running or no port is free. [`Error::Io`].
     pub fn join(&mut self, rack: Option<&str>) -> Result<i32> {
         let nobody = || Error::Invalid("there is no broker to join".to_owned());
         let seeds: Vec<_> = self
@@ -324,10 +325,10 @@ impl Cluster {
         Ok(id)
     }
 
-    /// Forgets a broker that has left the cluster; one that still runs is killed.
+    /// Removes a broker that has left the cluster, killing it if it is still running.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there is none of this number.
+    /// [`Error::Invalid`] if the broker is unknown.
     pub fn forget(&mut self, id: i32) -> Result<()> {
         self.member(id)?;
         self.brokers.retain(|member| member.spec.id != id);
@@ -345,10 +346,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// What `timberline cluster health` finds wrong; `None`: nothing.
+    /// Returns the problems reported by `timberline cluster health`, or `None` if the cluster is
+    /// healthy.
     ///
     /// # Errors
-    /// [`Error::Io`]: the program can't be run.
+    /// [`Error::Io`] if the binary cannot be run.
     pub async fn trouble(&self) -> Result<Option<String>> {
         let asked = tokio::process::Command::new(&self.program)
             .args(["cluster", "health", "--bootstrap", &self.bootstrap()])
@@ -360,7 +362,7 @@ impl Cluster {
         Ok((!told.status.success()).then_some(why))
     }
 
-    /// Finds a broker that ended though nobody ended it.
+    /// Checks that no broker exited unexpectedly.
     ///
     /// # Errors
     /// [`Error::Process`].
@@ -371,13 +373,13 @@ impl Cluster {
             .try_for_each(BrokerProcess::check_alive)
     }
 
-    /// The brokers that are not away, and which processes they are.
+    /// The running brokers and their processes.
     pub fn running(&self) -> impl Iterator<Item = (&BrokerSpec, &ProcessIdentity)> {
         let running = self.brokers.iter();
         running.filter_map(|member| Some((&member.spec, member.process.as_ref()?.identity())))
     }
 
-    /// Leaves the brokers running, with how each was started; those that are away are left out.
+    /// Detaches the running brokers and returns their specifications and processes.
     pub fn leave(self) -> Vec<(BrokerSpec, ProcessIdentity)> {
         let left = self.brokers.into_iter();
         left.filter_map(|member| Some((member.spec, member.process?.leave())))
@@ -390,7 +392,7 @@ impl Cluster {
     }
 }
 
-/// Who is in the cluster, as this broker sees it.
+/// Fetches this broker's view of cluster membership.
 async fn look(spec: &BrokerSpec) -> Result<ClusterInfo> {
     let client = {
         let options = probe_options(spec.addresses.grpc, spec.certificates.as_deref())?;

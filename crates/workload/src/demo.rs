@@ -1,9 +1,8 @@
-//! The demo: a cluster loses a broker in the middle of its work, and nobody loses a record.
+//! The demo: brokers are killed under load without losing a record.
 //!
-//! Three brokers run in processes of their own, in three racks. A real file is sent in pieces to a topic of three
-//! replicas. In the middle the broker that leads most is killed with SIGKILL; the others take over and the producer goes
-//! on. The dead one is started again and catches up. Then another one is killed for good, so that what is read comes from
-//! the two that are left, the one that was dead among them; the file is put together again and compared byte for byte.
+//! A file is sent in chunks to a topic replicated across three racks. Midway, the broker that leads
+//! the most partitions is killed, then restarted and allowed to catch up. A different broker is
+//! then killed, and the file is read back from the remaining two and compared byte for byte.
 
 use std::fs::File;
 use std::io::Read;
@@ -29,33 +28,33 @@ use crate::pump::{Outcomes, Pump, PumpOptions, Tally};
 
 /// The topic of the demo.
 pub const TOPIC: &str = "demo";
-/// Its partitions.
+/// Number of partitions in the demo topic.
 pub const PARTITIONS: i32 = 6;
-/// Its replicas, where there are brokers enough.
+/// Replication factor, if there are enough brokers.
 const REPLICAS: usize = 3;
-/// How long the sending is stretched to, so that it can be interrupted.
+/// Sending is spread over this time so that it can be interrupted.
 const SEND_FOR: Duration = Duration::from_secs(3);
 /// How long brokers may take to start, to take over, and to catch up.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The first kill comes when this share of the pieces is acknowledged, in percent…
+/// Percentage of chunks that must be acknowledged before the first kill.
 const KILL_FROM: usize = 30;
-/// …and no more than this share is sent before it.
+/// Maximum percentage of chunks sent before the first kill.
 const KILL_UNTIL: usize = 60;
-/// Between two looks at what is acknowledged.
+/// Interval between checks for acknowledgements.
 const GLANCE_EVERY: Duration = Duration::from_millis(1);
 /// Longest wait for the next record when reading back.
 const READ_PATIENCE: Duration = Duration::from_secs(20);
 
-/// What to run.
+/// Options for the demo.
 #[derive(Clone, Debug)]
 pub struct DemoOptions {
-    /// The `timberline` program.
+    /// Path of the `timberline` binary.
     pub program: PathBuf,
     /// The file to send.
     pub file: PathBuf,
-    /// Bytes of a piece.
+    /// Chunk size in bytes.
     pub piece_bytes: usize,
-    /// At most this much of the file, in bytes.
+    /// Maximum number of bytes to send from the file.
     pub bytes_max: u64,
     /// A broker is started in each of these racks.
     pub racks: Vec<String>,
@@ -64,114 +63,114 @@ pub struct DemoOptions {
 /// A broker of the demo.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DemoBroker {
-    /// Its number.
+    /// The broker ID.
     pub id: i32,
-    /// Its rack.
+    /// The broker's rack.
     pub rack: String,
-    /// Its process id.
+    /// The broker's process ID.
     pub pid: u32,
-    /// Its address.
+    /// The broker's address.
     pub address: String,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum DemoEvent {
-    /// The cluster serves.
+    /// The cluster is ready.
     Started {
-        /// Its brokers.
+        /// The cluster's brokers.
         brokers: Vec<DemoBroker>,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// How long it took.
+        /// Elapsed time.
         took: Duration,
     },
     /// The file is being sent.
     Sending {
-        /// Its path.
+        /// The file's path.
         file: PathBuf,
-        /// Its bytes.
+        /// Number of bytes to send.
         bytes: u64,
-        /// Pieces it is cut into.
+        /// Number of chunks.
         pieces: u64,
-        /// Copies of each.
+        /// The replication factor.
         replicas: usize,
     },
     /// A broker was killed.
     Killed {
-        /// Which.
+        /// The broker.
         broker: DemoBroker,
-        /// Partitions that it led.
+        /// Number of partitions that the broker led.
         leads: usize,
-        /// Pieces acknowledged by then.
+        /// Chunks acknowledged before the kill.
         acknowledged: u64,
-        /// Pieces in all.
+        /// Total number of chunks.
         pieces: u64,
     },
-    /// All of its partitions have other leaders.
+    /// All partitions of the killed broker have new leaders.
     TakenOver {
-        /// Since it was killed.
+        /// Time since the kill.
         took: Duration,
     },
-    /// It serves again, and its replicas are up to date.
+    /// The broker has restarted and its replicas are in sync.
     Returned {
-        /// Which.
+        /// The broker.
         broker: DemoBroker,
-        /// From the start of the process until it answered.
+        /// Time from process start until the broker responded.
         took: Duration,
-        /// From then on until it had caught up.
+        /// Additional time until the broker's replicas caught up.
         caught_up: Duration,
     },
-    /// All was sent.
+    /// All chunks were sent.
     Sent {
-        /// Pieces acknowledged.
+        /// Number of chunks acknowledged.
         acknowledged: u64,
     },
-    /// All was read back.
+    /// All chunks were read back.
     Read {
-        /// Pieces read.
+        /// Number of chunks read.
         read: u64,
-        /// Brokers that are left.
+        /// Number of brokers still running.
         brokers: usize,
-        /// Their bytes equal the file's.
+        /// Whether the data read is identical to the file.
         identical: bool,
     },
 }
 
-/// What the demo came to.
+/// The result of the demo.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DemoReport {
-    /// Bytes of the file.
+    /// Number of bytes sent from the file.
     pub bytes: u64,
-    /// Brokers of the cluster.
+    /// Number of brokers.
     pub brokers: u64,
     /// Times a broker was killed.
     pub kills: u64,
-    /// Milliseconds from a kill until others led all partitions, for each kill.
+    /// Milliseconds from each kill until all partitions had leaders again.
     pub takeover_ms: Vec<f64>,
-    /// Milliseconds from the start of the process to serving, of each restart.
+    /// Milliseconds from process start to readiness, for each restart.
     pub restart_ms: Vec<f64>,
-    /// What was acknowledged against what was read.
+    /// The comparison of acknowledged records with records read.
     #[serde(flatten)]
     pub verdict: Verdict,
-    /// The file came back byte for byte.
+    /// Whether the data read is identical to the file.
     pub identical: bool,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
 }
 
 impl DemoReport {
-    /// Nothing was lost and nothing is wrong.
+    /// Whether the data read back passed all checks.
     pub fn is_clean(&self) -> bool {
         self.identical && self.verdict.is_clean()
     }
 }
 
-/// Runs the demo in a temporary directory, which is removed with what is in it.
+/// Runs the demo in a temporary directory, which is deleted afterwards.
 ///
 /// # Errors
-/// The brokers can't be started or reached, or a piece was not acknowledged at all.
+/// Fails if the brokers cannot be started or reached, or a chunk is never acknowledged.
 pub fn run<'a>(
     options: &'a DemoOptions,
     tell: Tell<'a, DemoEvent>,
@@ -237,7 +236,7 @@ async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Re
     })
 }
 
-/// The cluster, and what was done to it.
+/// The demo cluster and its kill and restart statistics.
 struct Stage {
     cluster: Cluster,
     observer: Option<Observer>,
@@ -316,7 +315,8 @@ impl Stage {
         self.cluster.specs().count() - self.away
     }
 
-    /// The broker that leads most partitions and is not this one, unless there is no other.
+    /// Returns the broker that leads the most partitions, excluding `but` unless it is the only
+    /// choice.
     async fn next_victim(&mut self, but: i32) -> Result<i32> {
         let mut topic = self.observer().await?.look().await?;
         topic.partitions.retain(|info| info.leader_id != Some(but));
@@ -325,7 +325,7 @@ impl Stage {
         Ok(most_leading(&topic).or(other).unwrap_or(but))
     }
 
-    /// Kills a broker and waits until others lead its partitions, if there are others.
+    /// Kills a broker and waits for the remaining brokers, if any, to take over its partitions.
     async fn kill(
         &mut self,
         id: i32,
@@ -390,7 +390,7 @@ impl Stage {
     }
 }
 
-/// The pieces of a file. It is a demo: the file is held in memory, up to the bound.
+/// Reads up to `bytes_max` of a file into memory and splits it into chunks.
 fn cut(path: &Path, piece_bytes: usize, bytes_max: u64) -> Result<Vec<Bytes>> {
     let io = || Error::io(format!("reading {}", path.display()));
     let mut content = Vec::new();
@@ -407,7 +407,8 @@ fn cut(path: &Path, piece_bytes: usize, bytes_max: u64) -> Result<Vec<Bytes>> {
         .collect())
 }
 
-/// Sends all pieces; kills the broker that leads most in the middle, and brings it back. Returns which it was.
+/// Sends all chunks. Midway, kills and restarts the broker that leads the most partitions. Returns
+/// that broker's ID.
 async fn send_and_kill(
     stage: &mut Stage,
     client: &Client,
@@ -428,14 +429,14 @@ async fn send_and_kill(
     let to_send = Arc::clone(pieces);
     let sending = tokio::task::spawn_blocking(move || send(pump, &to_send, &killed));
     let enough = (pieces.len() * KILL_FROM / 100) as u64;
-    // When the sender gave up early its result says why.
+    // If the sender stops early, its result contains the error.
     while tally.acknowledged() < enough && tally.failed() == 0 && !sending.is_finished() {
         tokio::time::sleep(GLANCE_EVERY).await;
     }
     let topic = stage.observer().await?.look().await?;
     let victim = most_leading(&topic).ok_or(Error::Leaderless { after: PATIENCE })?;
     let disturbed = disturb(stage, victim, &tally, &dead, tell).await;
-    // Whatever came of it, the sender goes on to its end.
+    // Let the sender finish regardless of the outcome.
     drop(dead);
     let outcomes = sending.await??;
     let _ = producer.close().await;
@@ -453,7 +454,7 @@ async fn disturb(
     let acknowledged = tally.acknowledged();
     stage
         .kill(victim, acknowledged, &mut |event| {
-            // From here on the sender goes beyond the middle.
+            // Release the sender, which is waiting midway.
             let _ = dead.send(());
             tell(event);
         })
@@ -461,7 +462,7 @@ async fn disturb(
     stage.bring_back(victim, tell).await
 }
 
-/// Sends at a pace that leaves time to be interrupted, and waits in the middle until `killed` has news or is closed.
+/// Sends at a limited rate, pausing midway until `killed` is signalled or closed.
 fn send(mut pump: Pump, pieces: &[Bytes], killed: &mpsc::Receiver<()>) -> Result<Outcomes> {
     let hold = pieces.len() * KILL_UNTIL / 100;
     let topic: Arc<str> = TOPIC.into();
@@ -489,7 +490,7 @@ fn send(mut pump: Pump, pieces: &[Bytes], killed: &mpsc::Receiver<()>) -> Result
     Ok(pump.finish())
 }
 
-/// Reads the partitions and puts the file together again; the ledger learns of every record.
+/// Reads the partitions, reassembles the file and adds every record to the ledger.
 async fn read_back(client: &Client, pieces: &[Bytes], ledger: &mut Ledger) -> Result<bool> {
     let latest: Vec<_> = (0..PARTITIONS)
         .map(|partition| (partition, Position::Latest))

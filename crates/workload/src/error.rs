@@ -1,100 +1,100 @@
-//! The one error type of this crate.
+//! This crate's error type.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What functions of this crate return.
+/// This crate's result type.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a workload could not be run to its end.
+/// An error that prevented a workload from completing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The client library gave up.
+    /// The client library returned an error.
     #[error(transparent)]
     Client(#[from] timberline_client::Error),
-    /// The load makes no sense.
+    /// The workload options are invalid.
     #[error("{0}")]
     Invalid(String),
-    /// No record came for too long, and more are wanted.
+    /// The consumer timed out before receiving all expected records.
     #[error(
         "{read} of {wanted} records were received, then none for {after:?}: the topic has too few records, or no producer is running"
     )]
     Starved {
         /// Records read.
         read: u64,
-        /// Records asked for.
+        /// Records expected.
         wanted: u64,
-        /// How long was waited for the next.
+        /// Time spent waiting for the next record.
         after: Duration,
     },
-    /// Partitions acknowledge nothing.
+    /// Some partitions have stopped acknowledging records.
     #[error("{partitions} partitions have acknowledged nothing for {after:?}")]
     Silent {
-        /// How many.
+        /// Number of affected partitions.
         partitions: usize,
-        /// For how long.
+        /// Time without an acknowledgement.
         after: Duration,
     },
-    /// Nobody reads partitions.
+    /// Some partitions are not being consumed.
     #[error(
         "{partitions} partitions are not being read by their assigned consumers after {after:?}"
     )]
     Unread {
-        /// How many are read by nobody.
+        /// Number of unconsumed partitions.
         partitions: usize,
-        /// How long was waited for it.
+        /// Time spent waiting.
         after: Duration,
     },
-    /// Nobody leads.
+    /// Some partitions have no leader.
     #[error("not all partitions have a leader after {after:?}")]
     Leaderless {
-        /// How long was waited for one.
+        /// Time spent waiting.
         after: Duration,
     },
     /// Replicas are not up to date.
     #[error("some replicas are missing or out of sync after {after:?}")]
     NotInSync {
-        /// How long was waited for them.
+        /// Time spent waiting.
         after: Duration,
     },
-    /// The cluster does not get well.
+    /// The cluster did not become healthy.
     #[error("the cluster is not healthy after {after:?}: {trouble}")]
     Unhealthy {
-        /// How long was waited for it.
+        /// Time spent waiting.
         after: Duration,
-        /// What `timberline cluster health` says.
+        /// The output of `timberline cluster health`.
         trouble: String,
     },
-    /// An operation of the cluster did not come to its end.
+    /// A cluster operation did not complete.
     #[error("{what} is {state}: {message}")]
     Operation {
-        /// Which.
+        /// The operation.
         what: String,
-        /// What it is instead of done.
+        /// The operation's state.
         state: &'static str,
-        /// What the cluster says.
+        /// The message reported by the cluster.
         message: String,
     },
-    /// The broker's process can't be started, or ended by itself.
+    /// A broker process failed to start or exited unexpectedly.
     #[error("{what}; its log is {log}:\n{tail}")]
     Process {
-        /// What happened.
+        /// A description of the failure.
         what: String,
-        /// Where it logs.
+        /// Path of the broker's log file.
         log: PathBuf,
         /// The last lines of the log.
         tail: String,
     },
-    /// The client program of a drill does not do its part.
+    /// A drill's external client failed.
     #[error("the client program: {0}")]
     ClientProgram(String),
-    /// A file can't be read or written.
+    /// A file cannot be read or written.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried, with the path.
+        /// The failed operation, including the path.
         what: String,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// A task of the workload panicked.
@@ -103,7 +103,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// What happened to a broker, with the end of its log.
+    /// Creates a broker process error that includes the tail of its log.
     pub(crate) fn process(what: String, log: &Path) -> Error {
         Error::Process {
             what,

@@ -1,21 +1,21 @@
-//! Transactions as clients saw them, and what must not be among it.
+//! Checks the transaction history that clients observed for anomalies.
 //!
-//! Whoever writes notes each transaction, with values that occur once; whoever reads notes what came and when. Times are any clock that all of
-//! them share.
+//! Producers record each transaction, using unique values, and consumers record what they read and
+//! when. All use one shared clock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// A partition, by whatever number the caller gives it.
+/// A caller-assigned partition index.
 pub type Partition = u32;
 
-/// How a transaction ended, as its producer knows.
+/// A transaction's outcome as observed by its producer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// Its commit was answered.
+    /// The commit was acknowledged.
     Committed,
-    /// It was given up, or its commit refused.
+    /// The transaction was abandoned or its commit rejected.
     Aborted,
-    /// Nobody answered.
+    /// No response arrived.
     #[default]
     Unknown,
 }
@@ -23,67 +23,68 @@ pub enum Ending {
 /// One transaction.
 #[derive(Clone, Debug, Default)]
 pub struct WrittenTransaction {
-    /// Who wrote it. Transactions of one producer are noted in their order.
+    /// The producer. Each producer's transactions are recorded in order.
     pub producer: u32,
-    /// Its records, in the order in which they were sent.
+    /// The transaction's records, in send order.
     pub records: Vec<(Partition, u64)>,
-    /// Offsets of the one group that the history has: of the next record to read.
+    /// Offsets committed for the history's single consumer group. Each is the next offset to read.
     pub offsets: Vec<(Partition, i64)>,
-    /// When the producer began to commit; `None`: it never did.
+    /// When the producer began to commit, if it did.
     pub commit_began: Option<u64>,
-    /// How it ended.
+    /// The transaction's outcome.
     pub ending: Ending,
 }
 
-/// A record that came to a reader of committed records while others wrote.
+/// A record received by a `read_committed` consumer while producers were running.
 #[derive(Clone, Copy, Debug)]
 pub struct LiveRead {
-    /// From where.
+    /// The record's partition.
     pub partition: Partition,
-    /// What.
+    /// The record's value.
     pub value: u64,
-    /// When.
+    /// The time of the read.
     pub at: u64,
 }
 
-/// All that was noted.
+/// The recorded history of transactions and reads.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Of all producers.
+    /// The transactions of all producers.
     pub transactions: Vec<WrittenTransaction>,
-    /// By one reader, in the order in which it came.
+    /// Records received by the live consumer, in order.
     pub live: Vec<LiveRead>,
-    /// What committed readers get of each partition when all is over, from its beginning to its end.
+    /// The final contents of each partition as seen by a `read_committed` consumer.
     pub last: BTreeMap<Partition, Vec<u64>>,
-    /// Where the group stands when all is over.
+    /// The group's final committed offsets.
     pub offsets: BTreeMap<Partition, i64>,
 }
 
-/// What must not be.
+/// A violation of transactional guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anomaly {
     /// A record of an aborted transaction was read.
     Aborted(Partition, u64),
     /// A record was read before its producer began to commit.
     Early(Partition, u64),
-    /// Some records of a transaction are there, and this one is not.
+    /// This record is missing although others from its transaction are present.
     Torn(Partition, u64),
-    /// A committed record is not there.
+    /// A committed record is missing.
     Lost(Partition, u64),
-    /// A record is there again.
+    /// A record is duplicated.
     Doubled(Partition, u64),
-    /// A record stands before one that its producer sent earlier, or came to the live reader in another order.
+    /// A record precedes one that its producer sent earlier, or reached the live consumer out of
+    /// order.
     Reordered(Partition, u64),
-    /// Nobody wrote it there.
+    /// No producer wrote this record to the partition.
     Unknown(Partition, u64),
-    /// The group stands before what a committed transaction says.
+    /// The group's offset is lower than one committed by a transaction.
     OffsetLost(Partition, i64),
-    /// The group stands behind all that committed transactions say.
+    /// The group's offset is higher than any committed by a transaction.
     OffsetEarly(Partition, i64),
 }
 
 impl History {
-    /// Everything that is wrong; empty for a history that may be.
+    /// Returns all anomalies; empty for a valid history.
     pub fn anomalies(&self) -> Vec<Anomaly> {
         let mut found = BTreeSet::new();
         let mut written: HashMap<(Partition, u64), usize> = HashMap::new();
@@ -215,7 +216,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Two producers, partitions 0 and 1, a group that stands at 7 in partition 2.
+    /// A valid history: two producers write to partitions 0 and 1, and a group commits offset 7 in
+    /// partition 2.
     fn good() -> History {
         let transaction = |producer, values: [u64; 2], ending| WrittenTransaction {
             producer,
@@ -269,7 +271,7 @@ mod tests {
                 &[Early(0, 1), Early(1, 2)],
             ),
             (|h| h.last.get_mut(&1).unwrap().truncate(2), &[Torn(1, 8)]),
-            // The outcome is not known, but it is one.
+            // A transaction with an unknown outcome must still be atomic.
             (
                 |h| {
                     h.last.get_mut(&0).unwrap().pop();

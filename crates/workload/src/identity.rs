@@ -1,9 +1,8 @@
-//! Which process a number stands for.
+//! Process identities that are safe against PID reuse.
 //!
-//! The system gives a dead process's number to another one sooner or later. A process is therefore known by its number,
-//! the moment of its start and the boot it belongs to, and nothing is ever signalled whose start is another one. Between
-//! the look and the signal lies a moment in which a number could be given anew; the system goes through all of its numbers
-//! before it uses one again, so that moment would have to last for tens of thousands of starts.
+//! A process is identified by its PID, start time and boot ID, which are checked before each
+//! signal. A race remains between check and signal, but the kernel would have to cycle through tens
+//! of thousands of PIDs in that time.
 
 use std::path::PathBuf;
 
@@ -12,31 +11,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// A process, for as long as the machine is up.
+/// Uniquely identifies a process until the host reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIdentity {
-    /// Its number.
+    /// The process ID.
     pub pid: u32,
-    /// When it started, in the kernel's ticks since the machine did.
+    /// Process start time in clock ticks since boot.
     pub started_ticks: u64,
-    /// Which life of the machine that was.
+    /// The kernel's boot ID.
     pub boot_id: String,
 }
 
-/// What a process does.
+/// The state of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProcessState {
-    /// It runs, or waits for something.
+    /// The process is running or sleeping.
     Running,
-    /// It is held by SIGSTOP.
+    /// The process is stopped by SIGSTOP.
     Paused,
-    /// It is no more.
+    /// The process has exited.
     Down,
 }
 
 impl ProcessState {
-    /// As it is written for people and programs.
+    /// The state's name in text and JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             ProcessState::Running => "running",
@@ -47,10 +46,10 @@ impl ProcessState {
 }
 
 impl ProcessIdentity {
-    /// The process that has this number now.
+    /// Identifies the process that currently has this PID.
     ///
     /// # Errors
-    /// [`Error::Io`]: there is none, or `/proc` can't be read.
+    /// [`Error::Io`] if there is no such process or `/proc` cannot be read.
     pub fn of(pid: u32) -> Result<ProcessIdentity> {
         let path = stat_path(pid);
         let text = std::fs::read_to_string(&path)
@@ -64,16 +63,17 @@ impl ProcessIdentity {
         })
     }
 
-    /// What it does now. Another process under its number counts as down.
+    /// The current state. A reused PID counts as down.
     pub fn state(&self) -> ProcessState {
         let now = std::fs::read_to_string(stat_path(self.pid));
         match now.ok().as_deref().and_then(parse_stat) {
             Some(stat) if stat.started_ticks == self.started_ticks && self.boot_id == boot_id() => {
                 match stat.state {
                     'T' | 't' => ProcessState::Paused,
-                    // Its first thread has ended, and the last ones still hold its ports and files.
+                    // The main thread has exited, but other threads still hold the process's ports
+                    // and files.
                     'Z' if stat.threads > 1 => ProcessState::Running,
-                    // Dead, and only its parent has not looked yet.
+                    // Exited but not yet reaped.
                     'Z' | 'X' => ProcessState::Down,
                     _ => ProcessState::Running,
                 }
@@ -82,34 +82,34 @@ impl ProcessIdentity {
         }
     }
 
-    /// Ends it at once, as a crash would. A process that is down stays so.
+    /// Sends SIGKILL. Does nothing if the process has already exited.
     ///
     /// # Errors
-    /// [`Error::Io`]: it belongs to somebody else.
+    /// [`Error::Io`] if the process belongs to another user.
     pub fn kill(&self) -> Result<()> {
         self.signal(Signal::KILL)
     }
 
-    /// Asks it to end.
+    /// Sends SIGTERM.
     ///
     /// # Errors
-    /// As [`kill`](Self::kill).
+    /// See [`kill`](Self::kill).
     pub fn terminate(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Holds it where it is.
+    /// Pauses the process with SIGSTOP.
     ///
     /// # Errors
-    /// As [`kill`](Self::kill).
+    /// See [`kill`](Self::kill).
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on.
+    /// Resumes the process with SIGCONT.
     ///
     /// # Errors
-    /// As [`kill`](Self::kill).
+    /// See [`kill`](Self::kill).
     pub fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
@@ -138,7 +138,7 @@ fn boot_id() -> String {
     text.trim().to_owned()
 }
 
-/// What `/proc/PID/stat` tells: the fields 3, 20 and 22 (proc(5)).
+/// Fields 3, 20 and 22 of `/proc/PID/stat`; see proc(5).
 #[derive(Debug, PartialEq)]
 struct Stat {
     state: char,
@@ -146,7 +146,8 @@ struct Stat {
     started_ticks: u64,
 }
 
-/// The second field is the program's name in brackets and may hold anything, brackets and blanks too.
+/// The second field is the command name in parentheses, which may itself contain parentheses and
+/// spaces.
 fn parse_stat(text: &str) -> Option<Stat> {
     let (_, behind) = text.rsplit_once(')')?;
     let mut fields = behind.split_whitespace();
@@ -198,7 +199,7 @@ mod tests {
         wait_for(ProcessState::Paused);
         identity.resume().unwrap();
         wait_for(ProcessState::Running);
-        // The same number, started at another moment: not touched.
+        // A process with the same PID but a different start time must not be signalled.
         let other = ProcessIdentity {
             started_ticks: identity.started_ticks + 1,
             ..identity.clone()

@@ -5,10 +5,10 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Longest latency told apart, in µs: an hour. A longer one counts as this.
+/// Maximum trackable latency in µs (one hour). Longer latencies are clamped.
 const MICROS_MAX: u64 = 3_600_000_000;
 
-/// A histogram of latencies, exact to three digits.
+/// A latency histogram with three significant digits.
 #[derive(Clone, Debug)]
 pub struct Latencies {
     micros: Histogram<u64>,
@@ -25,7 +25,7 @@ pub struct LatencySummary {
     pub p99: f64,
     /// 99.9th percentile.
     pub p999: f64,
-    /// The longest.
+    /// Maximum.
     pub max: f64,
 }
 
@@ -39,7 +39,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Adds one; rounded up to a microsecond.
+    /// Records a latency, rounded up to a microsecond.
     #[inline]
     pub fn add(&mut self, latency: Duration) {
         let micros = latency.as_nanos().div_ceil(1000);
@@ -47,13 +47,13 @@ impl Latencies {
             .saturating_record(u64::try_from(micros).unwrap_or(MICROS_MAX).max(1));
     }
 
-    /// Takes in those of another histogram.
+    /// Merges another histogram into this one.
     pub fn merge(&mut self, other: &Latencies) {
-        // Both have the same bounds, so adding can't fail.
+        // Both histograms have the same bounds, so adding cannot fail.
         let _ = self.micros.add(&other.micros);
     }
 
-    /// How many were added.
+    /// The number of samples.
     pub fn count(&self) -> u64 {
         self.micros.len()
     }

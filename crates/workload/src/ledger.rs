@@ -1,7 +1,7 @@
-//! What was acknowledged against what was read.
+//! Compares acknowledged records with consumed records.
 //!
-//! Records carry a number of their own, the *tag*. The sender enters the digest of each under its tag before it is sent,
-//! and where it lies when it is acknowledged; the reader enters what it finds. The verdict is a matter of counting.
+//! Each record has a unique *tag*. The sender registers its digest before sending and its position
+//! on acknowledgement, and the consumer registers what it reads.
 
 use std::collections::HashMap;
 
@@ -13,13 +13,13 @@ use xxhash_rust::xxh3::xxh3_128;
 pub struct Digest(u128);
 
 impl Digest {
-    /// Of these bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Digest {
         Digest(xxh3_128(bytes))
     }
 }
 
-/// One record in the books.
+/// The ledger entry for one record.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     digest: Digest,
@@ -27,41 +27,41 @@ struct Entry {
     read: u32,
 }
 
-/// The books. In memory: about 100 bytes a record.
+/// Tracks records in memory, using about 100 bytes each.
 #[derive(Debug, Default)]
 pub struct Ledger {
     entries: HashMap<u64, Entry>,
     altered: u64,
     misplaced: u64,
     unknown: u64,
-    /// Where the reader is in each partition; offsets must rise.
+    /// The reader's position in each partition; offsets must increase.
     positions: HashMap<i32, i64>,
     backwards: u64,
 }
 
-/// What the books say. All but the first two must be 0.
+/// The result of the comparison. All fields except the first two must be 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     /// Records acknowledged.
     pub acknowledged: u64,
     /// Records read, each counted once.
     pub read: u64,
-    /// Acknowledged and not read.
+    /// Records that were acknowledged but not read.
     pub lost: u64,
-    /// Times that a record was read again.
+    /// Number of duplicate reads.
     pub duplicated: u64,
-    /// Read with other bytes than were sent.
+    /// Records whose contents differ from what was sent.
     pub altered: u64,
-    /// Read at another place than was acknowledged.
+    /// Records read at a different partition or offset than was acknowledged.
     pub misplaced: u64,
-    /// Read and never sent.
+    /// Records that were read but never sent.
     pub unknown: u64,
-    /// Offsets that did not rise within a partition.
+    /// Offsets that did not increase within a partition.
     pub out_of_order: u64,
 }
 
 impl Verdict {
-    /// Nothing is lost, doubled, altered or strange.
+    /// Whether no anomaly of any kind was found.
     pub fn is_clean(&self) -> bool {
         *self
             == Verdict {
@@ -73,7 +73,7 @@ impl Verdict {
 }
 
 impl Ledger {
-    /// A record is about to be sent.
+    /// Registers a record before it is sent.
     pub fn sent(&mut self, tag: u64, digest: Digest) {
         let entry = Entry {
             digest,
@@ -83,14 +83,14 @@ impl Ledger {
         self.entries.insert(tag, entry);
     }
 
-    /// It was acknowledged.
+    /// Marks a record as acknowledged.
     pub fn acknowledged(&mut self, tag: u64, partition: i32, offset: i64) {
         if let Some(entry) = self.entries.get_mut(&tag) {
             entry.stored_at = Some((partition, offset));
         }
     }
 
-    /// A record was read.
+    /// Marks a record as read.
     pub fn read(&mut self, tag: u64, digest: Digest, partition: i32, offset: i64) {
         let position = self.positions.entry(partition).or_insert(i64::MIN);
         if offset < *position {
@@ -113,7 +113,7 @@ impl Ledger {
         }
     }
 
-    /// The count. A record without an acknowledgement may have been read or not; both are right.
+    /// Summarizes the result. Unacknowledged records may be present or absent.
     pub fn verdict(&self) -> Verdict {
         let mut verdict = Verdict {
             altered: self.altered,

@@ -1,18 +1,20 @@
-//! What loads, measures and checks a cluster from outside.
+//! Load generation, measurement and verification of a cluster from the outside.
 //!
-//! - [`Pump`]: sends records as fast as the producer takes them and accounts for the outcome of every one.
-//! - [`mod@bench`]: `timberline bench`: produce, consume, end to end.
-//! - [`Ledger`]: what was acknowledged against what was read: lost, duplicated, altered.
-//! - [`Cluster`]: brokers in processes of their own on loopback, to be killed, stopped, paused and started again.
-//! - [`drill`]: a failure rehearsed under load, and what it cost.
-//! - [`history`]: transactions as clients saw them, against what may be.
-//! - [`demo`]: three brokers, a real file, `kill -9` in the middle, everything back.
+//! - [`Pump`]: sends records as fast as the producer accepts them and tracks every outcome.
+//! - [`mod@bench`]: the produce, consume and end-to-end benchmarks of `timberline bench`.
+//! - [`Ledger`]: compares acknowledged and consumed records to detect loss, duplication and
+//!   corruption.
+//! - [`Cluster`]: broker processes on loopback that can be killed, stopped, paused and restarted.
+//! - [`drill`]: injects a failure under load and measures its impact.
+//! - [`history`]: checks the transaction history that clients observed.
+//! - [`demo`]: sends a file through three brokers, kills one midway and reads the file back.
 //!
-//! **Invariants.** A figure is never better than the truth: a latency runs from when a record was due, or from a clock
-//! read before it was sent, to a clock read after its acknowledgement was seen. No outcome is dropped: what is not
-//! acknowledged is counted as an error.
+//! **Invariants.** Measurements are conservative: latency starts at a record's scheduled time, or
+//! before it is sent, and ends after its acknowledgement is observed. Every unacknowledged record
+//! counts as an error.
 //!
-//! What it is not: it knows only the client's public API, and prints nothing; `cli` does.
+//! Load is generated through the client library and the Kafka protocol. This crate prints nothing;
+//! `cli` does.
 #![forbid(unsafe_code)]
 
 pub mod bench;
@@ -45,5 +47,6 @@ pub use ports::{BASE_PORT, BrokerAddresses};
 pub use process::{BrokerProcess, BrokerSpec, REMOVED_EXIT_CODE, administrator};
 pub use pump::{Ack, FAILURES_MAX, FailedRecord, Outcomes, Pump, PumpOptions, Tally};
 
-/// Whoever is told of what happens meanwhile. Boxed as the runs are, so that each is compiled here and not in every program that begins one.
+/// A callback for progress events. It is boxed, like the runs, so that they are compiled in this
+/// crate instead of in every caller.
 pub type Tell<'a, Event> = Box<dyn FnMut(Event) + Send + 'a>;

@@ -1,8 +1,8 @@
-//! Links that carry so much and no more, over a distance: what lies between brokers that are not on one machine.
+//! Simulated network links with limited bandwidth and added delay.
 //!
-//! Each broker has a link with two directions. What it sends to another one takes its own link and then the other's, in pieces that
-//! follow each other as they come, whatever connection they belong to. A piece that would wait for long is not read from its
-//! connection before: there it holds its sender back, as TCP does.
+//! Each broker has a full-duplex link. Data crosses the sender's link and then the receiver's, in
+//! chunks served in arrival order across connections. When the queue is long, reading pauses, which
+//! applies TCP backpressure.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -15,30 +15,30 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-/// Bytes of one piece.
+/// Chunk size in bytes.
 const PIECE_BYTES: usize = 32 << 10;
-/// Bytes of one direction of a connection that are under way and not confirmed: what Linux sends at most unless it is told otherwise.
+/// Maximum unacknowledged bytes per direction, matching the Linux default.
 const WINDOW_BYTES: usize = 4 << 20;
-/// Pieces that have left a link and not arrived.
+/// Maximum number of chunks transmitted but not yet delivered.
 const PIECES_UNDER_WAY: usize = 1024;
-/// What waits for a link: as long as a switch holds packets.
+/// Maximum queueing delay, similar to a switch buffer.
 const QUEUE: Duration = Duration::from_millis(10);
-/// How late a timer may be; what a link did not carry meanwhile it makes up for.
+/// Timer lateness that a link compensates for.
 const LATE: Duration = Duration::from_millis(5);
 
-/// What every broker's link is like.
+/// The bandwidth and latency of each broker's simulated link.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LinkShape {
-    /// Each way; infinite: as much as the machine.
+    /// Bandwidth in each direction; infinite for no limit.
     pub bytes_per_second: f64,
-    /// From a broker to another one and back.
+    /// Round-trip time between two brokers.
     pub round_trip: Duration,
 }
 
 /// One direction of one link.
 #[derive(Debug)]
 struct Direction {
-    /// When all that came has left.
+    /// When the queue will be empty.
     free_at: Mutex<Instant>,
     carried: AtomicU64,
 }
@@ -51,7 +51,7 @@ impl Direction {
         }
     }
 
-    /// When bytes have left that come then.
+    /// Returns the departure time of bytes that arrive at `at`.
     fn carry(&self, bytes: usize, at: Instant, bytes_per_second: f64) -> Instant {
         let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second);
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -62,7 +62,8 @@ impl Direction {
     }
 }
 
-/// What one direction of a connection has under way: when it is confirmed, and how much.
+/// In-flight data in one direction of a connection, with each chunk's acknowledgement time and
+/// size.
 #[derive(Default)]
 struct Window {
     bytes: usize,
@@ -70,7 +71,7 @@ struct Window {
 }
 
 impl Window {
-    /// Waits until there is room for so much.
+    /// Waits until the window has room for `bytes`.
     async fn take(&mut self, bytes: usize) {
         while let Some(&(at, confirmed)) = self.pieces.front()
             && (at <= Instant::now() || self.bytes + bytes > WINDOW_BYTES)
@@ -87,7 +88,7 @@ impl Window {
 #[derive(Debug)]
 pub(crate) struct Links {
     shape: LinkShape,
-    /// Out of each broker, and into it.
+    /// The outbound and inbound directions of each broker's link.
     brokers: BTreeMap<i32, [Direction; 2]>,
 }
 
@@ -100,7 +101,7 @@ impl Links {
         })
     }
 
-    /// When bytes have left the links between two brokers that are sent now. Who is no broker has no link.
+    /// Returns when bytes sent now will have crossed both links. Clients have no link.
     fn carry(&self, bytes: usize, (from, to): (i32, i32)) -> Instant {
         let rate = self.shape.bytes_per_second;
         let mut at = Instant::now();
@@ -113,7 +114,7 @@ impl Links {
         at
     }
 
-    /// How long a byte takes there and back that is sent now.
+    /// Measures the current round-trip time.
     pub(crate) async fn ping(&self, from: i32, to: i32) -> Duration {
         let begun = Instant::now();
         for way in [(from, to), (to, from)] {
@@ -129,7 +130,7 @@ impl Links {
         out.map(|carried| carried.load(Ordering::Relaxed)).sum()
     }
 
-    /// Bytes a second that one connection carries which only writes.
+    /// Measures the throughput of a single write-only connection, in bytes per second.
     pub(crate) async fn carry_plain(&self, way: (i32, i32), time: Duration) -> f64 {
         let (begun, mut arrived) = (Instant::now(), Arrived::default());
         let writes = self.hand_on(tokio::io::repeat(0), &mut arrived, way);
@@ -137,7 +138,7 @@ impl Links {
         arrived.0 as f64 / begun.elapsed().as_secs_f64()
     }
 
-    /// Hands on what one broker sends another, until it has nothing more to say.
+    /// Forwards one direction of a connection until it closes.
     pub(crate) async fn hand_on(
         &self,
         mut from: impl AsyncRead + Unpin,
@@ -175,7 +176,7 @@ impl Links {
     }
 }
 
-/// Counts what arrives.
+/// Counts the bytes received.
 #[derive(Default)]
 struct Arrived(u64);
 
@@ -209,7 +210,7 @@ mod tests {
             round_trip: Duration::from_millis(100),
         };
         let links = Links::new(shape, [1, 2, 3]);
-        // Each way takes two links, which may make up for a late timer.
+        // Each direction crosses two links, each of which may compensate for a late timer.
         assert!(links.ping(1, 2).await + 4 * LATE >= shape.round_trip);
         // Half of what broker 1 sends goes to each of the others.
         let first = links.carry(500_000, (1, 2));
@@ -219,7 +220,7 @@ mod tests {
             apart.abs_diff(Duration::from_millis(500)) <= LATE,
             "{apart:?}"
         );
-        // Another broker's link is free.
+        // Another broker's link is unaffected.
         assert!(links.carry(1, (3, 2)) < second);
         assert_eq!(links.carried(), 1_000_003);
     }

@@ -1,4 +1,4 @@
-//! What a bystander sees of the cluster: who leads what, and who is up to date.
+//! Observes leaders and in-sync replicas through the client API.
 
 use std::time::{Duration, Instant};
 
@@ -6,12 +6,12 @@ use timberline_client::{Client, ClientOptions, TopicInfo};
 
 use crate::error::Result;
 
-/// Between two looks: as exact as the time of the last leader is, and little work for the brokers.
+/// Poll interval, which trades failover timing precision against broker load.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// A broker that can't be reached or does not answer is left soon for another.
+/// A short timeout, so that the client quickly fails over from an unresponsive broker.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Asks the cluster about one topic. Clones share the connection.
+/// Polls the cluster for one topic's metadata. Clones share the connection.
 #[derive(Clone)]
 pub(crate) struct Observer {
     client: Client,
@@ -20,7 +20,7 @@ pub(crate) struct Observer {
 
 impl Observer {
     pub(crate) async fn connect(options: ClientOptions, topic: &str) -> Result<Observer> {
-        // Nothing is kept: every answer is of now.
+        // Disable the metadata cache.
         let options = options
             .metadata_max_age(Duration::ZERO)
             .connect_timeout(Duration::from_secs(1))
@@ -31,22 +31,23 @@ impl Observer {
         })
     }
 
-    /// Where the topic's partitions are now.
+    /// Fetches the topic's current metadata.
     pub(crate) async fn look(&self) -> Result<TopicInfo> {
         self.look_at(&self.topic).await
     }
 
-    /// The same of another topic.
+    /// Fetches another topic's metadata.
     pub(crate) async fn look_at(&self, topic: &str) -> Result<TopicInfo> {
         Ok(self.client.metadata(topic).await?)
     }
 
-    /// Who leads the metadata now.
+    /// Returns the current controller.
     pub(crate) async fn controller(&self) -> Result<Option<i32>> {
         Ok(self.client.cluster().await?.controller_id)
     }
 
-    /// Waits until no partition is without a leader or led by one of these; `None` when `until` comes first.
+    /// Waits until every partition has a leader that is not in `gone`. Returns `None` if the
+    /// deadline passes.
     pub(crate) async fn led_by_others_than(&self, gone: &[i32], until: Instant) -> Option<Instant> {
         while Instant::now() < until {
             if let Ok(topic) = self.look().await
@@ -60,13 +61,13 @@ impl Observer {
     }
 }
 
-/// Every partition has a leader, and none of these.
+/// Whether every partition has a leader that is not in `gone`.
 pub(crate) fn is_led_without(topic: &TopicInfo, gone: &[i32]) -> bool {
     let mut leaders = topic.partitions.iter().map(|info| info.leader_id);
     leaders.all(|leader| leader.is_some_and(|leader| !gone.contains(&leader)))
 }
 
-/// Every partition is led, and all its replicas are there and up to date.
+/// Whether every partition has a leader and a full set of in-sync replicas.
 pub(crate) fn is_whole(topic: &TopicInfo, replicas: usize) -> bool {
     topic.partitions.iter().all(|info| {
         info.leader_id.is_some()
@@ -75,7 +76,7 @@ pub(crate) fn is_whole(topic: &TopicInfo, replicas: usize) -> bool {
     })
 }
 
-/// Every partition is led by the first of its replicas.
+/// Whether every partition is led by its preferred (first) replica.
 pub(crate) fn are_preferred(topic: &TopicInfo) -> bool {
     topic
         .partitions
@@ -83,7 +84,7 @@ pub(crate) fn are_preferred(topic: &TopicInfo) -> bool {
         .all(|info| info.leader_id.is_some() && info.leader_id == info.replicas.first().copied())
 }
 
-/// The broker that leads most partitions; of several the one with the lowest number.
+/// The broker that leads the most partitions. Ties go to the lowest ID.
 pub(crate) fn most_leading(topic: &TopicInfo) -> Option<i32> {
     let mut counts = std::collections::BTreeMap::new();
     for leader in topic.partitions.iter().filter_map(|info| info.leader_id) {

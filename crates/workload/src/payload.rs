@@ -1,13 +1,15 @@
-//! Values of records: random, so that nothing can be compressed, and made ahead, so that making them costs nothing.
+//! Random, incompressible record values, generated in advance to keep their cost out of
+//! measurements.
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-/// Random bytes that values are cut from: far more than any codec's window or batch sees at once.
+/// Size of the random pool from which values are sliced. Far larger than any compression window or
+/// batch.
 const POOL_BYTES: usize = 8 << 20;
 
-/// An endless row of values of one size. They are slices of one pool: no copy, no allocation.
+/// An infinite sequence of fixed-size values, sliced from one pool without copying or allocating.
 #[derive(Clone, Debug)]
 pub struct Payloads {
     pool: Bytes,
@@ -27,7 +29,7 @@ impl Payloads {
         }
     }
 
-    /// The same values from another place on, for one of several who send at the same time.
+    /// Returns a generator at a different pool position, for a concurrent sender.
     #[must_use]
     pub fn apart(&self, number: usize) -> Payloads {
         let places = self.pool.len() - self.size + 1;
@@ -41,7 +43,8 @@ impl Payloads {
     #[inline]
     pub fn next_value(&mut self) -> Bytes {
         if self.at + self.size > self.pool.len() {
-            // Another alignment each time round, so that rounds differ.
+            // Shift the alignment on each wraparound so that successive passes yield different
+            // values.
             self.at = (self.at + 61) % self.size.max(1) % (self.pool.len() - self.size + 1);
         }
         let value = self.pool.slice(self.at..self.at + self.size);

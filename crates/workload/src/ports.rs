@@ -1,8 +1,7 @@
-//! Ports for brokers.
+//! Port allocation for brokers.
 //!
-//! A broker that is started again must find its port free. Ports that the system gives to outgoing connections are of no
-//! use for that: while the broker is away a client may get its port, even by connecting to it, with itself at the other
-//! end. So free ports are looked for below those.
+//! Ports are chosen below the ephemeral range. Otherwise a client could take a stopped broker's
+//! port, even by connecting to itself, and prevent the restart.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
@@ -12,50 +11,50 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// Where free ports are looked for: below the system's own, which begin at 32,768. From 24,000 on, tests look for bases of clusters
-/// that choose no ports themselves.
+/// Range searched for free ports. Ephemeral ports start at 32,768, and tests use 24,000 and above
+/// for base ports.
 const PORTS: Range<u16> = 12_000..24_000;
 /// Ports tried before giving up.
 const TRIES_MAX: usize = 12_000;
-/// The first broker's ports unless others are asked for.
+/// The default first port of the first broker.
 pub const BASE_PORT: u16 = 7071;
-/// The port that Kafka's clients try first. Further brokers have those behind it.
+/// The default Kafka port. Further brokers use the following ports.
 const KAFKA_PORT: u16 = 9092;
-/// From one broker's ports to the next one's.
+/// Port spacing between consecutive brokers.
 const STEP: u16 = 10;
 
-/// Where a broker listens.
+/// A broker's listen addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerAddresses {
-    /// Clients' gRPC.
+    /// The gRPC listener for clients.
     pub grpc: SocketAddr,
-    /// Other brokers.
+    /// The inter-broker listener.
     pub peer: SocketAddr,
-    /// Probes and metrics.
+    /// The HTTP listener for probes and metrics.
     pub http: SocketAddr,
-    /// Kafka's clients; `None`: what the broker chooses, for programs that do not know of them.
+    /// The Kafka listener, or `None` to omit the flag for older binaries.
     #[serde(default)]
     pub kafka: Option<SocketAddr>,
 }
 
-/// Ports of each broker.
+/// Number of ports per broker.
 const EACH: usize = 4;
 
 impl BrokerAddresses {
-    /// Loopback ports that nobody listens on now. Somebody else may take them before the broker does.
+    /// Finds unused loopback ports. Another process may bind them before the broker does.
     ///
     /// # Errors
-    /// There is none left.
+    /// Fails if there are not enough free ports.
     pub fn free() -> Result<BrokerAddresses> {
         Ok(BrokerAddresses::free_of(1)?.remove(0))
     }
 
-    /// As [`free`](Self::free), for so many brokers.
+    /// Like [`free`](Self::free), for several brokers.
     ///
     /// # Errors
-    /// There are not enough left.
+    /// Fails if there are not enough free ports.
     pub fn free_of(brokers: usize) -> Result<Vec<BrokerAddresses>> {
-        // All are held until all are known, so that they differ.
+        // Keep every port bound until all are chosen, so that they are distinct.
         let mut held = Vec::new();
         let mut port = rand::rng().random_range(PORTS);
         for _ in 0..TRIES_MAX {
@@ -85,11 +84,12 @@ impl BrokerAddresses {
         Ok(held.chunks_exact(EACH).map(of).collect())
     }
 
-    /// Those of the `at`th broker (from 0) from a base on: gRPC, peers, HTTP, Kafka's clients, and ten further for each broker. With the usual
-    /// base Kafka's clients find the port that they know, unless somebody else has it.
+    /// Returns the addresses of the broker with 0-based index `at`. The gRPC, peer, HTTP and Kafka
+    /// ports are consecutive, starting at `base + 10 * at`. With the default base, Kafka listeners
+    /// use the conventional Kafka ports if those are free.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: beyond the last port.
+    /// [`Error::Invalid`] if a port would exceed 65535.
     pub fn from_base(base: u16, at: usize) -> Result<BrokerAddresses> {
         let first = u16::try_from(at)
             .ok()
@@ -112,7 +112,7 @@ impl BrokerAddresses {
         })
     }
 
-    /// The first of these that somebody listens on, with what it is for.
+    /// Returns the name and address of the first listener whose port is in use.
     pub fn taken(&self) -> Option<(&'static str, SocketAddr)> {
         let all = [
             ("gRPC", self.grpc),

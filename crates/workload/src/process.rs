@@ -1,4 +1,4 @@
-//! A broker in a process of its own.
+//! Runs a broker as a child process.
 
 use std::fs::{File, OpenOptions};
 use std::net::SocketAddr;
@@ -13,41 +13,41 @@ use crate::error::{Error, Result};
 use crate::identity::{ProcessIdentity, ProcessState};
 use crate::ports::BrokerAddresses;
 
-/// Lines of the broker's log that an error shows.
+/// Number of broker log lines included in an error.
 const TAIL_LINES: usize = 12;
-/// Bytes of the log's end that are searched for them.
+/// Number of bytes read from the end of the log to find its last lines.
 const TAIL_BYTES: u64 = 16 << 10;
-/// Between two looks whether the broker answers, or has ended.
+/// Interval between readiness and exit checks.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// With this code a broker ends that was removed from its cluster.
+/// Exit code of a broker that was removed from its cluster.
 pub const REMOVED_EXIT_CODE: u8 = 5;
 
-/// How a broker is started.
+/// A broker's launch specification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrokerSpec {
-    /// Its number in the cluster, from 1.
+    /// The broker ID, starting at 1.
     pub id: i32,
-    /// The failure domain it stands in.
+    /// The broker's rack (failure domain).
     pub rack: Option<String>,
-    /// Peer addresses of the brokers that found the cluster, the same on all of them; empty for a cluster of one.
+    /// Peer addresses of the initial brokers, identical on all brokers; empty for a single broker.
     pub seeds: Vec<SocketAddr>,
-    /// Where it listens.
+    /// The broker's listen addresses.
     pub addresses: BrokerAddresses,
-    /// What other brokers are to know it by; `None`: where it listens.
+    /// The advertised peer address; defaults to the listen address.
     pub peer_advertise: Option<SocketAddr>,
-    /// Where its data lies.
+    /// The broker's data directory.
     pub data_dir: PathBuf,
-    /// The file that its output goes to the end of.
+    /// The file to which output is appended.
     pub log: PathBuf,
-    /// More flags of `timberline server`.
+    /// Additional flags for `timberline server`.
     pub flags: Vec<String>,
-    /// Where `ca.pem`, `admin.pem` and `admin.key` lie, for brokers that take only who has a certificate.
+    /// Directory containing `ca.pem`, `admin.pem` and `admin.key`, for secured brokers.
     pub certificates: Option<PathBuf>,
 }
 
 impl BrokerSpec {
-    /// What is written behind the program's name.
+    /// The command-line arguments.
     pub fn arguments(&self) -> Vec<String> {
         let addresses = &self.addresses;
         let mut arguments = vec![
@@ -79,17 +79,17 @@ impl BrokerSpec {
         arguments
     }
 
-    /// Starts it. It is out of the way of a terminal's Ctrl-C, which is for whoever started it.
+    /// Starts the broker so that a terminal's Ctrl-C reaches only the parent process.
     ///
     /// # Errors
-    /// [`Error::Io`]: the program or the log can't be opened.
+    /// [`Error::Io`] if the binary or log file cannot be opened.
     pub fn start(&self, program: &Path) -> Result<BrokerProcess> {
         let output = open_log(&self.log)?;
         let errors = output
             .try_clone()
             .map_err(Error::io(format!("opening {}", self.log.display())))?;
         let mut command = Command::new(program);
-        // What the user's shell says to clients is not meant for brokers.
+        // Do not pass the user's client settings to brokers.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("TIMBERLINE_") {
                 command.env_remove(name);
@@ -112,7 +112,7 @@ impl BrokerSpec {
                 certificates: self.certificates.clone(),
             }),
             Err(error) => {
-                // Not known, so not kept.
+                // Kill a process that cannot be identified.
                 let _ = child.kill();
                 let _ = child.wait();
                 Err(error)
@@ -121,10 +121,10 @@ impl BrokerSpec {
     }
 }
 
-/// A running broker. Dropped, it is killed.
+/// A running broker that is killed on drop.
 #[derive(Debug)]
 pub struct BrokerProcess {
-    /// `None` once it is left to itself.
+    /// `None` once detached.
     child: Option<Child>,
     identity: ProcessIdentity,
     log: PathBuf,
@@ -133,17 +133,17 @@ pub struct BrokerProcess {
 }
 
 impl BrokerProcess {
-    /// Its process id.
+    /// The broker's process ID.
     pub fn pid(&self) -> u32 {
         self.identity.pid
     }
 
-    /// Which process it is.
+    /// The broker's process identity.
     pub fn identity(&self) -> &ProcessIdentity {
         &self.identity
     }
 
-    /// What it does now.
+    /// The current process state.
     pub fn state(&self) -> ProcessState {
         self.identity.state()
     }
@@ -153,10 +153,10 @@ impl BrokerProcess {
         Ok(Client::connect(options).await?)
     }
 
-    /// Waits until it answers clients; returns how long that took from this call.
+    /// Waits until the broker responds to clients and returns the time spent waiting.
     ///
     /// # Errors
-    /// [`Error::Process`]: it ended, or does not answer in time.
+    /// [`Error::Process`] if the broker exits or does not respond in time.
     pub async fn wait_ready(&mut self, patience: Duration) -> Result<Duration> {
         let begun = Instant::now();
         loop {
@@ -173,7 +173,7 @@ impl BrokerProcess {
     }
 
     /// # Errors
-    /// [`Error::Process`]: it has ended.
+    /// [`Error::Process`] if the broker has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         let ended = match &mut self.child {
             Some(child) => child.try_wait().ok().flatten(),
@@ -185,14 +185,14 @@ impl BrokerProcess {
         }
     }
 
-    /// Whether it has ended because it was removed from its cluster.
+    /// Whether the broker exited because it was removed from its cluster.
     pub fn was_removed(&mut self) -> bool {
         let child = self.child.as_mut();
         let ended = child.and_then(|child| child.try_wait().ok().flatten());
         ended.is_some_and(|status| status.code() == Some(REMOVED_EXIT_CODE.into()))
     }
 
-    /// Ends it with SIGKILL, as a crash would, and waits until it is gone.
+    /// Kills the broker with SIGKILL and waits for it to exit.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -205,10 +205,10 @@ impl BrokerProcess {
         Ok(())
     }
 
-    /// Asks it to stop with SIGTERM and waits until it has; returns how long that took.
+    /// Stops the broker with SIGTERM and returns the time it took to exit.
     ///
     /// # Errors
-    /// [`Error::Process`]: it did not stop in time, and was killed, or did not stop well.
+    /// [`Error::Process`] if the broker exits with an error, or times out and is killed.
     pub async fn terminate(&mut self, patience: Duration) -> Result<Duration> {
         let begun = Instant::now();
         self.identity.terminate()?;
@@ -235,7 +235,7 @@ impl BrokerProcess {
         }
     }
 
-    /// Holds it with SIGSTOP.
+    /// Pauses the broker with SIGSTOP.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -243,7 +243,7 @@ impl BrokerProcess {
         self.identity.pause()
     }
 
-    /// Lets it go on after [`pause`](Self::pause).
+    /// Resumes the broker after [`pause`](Self::pause).
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -251,7 +251,7 @@ impl BrokerProcess {
         self.identity.resume()
     }
 
-    /// Leaves it running; it is not killed with this value.
+    /// Detaches the broker so that it keeps running after this handle is dropped.
     pub fn leave(mut self) -> ProcessIdentity {
         self.child = None;
         self.identity.clone()
@@ -271,7 +271,7 @@ impl Drop for BrokerProcess {
     }
 }
 
-/// For a look whether a broker answers.
+/// Client options for a readiness check.
 pub(crate) fn probe_options(
     grpc: SocketAddr,
     certificates: Option<&Path>,
@@ -284,10 +284,10 @@ pub(crate) fn probe_options(
     Ok(options.tls(tls))
 }
 
-/// The TLS of who looks after a cluster whose certificates lie there.
+/// Loads the administrator's TLS configuration from a certificate directory.
 ///
 /// # Errors
-/// [`Error::Invalid`]: they can't be used.
+/// [`Error::Invalid`]: the certificates are unusable.
 pub fn administrator(certificates: &Path) -> Result<ClientTls> {
     let file = |name: &str| certificates.join(name);
     let (certificate, key) = (file("admin.pem"), file("admin.key"));
@@ -329,7 +329,7 @@ mod tests {
             id: 2,
             rack: Some("b".to_owned()),
             seeds: Vec::new(),
-            // The usual port of Kafka's clients may be in use here.
+            // The default Kafka port may be in use on the test host.
             addresses: BrokerAddresses {
                 kafka: Some(([127, 0, 0, 1], 9093).into()),
                 ..BrokerAddresses::from_base(7071, 1).unwrap()

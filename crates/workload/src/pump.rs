@@ -1,10 +1,9 @@
-//! Sending at full speed from a thread, with the outcome of every record accounted for.
+//! Sends records at full speed from a thread and tracks every outcome.
 //!
-//! One thread calls [`Pump::send`]; it blocks only while the producer's buffer is full. Deliveries go, in order, to a task
-//! for each partition, which waits for the first of them and then takes all that the same acknowledgement settled. The
-//! cost of a record is thus a push, a pop and a look at an atomic; the clock is read once for up to 16 records
-//! before they are sent, and once for each run of acknowledgements after they were seen. Both errors make a latency longer,
-//! by less than the time of that many sends.
+//! [`Pump::send`] blocks only while the producer's buffer is full. A task per partition awaits
+//! deliveries in order, so each record costs a push, a pop and an atomic load. The clock is read
+//! once before up to 16 sends and once after each run of acknowledgements. Both approximations
+//! overstate latency, by less than the time of 16 sends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,16 +16,16 @@ use tokio::task::JoinHandle;
 
 use crate::latency::Latencies;
 
-/// Records that share one reading of the clock.
+/// Number of records that share one clock reading.
 pub(crate) const CLOCK_EVERY: u32 = 16;
-/// Deliveries handed to a partition's task at a time.
+/// Number of deliveries passed to a partition's task at a time.
 const CHUNK: usize = 256;
-/// Such chunks waiting for a partition's task; beyond, the sender waits.
+/// Maximum chunks queued for a partition's task. The sender blocks at this limit.
 const CHUNKS_WAITING: usize = 64;
-/// Failures that are remembered one by one.
+/// Maximum number of failures recorded individually.
 pub const FAILURES_MAX: usize = 16;
 
-/// How a [`Pump`] keeps its books.
+/// Tracking options of a [`Pump`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PumpOptions {
     /// Keep an [`Ack`] of each record in memory.
@@ -35,27 +34,27 @@ pub struct PumpOptions {
     pub measure: bool,
 }
 
-/// Where an acknowledged record lies.
+/// The position of an acknowledged record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// What the sender called it.
+    /// The sender's identifier for the record.
     pub tag: u64,
-    /// Its partition.
+    /// The record's partition.
     pub partition: i32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: i64,
 }
 
-/// A record that failed, or may have.
+/// A record that failed or whose outcome is unknown.
 #[derive(Clone, Debug)]
 pub struct FailedRecord {
-    /// What the sender called it.
+    /// The sender's identifier for the record.
     pub tag: u64,
-    /// Why.
+    /// The cause of the failure.
     pub error: Error,
 }
 
-/// Counts that others may read while the pump runs.
+/// Counters that other threads can read while the pump runs.
 #[derive(Debug, Default)]
 pub struct Tally {
     acknowledged: AtomicU64,
@@ -69,7 +68,7 @@ impl Tally {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Bytes of their values.
+    /// Value bytes acknowledged so far.
     pub fn acknowledged_bytes(&self) -> u64 {
         self.acknowledged_bytes.load(Ordering::Relaxed)
     }
@@ -91,24 +90,25 @@ impl Tally {
     }
 }
 
-/// What became of all records.
+/// The aggregated outcomes of all records.
 #[derive(Debug, Default)]
 pub struct Outcomes {
     /// Records acknowledged.
     pub acknowledged: u64,
-    /// Bytes of their values.
+    /// Value bytes acknowledged.
     pub acknowledged_bytes: u64,
     /// Records that failed or may have failed.
     pub failed: u64,
-    /// Of the acknowledged ones, those whose first acknowledgement was lost: stored once all the same.
+    /// Acknowledged records whose first acknowledgement was lost. Each was still stored only once.
     pub duplicates: u64,
     /// The first failure seen.
     pub first_error: Option<Error>,
-    /// The failed records with the lowest tags, in their order, at most [`FAILURES_MAX`]; of tags that rise as records are sent.
+    /// Up to [`FAILURES_MAX`] failed records with the lowest tags, in tag order. Assumes that tags
+    /// increase in send order.
     pub failures: Vec<FailedRecord>,
-    /// Time from due to acknowledged.
+    /// Latencies from scheduled send time to acknowledgement.
     pub latencies: Latencies,
-    /// Every acknowledgement, if they were to be kept.
+    /// Every acknowledgement, if `keep_acks` is set.
     pub acks: Vec<Ack>,
     /// When the last acknowledgement was seen.
     pub last_ack: Option<Instant>,
@@ -131,13 +131,13 @@ impl Outcomes {
         self.last_ack = self.last_ack.max(other.last_ack);
     }
 
-    /// Takes in what another pump did.
+    /// Merges another pump's outcomes.
     pub fn add(&mut self, other: Outcomes) {
         self.merge(other);
     }
 }
 
-/// A record on its way.
+/// An in-flight record.
 struct Sent {
     delivery: Delivery,
     due: Instant,
@@ -145,7 +145,7 @@ struct Sent {
     bytes: u32,
 }
 
-/// A partition: deliveries not handed over yet, and the task that waits for them.
+/// A partition's buffered deliveries and the task that awaits them.
 struct Lane {
     chunk: Vec<Sent>,
     sender: mpsc::Sender<Vec<Sent>>,
@@ -158,11 +158,11 @@ pub struct Pump {
     handle: Handle,
     options: PumpOptions,
     tally: Arc<Tally>,
-    /// By partition; made with the first record of each.
+    /// Indexed by partition; each entry is created on the partition's first record.
     lanes: Vec<Option<Lane>>,
-    /// Lanes with something in their chunk.
+    /// Indexes of the partitions with buffered deliveries.
     dirty: Vec<usize>,
-    /// True: the lanes wait for nothing more.
+    /// Set to true to make the partition tasks stop waiting.
     aborted: watch::Sender<bool>,
     now: Instant,
     /// The wall clock, read together with `now`, ms since the Unix epoch.
@@ -171,7 +171,7 @@ pub struct Pump {
 }
 
 impl Pump {
-    /// A pump over a producer. `handle` is of the runtime that the producer lives on.
+    /// Creates a pump. `handle` must belong to the producer's runtime.
     pub fn new(producer: Producer, handle: Handle, options: PumpOptions) -> Pump {
         Pump {
             producer,
@@ -187,19 +187,19 @@ impl Pump {
         }
     }
 
-    /// Counts the others under `tally` too, which other threads may read.
+    /// Uses `tally` as the progress counters, which other threads may read.
     #[must_use]
     pub fn with_tally(mut self, tally: Arc<Tally>) -> Pump {
         self.tally = tally;
         self
     }
 
-    /// The counts as they are while it runs.
+    /// Returns the live progress counters.
     pub fn tally(&self) -> Arc<Tally> {
         Arc::clone(&self.tally)
     }
 
-    /// A clock that is right up to the time of 16 sends, and never ahead.
+    /// Returns a cached time that lags by at most 16 sends and is never ahead.
     #[inline]
     pub fn now(&mut self) -> Instant {
         if self.until_clock == 0 {
@@ -216,10 +216,10 @@ impl Pump {
         self.wall_ms
     }
 
-    /// Sends a record that was due at `due`. Blocks while the producer's buffer is full.
+    /// Sends a record scheduled at `due`. Blocks while the producer's buffer is full.
     ///
     /// # Errors
-    /// Those of [`Producer::send`]; the record was not taken then.
+    /// Returns the errors of [`Producer::send`], in which case the record was not accepted.
     #[allow(
         clippy::result_large_err,
         reason = "the client's error is only propagated, so boxing would add an allocation"
@@ -271,7 +271,8 @@ impl Pump {
         Ok(())
     }
 
-    /// Lets the partitions' tasks see all that was sent. To be called before the thread sleeps or waits.
+    /// Passes buffered deliveries to the partition tasks. Call this before the thread sleeps or
+    /// blocks.
     pub fn hand_over(&mut self) {
         for at in self.dirty.drain(..) {
             if let Some(lane) = &mut self.lanes[at] {
@@ -280,7 +281,7 @@ impl Pump {
         }
     }
 
-    /// Takes the outcomes that are there and waits for no more. Records without one are in none of the counts, and may
+    /// Returns the outcomes known so far without waiting. Pending records are not counted and may
     /// still be written.
     pub fn abort(mut self) -> Outcomes {
         let lanes = std::mem::take(&mut self.lanes);
@@ -294,14 +295,14 @@ impl Pump {
         let lanes = std::mem::take(&mut self.lanes);
         let producer = self.producer.clone();
         self.handle.block_on(async move {
-            // Sent without lingering; each record's own failure is found by its lane.
+            // Flush to skip the linger. The partition tasks detect individual record failures.
             let _ = producer.flush().await;
             settle(lanes).await
         })
     }
 }
 
-/// What the lanes' tasks come to, once nothing more is handed to them.
+/// Collects the results of the partition tasks.
 async fn settle(lanes: Vec<Option<Lane>>) -> Outcomes {
     let mut outcomes = Outcomes::default();
     for lane in lanes.into_iter().flatten() {
@@ -339,7 +340,7 @@ struct Collector {
 impl Collector {
     async fn run(mut self, mut chunks: mpsc::Receiver<Vec<Sent>>) -> Outcomes {
         while let Some(chunk) = chunks.recv().await {
-            // Due times of records settled since the clock was read last.
+            // Scheduled send times of the records completed since the last clock reading.
             let mut settled: Vec<Instant> = Vec::with_capacity(CHUNK);
             for next in chunk {
                 let result = match next.delivery.try_result() {
@@ -349,7 +350,7 @@ impl Collector {
                         tokio::select! {
                             biased;
                             result = next.delivery => result,
-                            // Also when the pump is gone without an end.
+                            // Also triggers if the pump is dropped without finishing.
                             _ = self.aborted.wait_for(|aborted| *aborted) => continue,
                         }
                     }

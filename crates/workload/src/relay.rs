@@ -1,10 +1,10 @@
-//! Connections between brokers that can be cut.
+//! TCP relays that simulate network partitions between brokers.
 //!
-//! Every broker is known to the others by the address of a relay in this process, which hands bytes on in both directions. A
-//! direction that is cut keeps what is sent, as a network does that drops everything and is tried again: nobody is told. Whose
-//! connection it is tells the system, which knows the process that has the other end.
+//! Each broker advertises a relay in this process. A blocked direction silently holds its data,
+//! like packet loss with retransmission. A connection's source broker is identified through
+//! `/proc`.
 //!
-//! Instead they may go over links that carry so much and no more ([`crate::link`]).
+//! Alternatively, relays can use bandwidth-limited links ([`crate::link`]).
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,23 +19,23 @@ use tokio::task::JoinSet;
 use crate::error::{Error, Result};
 use crate::link::Links;
 
-/// Bytes that one direction holds.
+/// Buffer size per direction, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Bytes that the system holds before a link: megabytes, if it is not told, which no network would hold.
+/// Socket buffer size. The default of several megabytes would be unrealistic.
 const HELD_BYTES: u32 = 64 << 10;
-/// Connections that wait to be taken.
+/// The listen backlog.
 const BACKLOG: u32 = 128;
-/// Looks for the process that a connection belongs to; it may have been started just now.
+/// Attempts to find a connection's process, which may have just started.
 const LOOKS_MAX: u32 = 50;
-/// Between two of them.
+/// Interval between lookups.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// Brokers that are cut off: whether what they send gets nowhere, and whether nothing gets to them.
+/// Whether each broker's outbound and inbound traffic is blocked.
 type Cuts = BTreeMap<i32, (bool, bool)>;
-/// Which process each broker is.
+/// The process ID of each broker.
 type Processes = Arc<Mutex<BTreeMap<i32, u32>>>;
 
-/// A relay for every broker. Dropped, they close all connections.
+/// One relay per broker. Dropping this value closes all connections.
 pub(crate) struct Relays {
     addresses: BTreeMap<i32, SocketAddr>,
     cuts: watch::Sender<Cuts>,
@@ -77,12 +77,12 @@ impl Relays {
         })
     }
 
-    /// What the other brokers are to know this one by.
+    /// The address that a broker should advertise to its peers.
     pub(crate) fn address(&self, broker: i32) -> Option<SocketAddr> {
         self.addresses.get(&broker).copied()
     }
 
-    /// A broker was started as this process.
+    /// Registers the process ID of a started broker.
     pub(crate) fn started(&self, broker: i32, pid: u32) {
         let mut processes = self
             .processes
@@ -91,7 +91,7 @@ impl Relays {
         processes.insert(broker, pid);
     }
 
-    /// Cuts a broker off from all others, or connects it again: what it sends, and what is sent to it.
+    /// Blocks or restores a broker's outbound (`from`) and inbound (`to`) peer traffic.
     pub(crate) fn cut(&self, broker: i32, from: bool, to: bool) {
         self.cuts.send_modify(|cuts| {
             cuts.insert(broker, (from, to));
@@ -108,12 +108,12 @@ fn listen(has_links: bool) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// What one task knows.
+/// The state of one relay task.
 struct Relay {
     to: i32,
     peer: SocketAddr,
     cuts: watch::Receiver<Cuts>,
-    /// What lies between brokers; nothing can be cut there.
+    /// Simulated links between brokers. Connections over these links cannot be cut.
     links: Option<Arc<Links>>,
     processes: Processes,
 }
@@ -137,8 +137,7 @@ impl Relay {
         }
     }
 
-    /// Hands on until both sides have nothing more to say, or one of them fails. Whoever dialled learns of a broker that is down as
-    /// of one that has just died.
+    /// Forwards until both sides close or one fails. A stopped broker appears to have just crashed.
     async fn connect(&self, near: TcpStream, from: SocketAddr) {
         let Ok(far) = TcpStream::connect(self.peer).await else {
             return;
@@ -159,7 +158,7 @@ impl Relay {
         let _ = tokio::try_join!(there, back);
     }
 
-    /// The broker that has the other end; 0 when it is none of them, but a client in this process.
+    /// The ID of the broker that owns the remote socket, or 0 for a client in this process.
     async fn owner(&self, address: SocketAddr) -> i32 {
         let Some(socket) = socket_at(address) else {
             return 0;
@@ -192,7 +191,7 @@ async fn hand_on(
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
-        // The end, too, is heard of only where something gets through.
+        // A blocked direction also delays the close.
         if cuts
             .wait_for(|cuts| !is_cut(cuts, direction))
             .await
@@ -208,12 +207,13 @@ async fn hand_on(
 }
 
 fn is_cut(cuts: &Cuts, (from, to): (i32, i32)) -> bool {
-    // A broker reaches itself.
+    // A broker can always reach itself.
     from != to
         && (cuts.get(&from).is_some_and(|cut| cut.0) || cuts.get(&to).is_some_and(|cut| cut.1))
 }
 
-/// The inode of the socket that is bound to this loopback address and connected, as `/proc` names it.
+/// The inode of the socket that is bound to this loopback address and connected, as `/proc` names
+/// it.
 fn socket_at(address: SocketAddr) -> Option<String> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let SocketAddr::V4(address) = address else {
@@ -246,7 +246,8 @@ fn has_socket(pid: u32, inode: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// A relay to a listener that answers everything with itself; this process is broker 1, and broker 2 is behind the relay.
+    /// Connects through a relay to an echo server. This process acts as broker 1 and the server as
+    /// broker 2.
     async fn connected() -> (Relays, TcpStream) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let brokers = [(2, listener.local_addr().unwrap())];

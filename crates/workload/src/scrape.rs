@@ -1,4 +1,4 @@
-//! One figure of a broker's metrics.
+//! Reads one metric from a broker.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How long a broker may take to answer.
+/// Timeout for a scrape.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes of an answer, at most.
+/// Maximum response size in bytes.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
-/// The value of a series, written as the broker writes it: `name{label="value"}`. `None` when it does not tell.
+/// Returns the value of a series, or `None` if it is unavailable. `series` must match the broker's
+/// format exactly: `name{label="value"}`.
 pub(crate) async fn metric(http: SocketAddr, series: &str) -> Option<f64> {
     let ask = async {
         let mut stream = TcpStream::connect(http).await.ok()?;

@@ -1,4 +1,4 @@
-//! What a process takes of its machine, and a directory of its disk.
+//! Resource usage of processes and directories.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 
-/// Bytes of a block, as `stat` counts them.
+/// The block size used by `stat`, in bytes.
 const BLOCK_BYTES: u64 = 512;
 
-/// Processor time of a process's threads, in ns. One that ends takes its time with it: what lies between two looks is counted thread by
-/// thread.
+/// CPU time per thread in nanoseconds. Differences are computed per thread, because exited threads
+/// disappear.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ProcessorTime(BTreeMap<String, u64>);
 
@@ -21,7 +21,7 @@ impl ProcessorTime {
         let tasks = format!("/proc/{pid}/task");
         let entries = std::fs::read_dir(&tasks).map_err(Error::io(format!("reading {tasks}")))?;
         let thread = |entry: std::fs::DirEntry| {
-            // It may have ended meanwhile.
+            // The thread may have exited.
             let text = std::fs::read_to_string(entry.path().join("schedstat")).ok()?;
             let spent = text.split_whitespace().next()?.parse().ok()?;
             Some((entry.file_name().to_string_lossy().into_owned(), spent))
@@ -33,7 +33,7 @@ impl ProcessorTime {
         }
     }
 
-    /// What was spent since another look.
+    /// CPU time used since an earlier sample.
     pub(crate) fn since(&self, before: &ProcessorTime) -> Duration {
         let spent = self.0.iter().map(|(thread, spent)| {
             let before = before.0.get(thread).copied().unwrap_or_default();
@@ -43,7 +43,7 @@ impl ProcessorTime {
     }
 }
 
-/// Bytes of memory that are a process's own. Those of files that it has mapped are not among them: the system takes them back at will.
+/// A process's private memory in bytes. Excludes mapped files, whose pages the kernel can reclaim.
 pub(crate) fn memory_bytes(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
     let text = std::fs::read_to_string(&path).map_err(Error::io(format!("reading {path}")))?;
@@ -57,21 +57,21 @@ fn own_memory(status: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Files, sockets and the like that a process has open.
+/// Counts a process's open file descriptors.
 pub(crate) fn open_files(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/fd");
     let open = std::fs::read_dir(&path).map_err(Error::io(format!("reading {path}")))?;
     Ok(open.count() as u64)
 }
 
-/// What lies on a disk.
+/// Disk usage in bytes and files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OnDisk {
     pub(crate) bytes: u64,
     pub(crate) files: u64,
 }
 
-/// Everything below a directory, but for what `skip` names. What goes meanwhile does not count.
+/// Disk usage of a directory, excluding `skip` matches and concurrently deleted files.
 pub(crate) fn on_disk(dir: &Path, skip: &dyn Fn(&Path) -> bool) -> Result<OnDisk> {
     let failed = |error: std::io::Error| Error::io(format!("reading {}", dir.display()))(error);
     let mut found = OnDisk::default();

@@ -1,4 +1,4 @@
-//! Reading as fast as it goes.
+//! The consume throughput benchmark.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -17,32 +17,32 @@ use super::BenchReport;
 use crate::error::{Error, Result};
 use crate::latency::Latencies;
 
-/// What to read.
+/// Options for the consume benchmark.
 #[derive(Clone, Debug)]
 pub struct ConsumeLoad {
     /// The topic.
     pub topic: String,
-    /// Records in total; `None`: those that are there at the start.
+    /// Total records to read, or `None` for all records present at the start.
     pub records: Option<u64>,
-    /// Where to begin; a group begins where it stands, a new one at the first record there is.
+    /// Start position. A group uses its committed offsets, or the earliest offset if it has none.
     pub from: Position,
-    /// Read as members of this group, each with auto-commit; `None`: assigned by hand.
+    /// The group to join with auto-commit, or `None` to assign partitions manually.
     pub group: Option<String>,
-    /// Take the records one by one, and not in batches.
+    /// Receive records individually instead of in batches.
     pub one_by_one: bool,
-    /// Consumers, each with connections of its own; partitions are dealt out among them. `None`: one for each core,
-    /// at most one for each partition.
+    /// Number of consumers sharing the partitions, each with its own connections. Defaults to one
+    /// per core, with at most one per partition.
     pub consumers: Option<usize>,
-    /// Prefetch and message sizes. Checksums are verified whatever it says.
+    /// Prefetch and message sizes. Checksums are always verified.
     pub options: ConsumerOptions,
-    /// Give up when no record came for this long.
+    /// Fail if no record arrives for this long.
     pub starved_after: Duration,
-    /// Notified, it ends the load before its time; members leave their group.
+    /// Stops the load early when notified; members leave their group.
     pub stop: Arc<Notify>,
 }
 
 impl ConsumeLoad {
-    /// `records` from the beginning.
+    /// Creates a workload that reads `records` from the beginning of the topic.
     pub fn new(topic: impl Into<String>, records: Option<u64>) -> ConsumeLoad {
         ConsumeLoad {
             topic: topic.into(),
@@ -58,14 +58,14 @@ impl ConsumeLoad {
     }
 }
 
-/// What the consumers share.
+/// State shared by the consumers.
 #[derive(Debug, Default)]
 struct Goal {
     wanted: u64,
     read: AtomicU64,
-    /// Nothing more is to be read, whatever was.
+    /// Stops the consumers regardless of progress.
     over: AtomicBool,
-    /// Wakes those who wait for records when there were enough, or it is over.
+    /// Wakes waiting consumers when the run is complete or stopped.
     reached: Notify,
 }
 
@@ -80,7 +80,7 @@ impl Goal {
     }
 }
 
-/// What one consumer did.
+/// One consumer's results.
 #[derive(Default)]
 struct Share {
     records: u64,
@@ -89,10 +89,10 @@ struct Share {
     last: Option<Instant>,
 }
 
-/// Runs the load. `progress` counts records along.
+/// Runs the benchmark and counts the records read in `progress`.
 ///
 /// # Errors
-/// The topic does not exist; a batch is damaged; [`Error::Starved`].
+/// Fails if the topic does not exist or a batch is corrupt, or with [`Error::Starved`].
 pub fn consume<'a>(
     client: &'a Client,
     load: &'a ConsumeLoad,
@@ -159,7 +159,7 @@ async fn run_unboxed(
         let Some(share) = share else { break };
         let share = match share.map_err(Error::from).and_then(|share| share) {
             Ok(share) => share,
-            // The others have a group to leave.
+            // Let the other consumers leave their group.
             Err(error) => {
                 goal.give_up();
                 failed = failed.and(Err(error));
@@ -184,7 +184,7 @@ async fn run_unboxed(
     ))
 }
 
-/// Records from the beginning of the load to the ends as they are now.
+/// Counts the records between the workload's start position and the current end offsets.
 async fn there_now(client: &Client, load: &ConsumeLoad, partitions: usize) -> Result<u64> {
     let admin = client.admin();
     let at = |position| -> Vec<_> { (0..partitions as i32).map(|n| (n, position)).collect() };
@@ -205,7 +205,7 @@ async fn there_now(client: &Client, load: &ConsumeLoad, partitions: usize) -> Re
     }
 }
 
-/// Where records come from.
+/// A manually assigned consumer or a group consumer.
 enum Source {
     Assigned(Box<Consumer>),
     Group(Box<GroupConsumer>),
@@ -235,7 +235,7 @@ struct Reading {
     share: Share,
 }
 
-/// Records taken one by one that are counted at once.
+/// Number of individually received records per counter update.
 const COUNTED_AT_ONCE: u64 = 256;
 
 impl Reading {
@@ -276,7 +276,7 @@ impl Reading {
         self.share.latencies.add(asked.elapsed());
         let mut records = 0;
         for record in batch.records() {
-            // The optimiser must not find out that nobody looks at it.
+            // Prevent the optimizer from removing the unused record.
             let record = black_box(record?);
             self.share.bytes += record.value.as_ref().map_or(0, |value| value.len() as u64);
             records += 1;

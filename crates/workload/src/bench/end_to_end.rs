@@ -1,7 +1,7 @@
-//! From due to read: one producer at a rate, one consumer at the end of the log.
+//! The end-to-end latency benchmark: one rate-limited producer and one tailing consumer.
 //!
-//! A value begins with the run's id, the record's number and when it was due, so that the reader needs no table; what
-//! other producers write to the topic is skipped.
+//! Each value starts with the run ID, sequence number and scheduled time, so the consumer needs no
+//! lookup table. Other producers' records are skipped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,30 +21,30 @@ use crate::latency::Latencies;
 use crate::payload::Payloads;
 use crate::pump::{Outcomes, Pump, PumpOptions, Tally};
 
-/// Smallest value in bytes: run, number and due time.
+/// Minimum value size in bytes, which fits the run ID, sequence number and scheduled send time.
 pub const SIZE_MIN: usize = 24;
 
-/// What to send and read.
+/// Options for the end-to-end benchmark.
 #[derive(Clone, Debug)]
 pub struct EndToEndLoad {
     /// The topic.
     pub topic: String,
-    /// Records in total.
+    /// Total number of records.
     pub records: u64,
-    /// Bytes of each value, at least [`SIZE_MIN`].
+    /// Value size in bytes; at least [`SIZE_MIN`].
     pub size: usize,
-    /// Records a second.
+    /// Records per second.
     pub rate: f64,
-    /// Of the producer.
+    /// Producer options.
     pub producer: ProducerOptions,
-    /// Of the consumer.
+    /// Consumer options.
     pub consumer: ConsumerOptions,
     /// How long to wait for missing records after the last was sent.
     pub patience: Duration,
 }
 
 impl EndToEndLoad {
-    /// `records` values of 1 KiB at `rate` a second, without linger.
+    /// Creates a workload of `records` 1 KiB values at `rate` per second, without linger.
     pub fn new(topic: impl Into<String>, records: u64, rate: f64) -> EndToEndLoad {
         EndToEndLoad {
             topic: topic.into(),
@@ -74,10 +74,10 @@ impl EndToEndLoad {
     }
 }
 
-/// Runs the load. `tally` counts acknowledgements along.
+/// Runs the benchmark and counts acknowledgements in `tally`.
 ///
 /// # Errors
-/// The topic does not exist or can't be reached at the start.
+/// Fails if the topic does not exist or is unreachable at the start.
 pub fn end_to_end<'a>(
     client: &'a Client,
     load: &'a EndToEndLoad,
@@ -184,7 +184,7 @@ fn stamped(run: u64, number: u64, due: Duration, random: &Bytes) -> Bytes {
     value.freeze()
 }
 
-/// Number and due time of a value of this run.
+/// Extracts the sequence number and scheduled send time, if the value belongs to this run.
 fn stamp(run: u64, value: &[u8]) -> Option<(u64, Duration)> {
     let field = |at: usize| {
         let bytes = value.get(at..at + 8)?.try_into().ok()?;
@@ -196,7 +196,7 @@ fn stamp(run: u64, value: &[u8]) -> Option<(u64, Duration)> {
     Some((field(8)?, Duration::from_nanos(field(16)?)))
 }
 
-/// Which numbers were read: a bit each.
+/// A bitmap of the sequence numbers read.
 struct Seen {
     bits: Vec<u64>,
     count: u64,
@@ -251,7 +251,7 @@ impl Reader {
                     sending = false;
                     continue;
                 }
-                // What is missing now is missing.
+                // Records that have not arrived by now count as missing.
                 () = tokio::time::sleep(patience), if !sending => return Ok(self),
             };
             for record in batch.records() {

@@ -1,12 +1,13 @@
-//! `timberline bench`: load with exact definitions, so that figures compare.
+//! The workloads of `timberline bench`.
 //!
-//! - Bytes are bytes of record values, and a megabyte is 10^6 of them.
-//! - Values are random; nothing is compressed unless the options ask for it.
-//! - `produce`: latency is from the send to the acknowledgement; with a rate, from when the record was *due*, whether
-//!   or not the sender got to it (open loop): a stall counts against every record that it delayed.
-//! - `consume`: every batch's checksum is verified and every record is handed over; latency is how long each batch was
-//!   waited for.
-//! - `end-to-end`: latency is from when a record was due to when the reader had it in its hands.
+//! - Sizes count record values only; one MB is 10^6 bytes.
+//! - Values are random and uncompressed by default.
+//! - `produce`: latency runs from send to acknowledgement. With a rate, it starts at the scheduled
+//!   send time (open loop), so a stall affects every delayed record.
+//! - `consume`: every checksum is verified and every record delivered. Latency is the wait for each
+//!   batch.
+//! - `end-to-end`: latency runs from the scheduled send time until the consumer receives the
+//!   record.
 
 mod consume;
 mod end_to_end;
@@ -23,24 +24,24 @@ pub use consume::{ConsumeLoad, consume};
 pub use end_to_end::{EndToEndLoad, SIZE_MIN, end_to_end};
 pub use produce::{ProduceLoad, produce};
 
-/// What a run came to; the fields of `bench -o json`.
+/// The result of a run, as printed by `bench -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct BenchReport {
     /// Records acknowledged, or read.
     pub records: u64,
-    /// Bytes of their values.
+    /// Total size of the record values in bytes.
     pub bytes: u64,
-    /// Records that failed, are missing or came twice.
+    /// Number of failed, missing or duplicated records.
     pub errors: u64,
-    /// From the first record's turn to the last one's end.
+    /// Time from the start of the first record to the completion of the last.
     pub seconds: f64,
-    /// 10^6 bytes of values a second.
+    /// Value throughput in MB (10^6 bytes) per second.
     pub mb_per_second: f64,
-    /// Records a second.
+    /// Records per second.
     pub records_per_second: f64,
-    /// See the module for what is measured.
+    /// Latency, as defined in the module documentation.
     pub latency_ms: LatencySummary,
-    /// Why the run ended early, if it did; it is told beside the figures, not among them.
+    /// The error that ended the run early, reported separately from the measurements.
     #[serde(skip)]
     pub first_error: Option<Error>,
 }
@@ -53,7 +54,7 @@ impl BenchReport {
         took: Duration,
         latencies: &Latencies,
     ) -> BenchReport {
-        // A run of one record may end within the clock's step.
+        // A single-record run may be shorter than the clock's resolution.
         let seconds = took.as_secs_f64().max(1e-9);
         BenchReport {
             records,

@@ -1,4 +1,4 @@
-//! Producing as fast as it goes, or at a rate.
+//! The produce benchmark, at full speed or a fixed rate.
 
 use std::sync::Arc;
 use std::thread;
@@ -15,32 +15,33 @@ use crate::error::{Error, Result};
 use crate::payload::Payloads;
 use crate::pump::{Outcomes, Pump, PumpOptions, Tally};
 
-/// Shortest sleep of an open-loop sender: records due meanwhile are sent together, late by at most this.
+/// Minimum sleep of an open-loop sender. Records scheduled during a sleep are sent together,
+/// delayed by at most this duration.
 const SLEEP_MIN: Duration = Duration::from_micros(100);
 
-/// Room for what a sender calls, of which there may be thousands.
+/// Stack size of a sender thread; small because there may be thousands.
 const STACK_BYTES: usize = 512 << 10;
 
-/// What to produce.
+/// Options for the produce benchmark.
 #[derive(Clone, Debug)]
 pub struct ProduceLoad {
     /// The topic.
     pub topic: String,
-    /// Records in total.
+    /// Total number of records.
     pub records: u64,
-    /// Bytes of each value.
+    /// Value size in bytes.
     pub size: usize,
-    /// Records a second in total; `None`: as fast as it goes.
+    /// Total records per second, or `None` for unlimited.
     pub rate: Option<f64>,
-    /// Producers, each with a thread and connections of its own.
+    /// Number of producers, each with its own thread and connections.
     pub producers: usize,
-    /// All into this partition; `None`: as records without a key go.
+    /// The target partition, or `None` for default partitioning.
     pub partition: Option<i32>,
-    /// Different keys to give records; 0: no keys.
+    /// Number of distinct keys, or 0 for records without keys.
     pub keys: u64,
     /// Batching, linger, compression.
     pub options: ProducerOptions,
-    /// Of the random values.
+    /// Seed for the random values.
     pub seed: u64,
 }
 
@@ -79,11 +80,12 @@ impl ProduceLoad {
     }
 }
 
-/// Runs the load. `tally` counts along.
+/// Runs the benchmark and records progress in `tally`.
 ///
 /// # Errors
-/// The topic does not exist or can't be reached at the start. A record that fails ends the run at once, without waiting for
-/// the others; the report has its error. When none is acknowledged, the error is returned instead.
+/// Fails if the topic does not exist or is unreachable at the start. A failed record ends the run
+/// without waiting for outstanding records. Its error is included in the report, or returned if no
+/// record was acknowledged.
 pub fn produce<'a>(
     client: &'a Client,
     load: &'a ProduceLoad,
@@ -115,7 +117,7 @@ async fn run_unboxed(
     for (at, (producer, pump)) in pumps.into_iter().enumerate() {
         let sender = Sender::new(load, at, &payloads, Arc::clone(&tally));
         let (done, outcomes) = oneshot::channel();
-        // Threads of their own: those of the runtime for blocking work are fewer than there may be producers.
+        // Use dedicated threads, because producers may outnumber the blocking pool.
         let thread = thread::Builder::new().stack_size(STACK_BYTES);
         let started = thread.spawn(move || done.send(sender.run(pump, begun)).is_ok());
         started.map_err(Error::io("starting a producer's thread"))?;
@@ -125,7 +127,7 @@ async fn run_unboxed(
     for (producer, thread) in threads {
         let outcomes = thread.await;
         all.add(outcomes.map_err(|_| Error::Invalid("a producer's thread panicked".to_owned()))?);
-        // After a failure nobody waits for what is left in the buffer.
+        // Do not flush the buffer after a failure.
         if all.first_error.is_none() {
             let _ = producer.close().await;
         }
@@ -197,12 +199,12 @@ impl Sender {
                 key: (self.keys > 0).then(|| key(at % self.keys)),
                 value: Some(self.payloads.next_value()),
                 headers: Vec::new(),
-                // One reading of the clock serves several records; at a rate each has its own.
+                // At full speed, several records share one clock reading. At a fixed rate, each
+                // gets its own timestamp.
                 timestamp_ms: self.rate.is_none().then(|| pump.wall_ms()),
                 delivery_timeout: None,
             };
-            // A run with a failure is not worth going on with. What was not sent counts as an error: it has no
-            // acknowledgement.
+            // Stop at the first failure. Unsent records count as errors.
             if let Err(error) = pump.send(record, at, due) {
                 let mut outcomes = pump.abort();
                 outcomes.first_error.get_or_insert(error);

@@ -1,23 +1,23 @@
-//! The books of a drill: a [`Ledger`](crate::Ledger) that costs two bits a record.
+//! A compact [`Ledger`](crate::Ledger) for drills that uses two bits per record.
 //!
-//! Records of a partition are numbered from 0, and the number is in the value, with a checksum over all of it. So whether
-//! a record was acknowledged and whether it was read are a bit each. Where it was acknowledged and where it was read is
-//! compared in sum: the sums over a mix of number and offset are equal if all places are, and differ by chance once in 2⁶⁴.
+//! Each value contains a per-partition sequence number and a checksum. One bit records its
+//! acknowledgement and one its consumption. Offsets are compared through sums of hashes of number
+//! and offset, which miss a mismatch with probability 2⁻⁶⁴.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ledger::Verdict;
 
-/// Run, partition, number, checksum.
+/// A value contains a run ID, partition, sequence number and checksum.
 const RUN_BYTES: usize = 8;
 const HEAD_BYTES: usize = RUN_BYTES + 4 + 8;
-/// Bytes of the smallest value.
+/// Minimum value size in bytes.
 pub const SIZE_MIN: usize = HEAD_BYTES + 8;
-/// Records of one partition, at most: 8 MiB of bits.
+/// Maximum records per partition, which limits each bitmap to 8 MiB.
 pub(super) const RECORDS_MAX: u64 = 1 << 26;
 
-/// A value that tells what it is. `filler` is as long as the value, and gives what is not told.
+/// Builds a self-identifying value. `filler` determines its length and padding.
 pub(super) fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> Bytes {
     let size = filler.len().max(SIZE_MIN);
     let mut value = BytesMut::with_capacity(size);
@@ -26,14 +26,14 @@ pub(super) fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> By
     value.put_u64(number);
     let from = HEAD_BYTES.min(filler.len());
     value.put_slice(&filler[from..filler.len().saturating_sub(8).max(from)]);
-    // A filler that is too short gives nothing.
+    // Pad with zeros if the filler is too short.
     value.resize(size - 8, 0);
     let checksum = xxh3_64(&value);
     value.put_u64(checksum);
     value.freeze()
 }
 
-/// What a value is.
+/// The classification of a consumed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
     Record {
@@ -41,11 +41,11 @@ pub(super) enum Seen {
         number: u64,
     },
     Altered,
-    /// Of another run.
+    /// The value belongs to another run.
     Foreign,
 }
 
-/// What a value of this run is.
+/// Decodes a value and checks whether it belongs to this run.
 pub(super) fn recognize(run: u64, value: &[u8]) -> Seen {
     let field = |at: usize| {
         let bytes = value.get(at..at + 8)?.try_into().ok()?;
@@ -68,7 +68,7 @@ pub(super) fn recognize(run: u64, value: &[u8]) -> Seen {
     }
 }
 
-/// A row of bits that grows.
+/// A growable bit set.
 #[derive(Clone, Debug, Default)]
 struct Bits {
     words: Vec<u64>,
@@ -94,7 +94,7 @@ impl Bits {
         word.is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
-    /// Bits that are set here and not there.
+    /// Counts bits set in `self` but not in `other`.
     fn without(&self, other: &Bits) -> u64 {
         let theirs = other.words.iter().chain(std::iter::repeat(&0));
         let pairs = self.words.iter().zip(theirs);
@@ -104,23 +104,23 @@ impl Bits {
     }
 }
 
-/// The books of one partition.
+/// Tracks the acknowledged and consumed records of one partition.
 #[derive(Clone, Debug)]
 pub(super) struct Books {
     run: u64,
     partition: i32,
-    /// Records numbered so far: higher numbers were never sent.
+    /// Count of sequence numbers assigned so far. Higher numbers were never sent.
     sent: u64,
     acknowledged: Bits,
     read: Bits,
-    /// Sums of places: of all that are acknowledged, and of those of them that were read.
+    /// Sums of position hashes for acknowledged records and for those also consumed.
     places: u64,
     places_read: u64,
     again: u64,
     altered: u64,
     unknown: u64,
     out_of_order: u64,
-    /// Behind the last offset and number read.
+    /// The last consumed offset and sequence number, each plus one.
     position: i64,
     next_number: u64,
 }
@@ -144,24 +144,24 @@ impl Books {
         }
     }
 
-    /// The record of this number is on its way.
+    /// Marks the record with this sequence number as sent.
     pub(super) fn sent(&mut self, number: u64) {
         self.sent = self.sent.max(number + 1);
     }
 
-    /// It lies there.
+    /// Records an acknowledgement at `offset`.
     pub(super) fn acknowledged(&mut self, number: u64, offset: i64) {
         if self.acknowledged.set(number) {
             self.places = self.places.wrapping_add(place(number, offset));
         }
     }
 
-    /// A record was read.
+    /// Marks a record as read.
     pub(super) fn read(&mut self, value: &[u8], offset: i64) {
         self.seen(recognize(self.run, value), offset);
     }
 
-    /// A record was read, and this is what it is.
+    /// Marks an already decoded record as read.
     pub(super) fn seen(&mut self, seen: Seen, offset: i64) {
         if offset < self.position {
             self.out_of_order += 1;
@@ -186,7 +186,7 @@ impl Books {
             self.again += 1;
             return;
         }
-        // A producer keeps the order of a partition, so numbers rise.
+        // The producer preserves order within a partition, so sequence numbers must increase.
         if number < self.next_number {
             self.out_of_order += 1;
         }
@@ -200,8 +200,8 @@ impl Books {
         self.acknowledged.count
     }
 
-    /// The count. A record without an acknowledgement may have been read or not; both are right. `misplaced` is 1 for a
-    /// partition with places that differ.
+    /// Summarizes the result. Unacknowledged records may be present or absent. `misplaced` is 1 if
+    /// any offset differs.
     pub(super) fn verdict(&self) -> Verdict {
         let lost = self.acknowledged.without(&self.read);
         Verdict {
@@ -210,7 +210,7 @@ impl Books {
             lost,
             duplicated: self.again,
             altered: self.altered,
-            // With records lost the sums differ all the same.
+            // Lost records also make the sums differ.
             misplaced: u64::from(lost == 0 && self.places != self.places_read),
             unknown: self.unknown,
             out_of_order: self.out_of_order,
@@ -307,13 +307,13 @@ mod tests {
                 out_of_order: 0,
             }
         );
-        // Two that changed places.
+        // Two records are swapped.
         let mut swapped = books(2);
         read(&mut swapped, 1, 0);
         read(&mut swapped, 0, 1);
         let verdict = swapped.verdict();
         assert_eq!((verdict.misplaced, verdict.out_of_order), (1, 1));
-        // And one elsewhere, in the right order.
+        // One record is in the right order but at the wrong offset.
         let mut moved = books(2);
         read(&mut moved, 0, 0);
         read(&mut moved, 1, 7);

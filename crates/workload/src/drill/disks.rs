@@ -1,8 +1,9 @@
-//! Lost disks beside restarts: in each repetition one broker is killed and comes back with nothing, while any others are killed, held with
-//! SIGSTOP and started in any order. The next repetition begins when `timberline cluster health` finds nothing wrong.
+//! The disk-loss drill. Each repetition restarts one broker with an empty disk while others are
+//! randomly killed, paused and restarted, then waits until the cluster is healthy.
 //!
-//! A partition counts as there while a majority of its replicas runs and has its data, and so does a majority of the brokers, who have to agree
-//! on who may lead. How long it takes from then until it acknowledges a record is what `last_leader_ms` tells here.
+//! A partition is expected to be available when a majority of its replicas and of all brokers are
+//! running with their data. In this drill, `last_leader_ms` is the time from then until its next
+//! acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,18 +15,18 @@ use rand::{Rng, SeedableRng};
 use super::{CATCH_UP_PATIENCE, DrillEvent, GLANCE_EVERY, Round, Stage};
 use crate::error::{Error, Result};
 
-/// Brokers are struck within this time from a repetition's beginning.
+/// Faults are injected within this time of the start of a repetition.
 const STRIKE_WITHIN_MS: u64 = 2_500;
-/// They are back after this time, at most.
+/// Maximum downtime of a broker.
 const AWAY_MS_MAX: u64 = 4_000;
-/// Between two looks at the cluster's health.
+/// Interval between health checks.
 const HEALTH_EVERY: Duration = Duration::from_millis(200);
 
-/// What happens to a broker.
+/// A fault injected into a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Strike {
     Kill,
-    /// SIGKILL, and its data directory is removed.
+    /// The broker is killed and its data directory removed.
     LoseDisk,
     Hold,
 }
@@ -44,12 +45,12 @@ impl Strike {
 struct Blow {
     broker: i32,
     strike: Strike,
-    /// From the repetition's beginning.
+    /// Start time, relative to the start of the repetition.
     from: Duration,
     until: Duration,
 }
 
-/// One broker loses its disk; of the others none, some or all are struck, each once.
+/// Plans a repetition: one broker loses its disk, and each other broker suffers at most one fault.
 fn blows(seed: u64, round: u64, brokers: &[i32]) -> Vec<Blow> {
     let mut rng = SmallRng::seed_from_u64(seed ^ round.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut struck = brokers.to_vec();
@@ -75,14 +76,14 @@ fn blows(seed: u64, round: u64, brokers: &[i32]) -> Vec<Blow> {
         .collect()
 }
 
-/// Which partitions are there, and how long each takes to acknowledge records again.
+/// Tracks which partitions should be available and their recovery times.
 struct Watch {
-    /// Brokers of each partition's replicas.
+    /// The replica broker IDs of each partition.
     replicas: Vec<Vec<i32>>,
     brokers: usize,
-    /// Brokers that run and have their data.
+    /// Brokers that are running with their data intact.
     there: BTreeSet<i32>,
-    /// Partitions that are there and have not acknowledged anything since.
+    /// Partitions that should be available but have not yet acknowledged a record.
     waits: BTreeMap<usize, Instant>,
     longest: Duration,
 }
@@ -94,7 +95,7 @@ impl Watch {
         count.count() > replicas.len() / 2 && self.there.len() > self.brokers / 2
     }
 
-    /// A broker comes with its data, or goes.
+    /// Marks a broker as available or unavailable.
     fn set(&mut self, broker: i32, is_there: bool) {
         let before: Vec<bool> = (0..self.replicas.len())
             .map(|at| self.is_there(at))
@@ -107,7 +108,7 @@ impl Watch {
             match (was_there, self.is_there(at)) {
                 (false, true) => drop(self.waits.insert(at, Instant::now())),
                 (_, false) => drop(self.waits.remove(&at)),
-                // Whoever led it may be the one that went.
+                // The stopped broker may have been the leader.
                 (true, true) if !is_there => {
                     self.waits.entry(at).or_insert_with(Instant::now);
                 }
@@ -118,7 +119,7 @@ impl Watch {
 }
 
 impl Stage<'_> {
-    /// One repetition.
+    /// Runs one repetition of the disk-loss drill.
     pub(super) async fn lose_disk(
         &mut self,
         round: u64,
@@ -151,7 +152,7 @@ impl Stage<'_> {
             .iter()
             .flat_map(|blow| [(blow.from, true, blow), (blow.until, false, blow)]);
         let mut moments: Vec<(Duration, bool, &Blow)> = moments.collect();
-        // Who is struck and back at once is struck first.
+        // At equal times, a fault starts before it ends.
         moments.sort_by_key(|(at, begins, _)| (*at, !begins));
         for (at, begins, blow) in moments {
             self.watch_until(begun + at, &mut watch).await;
@@ -186,7 +187,7 @@ impl Stage<'_> {
         })
     }
 
-    /// Notes which partitions acknowledge again, until then.
+    /// Tracks which partitions resume acknowledging records before `until`.
     async fn watch_until(&self, until: Instant, watch: &mut Watch) {
         loop {
             let now = Instant::now();
@@ -275,13 +276,13 @@ mod tests {
             longest: Duration::ZERO,
         };
         watch.set(1, false);
-        // Its leader may have gone.
+        // The partition may have lost its leader.
         assert_eq!(watch.waits.keys().collect::<Vec<_>>(), [&0, &1]);
         watch.set(2, false);
         assert_eq!(watch.waits.keys().collect::<Vec<_>>(), [&1]);
         watch.set(3, false);
         assert!(watch.waits.is_empty());
-        // Two of three are there, and two of five.
+        // Two of three replicas are available, but only two of five brokers.
         watch.set(1, true);
         assert_eq!(watch.waits.keys().collect::<Vec<_>>(), [&1]);
     }

@@ -1,7 +1,7 @@
-//! How long nothing was acknowledged.
+//! Measures gaps between acknowledgements, as seen by the application.
 //!
-//! A gap is the time between two acknowledgements as the application sees them. It belongs to the repetition in which it
-//! ends, or in which it is still open: so a gap that is never closed counts as long as it was watched.
+//! A gap belongs to the repetition in which it ends or is still open. An open gap counts for as
+//! long as it was observed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,24 +11,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::latency::Latencies;
 
-/// Acknowledgements of each partition, and of all together. Shared by the tasks that wait for them.
+/// Tracks gaps between acknowledgements, per partition and overall. Shared by the tasks that await
+/// acknowledgements.
 #[derive(Debug)]
 pub(super) struct Gaps {
     lanes: Vec<Mutex<Lane>>,
     any: Mutex<Lane>,
-    /// From when a record was due until its acknowledgement, since they were last taken.
+    /// Latencies from scheduled send time to acknowledgement, accumulated since they were last
+    /// collected.
     latencies: Mutex<Latencies>,
-    /// Records that the producer gave up.
+    /// Records that the producer failed to deliver.
     failed: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lane {
-    /// The last acknowledgement, or when watching began.
+    /// Time of the last acknowledgement, or the start of monitoring.
     last: Instant,
     /// The longest gap that ended in this repetition.
     longest: Duration,
-    /// When the youngest record acknowledged was due.
+    /// Scheduled send time of the newest acknowledged record.
     due: Option<Instant>,
 }
 
@@ -47,16 +49,16 @@ impl Lane {
 /// The longest gaps of one repetition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundGaps {
-    /// Of the partition that had the longest.
+    /// The longest gap in any one partition.
     pub worst: Duration,
-    /// That partition.
+    /// The partition with the longest gap.
     pub partition: i32,
-    /// Between any two acknowledgements, whatever their partitions.
+    /// The longest gap between consecutive acknowledgements across all partitions.
     pub any: Duration,
 }
 
 impl RoundGaps {
-    /// The longer ones of two.
+    /// Merges two results, keeping the longer gaps.
     pub(super) fn worse(self, other: RoundGaps) -> RoundGaps {
         let any = self.any.max(other.any);
         match other.worst > self.worst {
@@ -81,12 +83,12 @@ impl Gaps {
         }
     }
 
-    /// The producer gave a record up.
+    /// Records a delivery failure.
     pub(super) fn gave_up(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records that it gave up so far.
+    /// Number of delivery failures so far.
     pub(super) fn failed(&self) -> u64 {
         self.failed.load(Ordering::Relaxed)
     }
@@ -96,7 +98,7 @@ impl Gaps {
         std::mem::take(&mut *lock(&self.latencies))
     }
 
-    /// A record of a partition that was due at `due` is acknowledged.
+    /// Records the acknowledgement of a record scheduled at `due`.
     pub(super) fn acknowledged(&self, partition: usize, due: Instant, now: Instant) {
         if let Some(lane) = self.lanes.get(partition) {
             lock(lane).acknowledged(due, now);
@@ -105,7 +107,7 @@ impl Gaps {
         }
     }
 
-    /// Begins a repetition: gaps that have ended are forgotten, those that are open are not.
+    /// Starts a repetition. Completed gaps are discarded; ongoing gaps are kept.
     pub(super) fn begin(&self) {
         for lane in self.all() {
             lock(lane).longest = Duration::ZERO;
@@ -124,20 +126,20 @@ impl Gaps {
         }
     }
 
-    /// Whether a record of the partition that was due after `since` is acknowledged.
+    /// Whether the partition has acknowledged a record scheduled after `since`.
     pub(super) fn has_acknowledged(&self, partition: usize, since: Instant) -> bool {
         let lane = self.lanes.get(partition);
         lane.is_some_and(|lane| lock(lane).due.is_some_and(|due| due > since))
     }
 
-    /// Partitions of which no record that was due after `since` is acknowledged.
+    /// Counts the partitions that have not acknowledged any record scheduled after `since`.
     pub(super) fn silent_since(&self, since: Instant) -> usize {
         let silent = |lane: &&Mutex<Lane>| lock(lane).due.is_none_or(|due| due <= since);
         self.lanes.iter().filter(silent).count()
     }
 
-    /// How late the latest acknowledgement of some partition was, if every partition has had one after `since`: whoever sends is slower
-    /// than the load.
+    /// The acknowledgement delay if every partition has had an acknowledgement after `since`, which
+    /// means that the client cannot keep up.
     pub(super) fn late_since(&self, since: Instant) -> Option<Duration> {
         let late = |lane: &Mutex<Lane>| {
             let lane = lock(lane);
@@ -153,24 +155,24 @@ impl Gaps {
     }
 }
 
-/// What is held is whole after every step, so one that was held in a panic is as good.
+/// Ignores poisoning, because the state is consistent after every step.
 fn lock<T>(lane: &Mutex<T>) -> MutexGuard<'_, T> {
     lane.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Percentiles over the repetitions, in milliseconds: each is the smallest value that so many are not above.
+/// Nearest-rank percentiles over the repetitions, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct GapSummary {
     /// Median.
     pub p50: f64,
     /// 99th percentile.
     pub p99: f64,
-    /// The longest.
+    /// Maximum.
     pub max: f64,
 }
 
 impl GapSummary {
-    /// Of these; all 0 when there are none.
+    /// Summarizes the gaps; all zero if there are none.
     pub fn of(gaps: impl IntoIterator<Item = Duration>) -> GapSummary {
         let mut gaps: Vec<_> = gaps.into_iter().collect();
         gaps.sort_unstable();

@@ -1,14 +1,13 @@
-//! `timberline drill force-recover`: a majority is lost for good, what is left goes on, and what that cost.
+//! `timberline drill force-recover`: unclean recovery after the permanent loss of a majority.
 //!
-//! A topic of three replicas gets a load, brokers are killed and stay dead, and the rest goes on by force: partitions by the
-//! controller, which is what `timberline partition force-recover` asks for; where the metadata group lost its majority too,
-//! first `timberline cluster force-recover` on the stopped broker that is left. Then empty brokers join, everything heals,
-//! another load runs, and in the middle of it a dead broker comes back with the directory that it had. Last of all the topic
-//! is read from its beginning.
+//! Brokers are killed under load and partitions are force-recovered. If the metadata lost its
+//! majority too, `timberline cluster force-recover` runs first on the surviving broker. Empty
+//! brokers then join, replicas are rebuilt, and a killed broker restarts with its old directory
+//! during a second load. Finally the topic is read back.
 //!
-//! **What is measured**: what was acknowledged before the strike and is not there any more, which a forced recovery can't
-//! rule out and this counts; what was acknowledged afterwards, of which nothing may be missing; the time from the beginning
-//! of the recovery until every partition has a leader, and from there until all replicas are in sync.
+//! **Measurements**: lost records acknowledged before the failure (possible) and after recovery
+//! (not allowed), the time until all partitions have leaders, and the further time until all
+//! replicas are in sync.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -30,127 +29,130 @@ use crate::error::{Error, Result};
 use crate::ledger::Verdict;
 use crate::observer::{LOOK_EVERY, Observer};
 
-/// Brokers that are lost where only partitions lose their majority.
+/// Number of brokers killed when only partitions, not the metadata, should lose their majority.
 const LOST: usize = 2;
 /// How long the recovery may take.
 const RECOVER_PATIENCE: Duration = Duration::from_secs(120);
 /// How long replicas may take to be in sync again.
 const HEAL_PATIENCE: Duration = Duration::from_secs(180);
-/// How long a record of the first load may be without an outcome: after the strike there is none.
+/// Delivery timeout for the first load phase, whose pending records get no response after the
+/// brokers are killed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Long enough for leaders to look several times who is in sync, and to tell it.
+/// Long enough for leaders to check and report their in-sync replicas several times.
 const REST: Duration = Duration::from_secs(1);
-/// How long a broker with an old directory may take to be refused.
+/// Timeout for the cluster to reject a broker with a stale data directory.
 const REFUSAL_PATIENCE: Duration = Duration::from_secs(30);
-/// Brokers that are gone for so long are replaced, in this drill.
+/// How long a broker must be down before it is replaced in this drill.
 const REPLACEMENT_AFTER: &str = "3s";
 
-/// What loses its majority.
+/// The scope of the quorum loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LastResortOf {
-    /// Partitions; the metadata have theirs.
+    /// Partitions lose their majority, but the metadata log does not.
     Partition,
-    /// The metadata, and with them the partitions: all brokers but one are lost.
+    /// The metadata log and the partitions lose their majority: all brokers but one are lost.
     Cluster,
 }
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct LastResortOptions {
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// What loses its majority.
+    /// The scope of the quorum loss.
     pub of: LastResortOf,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     pub partitions: i32,
-    /// Records a second in total.
+    /// Total records per second.
     pub rate: f64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub size: usize,
-    /// How long each load runs.
+    /// Duration of each load phase.
     pub load: Duration,
-    /// The load ends before the strike, and all replicas have everything: nothing may be lost then.
+    /// Stop the load and let all replicas catch up before killing brokers. No data loss is allowed
+    /// in this mode.
     pub at_rest: bool,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum LastResortEvent {
-    /// The cluster is there and the load runs.
+    /// The cluster is ready and the load has started.
     Loaded {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
     },
-    /// Brokers were killed, for good.
+    /// Brokers were killed permanently.
     Struck {
-        /// Their numbers.
+        /// The broker IDs.
         brokers: Vec<i32>,
         /// Partitions that have no majority any more.
         partitions: usize,
     },
     /// Every partition has a leader again.
     Recovered {
-        /// How long it took.
+        /// Elapsed time.
         took: Duration,
     },
     /// Brokers joined, and all replicas are in sync.
     Healed {
-        /// Numbers of those that joined.
+        /// IDs of the new brokers.
         brokers: Vec<i32>,
-        /// How long it took.
+        /// Elapsed time.
         took: Duration,
     },
-    /// A dead broker came back with the directory that it had.
+    /// A lost broker restarted with its old data directory.
     Returned {
-        /// Its number.
+        /// The broker ID.
         broker: i32,
-        /// It was refused, and ended by itself.
+        /// Whether the broker was rejected and exited.
         refused: bool,
     },
 }
 
-/// What it came to; the fields of `drill force-recover -o json`.
+/// The result of the drill, as printed by `drill force-recover -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LastResortReport {
-    /// Partitions that had no majority any more.
+    /// Number of partitions that lost their majority.
     pub partitions_recovered: u64,
-    /// Of these, partitions whose last leader counted the replica that was taken as in sync.
+    /// Number of partitions recovered from a replica that their last leader considered in sync.
     pub taken_in_sync: u64,
-    /// Records acknowledged before the strike.
+    /// Records acknowledged before the brokers were killed.
     pub acknowledged_before: u64,
-    /// Of these, records that are gone.
+    /// Lost records that were acknowledged before the brokers were killed.
     pub lost_before: u64,
     /// Records acknowledged after the recovery.
     pub acknowledged_after: u64,
-    /// Of these, records that are gone.
+    /// Lost records that were acknowledged after the recovery.
     pub lost_after: u64,
     /// Records read, each counted once.
     pub read: u64,
-    /// Times that a record was read again.
+    /// Number of duplicate reads.
     pub duplicated: u64,
-    /// Records read altered, elsewhere or in another order, and those of the second load that the producer gave up.
+    /// Records that were altered, misplaced or reordered, plus records abandoned by the producer in
+    /// the second load phase.
     pub errors: u64,
-    /// From the beginning of the recovery until every partition had a leader.
+    /// Time from the start of recovery until every partition had a leader.
     pub recovered_seconds: f64,
-    /// From there until all replicas were in sync.
+    /// Time from the end of recovery until all replicas were in sync.
     pub healed_seconds: f64,
-    /// The broker that came back with its old directory was refused, and ended by itself.
+    /// Whether the broker that restarted with its old directory was rejected and exited.
     pub old_directory_refused: bool,
-    /// Nothing may be missing of what was acknowledged before.
+    /// Whether all records acknowledged before the failure must survive.
     pub at_rest: bool,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// The first error of a record of the second load; told beside the figures.
+    /// The first produce error in the second load phase, reported separately from the figures.
     #[serde(skip)]
     pub failure: Option<String>,
 }
 
 impl LastResortReport {
-    /// Nothing is lost that could be kept, and nothing doubled or wrong.
+    /// Whether there were no avoidable losses, duplicates or errors.
     pub fn is_clean(&self) -> bool {
         let lost = match self.at_rest {
             true => self.lost_before + self.lost_after,
@@ -160,10 +162,11 @@ impl LastResortReport {
     }
 }
 
-/// Rehearses it once. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill once. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// The options make no sense, or it could not be gone through to its end.
+/// Fails if the options are invalid or the drill cannot complete.
 pub fn run<'a>(
     options: &'a LastResortOptions,
     tell: Tell<'a, LastResortEvent>,
@@ -186,14 +189,15 @@ async fn run_unboxed(
     let (before, struck) = match options.at_rest {
         true => {
             let before = load.finish().await?;
-            // In sync is who has what was committed at the leader's look before: of the last records it may still lack some.
+            // In-sync status refers to the leader's previous check, so a replica may lack the
+            // newest records.
             tokio::time::sleep(REST).await;
             stage.wait_whole(START_PATIENCE).await?;
             (before, stage.strike().await?)
         }
         false => {
             let struck = stage.strike().await?;
-            // What has no outcome yet gets one, or none in time.
+            // Pending records complete or time out.
             (load.finish().await?, struck)
         }
     };
@@ -285,7 +289,8 @@ fn check(options: &LastResortOptions) -> Result<()> {
     let invalid = |what: String| Err(Error::Invalid(what));
     let brokers = options.cluster.brokers;
     let needed = match options.of {
-        // Two are lost, and the metadata and three replicas are to have their majority.
+        // After two brokers are lost, enough must remain for a metadata majority and three
+        // replicas.
         LastResortOf::Partition => 5,
         LastResortOf::Cluster => REPLICAS,
     };
@@ -305,7 +310,7 @@ fn check(options: &LastResortOptions) -> Result<()> {
     Ok(())
 }
 
-/// What was lost.
+/// The killed brokers and the affected partitions.
 struct Struck {
     victims: Vec<i32>,
     /// Partitions of the topic that have no majority any more.
@@ -313,7 +318,7 @@ struct Struck {
     racks: Vec<Option<String>>,
 }
 
-/// The cluster that it happens to.
+/// The cluster under test.
 struct Stage {
     cluster: Cluster,
     program: PathBuf,
@@ -323,7 +328,7 @@ struct Stage {
     partitions: usize,
     rate: f64,
     size: usize,
-    /// Of the first and of the second load.
+    /// Run IDs of the two load phases.
     runs: [u64; 2],
     loads: usize,
 }
@@ -363,10 +368,10 @@ impl Stage {
         wait_whole(&mut self.cluster, &self.observer, REPLICAS, patience).await
     }
 
-    /// Begins the next load.
+    /// Starts the next load phase.
     async fn load(&mut self) -> Result<Load> {
         let mut options = ProducerOptions::default().linger(Duration::ZERO);
-        // Of the second one nothing may fail: it has all the time that any producer has.
+        // The second load must not fail, so it keeps the default delivery timeout.
         if self.loads == 0 {
             options = options.delivery_timeout(DELIVERY_TIMEOUT);
         }
@@ -384,7 +389,7 @@ impl Stage {
         Ok(Load::start(producer, &plan))
     }
 
-    /// Kills brokers for good.
+    /// Kills brokers permanently.
     async fn strike(&mut self) -> Result<Struck> {
         let topic = self.observer.look().await?;
         let victims = self.victims(&topic)?;
@@ -419,7 +424,7 @@ impl Stage {
                 let both = std::iter::once(leader).chain(others);
                 both.copied().take(LOST).collect()
             }
-            // The one that is left followed, where the first partition is concerned.
+            // The survivor is a follower of the first partition.
             LastResortOf::Cluster => {
                 let left = others.last().copied().unwrap_or(*leader);
                 all.into_iter().filter(|id| *id != left).collect()
@@ -427,7 +432,8 @@ impl Stage {
         })
     }
 
-    /// Goes on by force. Returns how many partitions went on with a replica that was in sync, as was heard.
+    /// Forces recovery. Returns the number of partitions recovered from a replica reported as in
+    /// sync.
     async fn recover(&mut self, struck: &Struck) -> Result<u64> {
         if self.of == LastResortOf::Cluster {
             self.recover_metadata(struck).await?;
@@ -439,7 +445,7 @@ impl Stage {
             loop {
                 let lost = match self.of {
                     LastResortOf::Partition => &struck.victims[..],
-                    // They are known to be given up.
+                    // Metadata recovery already marked these brokers as abandoned.
                     LastResortOf::Cluster => &[],
                 };
                 let recover = admin.force_recover_partition(TOPIC, partition, lost, None, false);
@@ -448,7 +454,7 @@ impl Stage {
                         in_sync += u64::from(done.was_in_sync);
                         break;
                     }
-                    // Nobody has noticed yet that they are dead.
+                    // The cluster has not detected the failures yet.
                     Err(error) if soon(&error) && since.elapsed() < RECOVER_PATIENCE => {
                         self.cluster.check_alive()?;
                         tokio::time::sleep(LOOK_EVERY).await;
@@ -478,7 +484,7 @@ impl Stage {
         }
     }
 
-    /// Runs `timberline cluster force-recover` on the one that is left, which does not run meanwhile.
+    /// Runs `timberline cluster force-recover` on the surviving broker while it is stopped.
     async fn recover_metadata(&mut self, struck: &Struck) -> Result<()> {
         let left = self.cluster.running().next();
         let (id, dir) = match left {
@@ -517,7 +523,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Empty brokers join in the racks of those that are lost, and everything heals.
+    /// Adds empty brokers in the racks of the lost brokers and waits for full replication.
     async fn heal(&mut self, struck: &Struck) -> Result<Vec<i32>> {
         let mut joined = Vec::with_capacity(struck.racks.len());
         for rack in &struck.racks {
@@ -527,7 +533,8 @@ impl Stage {
         Ok(joined)
     }
 
-    /// A dead broker comes back with the directory that it had. Returns which, and whether it was refused.
+    /// Restarts a lost broker with its old data directory. Returns its ID and whether it was
+    /// rejected.
     async fn bring_back(&mut self, struck: &Struck) -> Result<(i32, bool)> {
         let Some(&broker) = struck.victims.first() else {
             return Err(Error::Invalid("no broker was killed".to_owned()));
@@ -551,14 +558,14 @@ impl Stage {
             },
         };
         if refused {
-            // It has ended: it is away like the others.
+            // The process has exited; mark the broker as stopped.
             self.cluster.kill(broker)?;
         }
         Ok((broker, refused))
     }
 }
 
-/// Whether the same may be accepted in a moment.
+/// Whether a retry may succeed shortly.
 fn soon(error: &ClientError) -> bool {
     let ClientError::Api(api) = error else {
         return false;

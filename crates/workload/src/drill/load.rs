@@ -1,7 +1,7 @@
-//! The load of a drill: records that are due at fixed times, in turn to every partition, and the fate of each.
+//! The open-loop load of a drill, sent round-robin to all partitions.
 //!
-//! The load is open: a record is sent when it is due, whether or not earlier ones are acknowledged. Deliveries of a
-//! partition go, in order, to a task that waits for them; it keeps the partition's books and tells the gaps.
+//! Records are sent on schedule regardless of earlier acknowledgements. A task per partition awaits
+//! deliveries in order and records outcomes and gaps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,28 +16,28 @@ use crate::drill::program::ClientProgram;
 use crate::error::{Error, Result};
 use crate::payload::Payloads;
 
-/// Records of one partition whose fate is open, at most; beyond, the load waits.
+/// Maximum pending records per partition before the load blocks.
 const OPEN_MAX: usize = 1 << 16;
 
-/// What is sent.
+/// The workload parameters.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) topic: String,
     pub(super) partitions: usize,
-    /// Records a second in total.
+    /// Total records per second.
     pub(super) rate: f64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub(super) size: usize,
     pub(super) run: u64,
-    /// The load ends after so many; `None`: when it is told to.
+    /// Number of records to send, or `None` to run until stopped.
     pub(super) records: Option<u64>,
 }
 
-/// Who sends it.
+/// The client that produces the load.
 pub(super) enum Client {
-    /// This project's own library.
+    /// The Timberline client library.
     Library(Producer),
-    /// A program that the user named.
+    /// An external client program specified by the user.
     Program(Box<ClientProgram>),
 }
 
@@ -55,24 +55,24 @@ pub(super) struct Load {
     lanes: Vec<JoinHandle<Lane>>,
 }
 
-/// What a load came to.
+/// The result of a load.
 pub(super) struct Loaded {
-    /// By partition.
+    /// The ledger of each partition.
     pub(super) books: Vec<Books>,
-    /// Records that the producer gave up.
+    /// Records that the producer failed to deliver.
     pub(super) failed: u64,
-    /// The first of their errors.
+    /// The first produce error.
     pub(super) first_error: Option<Error>,
 }
 
-/// What tells where a record lies.
+/// A pending delivery that resolves to the record's offset.
 enum Fate {
     Library(Delivery),
     Program(oneshot::Receiver<Result<i64, String>>),
 }
 
 impl Fate {
-    /// The offset.
+    /// Waits for the record's acknowledgement and returns its offset.
     async fn known(self) -> Result<i64> {
         match self {
             Fate::Library(delivery) => Ok(delivery.await?.offset),
@@ -99,7 +99,7 @@ struct Lane {
 }
 
 impl Load {
-    /// Begins to send.
+    /// Starts producing.
     pub(super) fn start(client: impl Into<Client>, plan: &Plan) -> Load {
         let gaps = Arc::new(Gaps::new(plan.partitions, Instant::now()));
         let (stop, stopped) = watch::channel(false);
@@ -124,24 +124,25 @@ impl Load {
         }
     }
 
-    /// It sends no more, though nobody told it to stop.
+    /// Whether the sender stopped unexpectedly.
     pub(super) fn has_ended(&self) -> bool {
         self.sender.is_finished()
     }
 
-    /// Sends no more, and waits for the fate of every record, which the producer's delivery timeout bounds.
+    /// Stops producing and waits for every record's outcome, bounded by the producer's delivery
+    /// timeout.
     ///
     /// # Errors
-    /// The sending itself went wrong.
+    /// Returns the sender task's error.
     pub(super) async fn finish(self) -> Result<Loaded> {
         self.stop.send_replace(true);
         self.end().await
     }
 
-    /// Waits until all is sent, and for the fate of every record.
+    /// Waits until all records are sent and their outcomes are known.
     ///
     /// # Errors
-    /// The sending itself went wrong.
+    /// Returns the sender task's error.
     pub(super) async fn end(self) -> Result<Loaded> {
         self.sender.await??;
         let mut loaded = Loaded {
@@ -195,7 +196,7 @@ async fn send(
             }
         };
         let sent = Sent { fate, number, due };
-        // A lane ends only after this end of it.
+        // The partition's task runs until this sender is dropped.
         let _ = lanes[partition].send(sent).await;
         turn += 1;
     }
@@ -210,7 +211,8 @@ async fn send(
     )))
 }
 
-/// Waits where the producer has no room, or does not know the topic yet.
+/// Sends a record, waiting if the producer's buffer is full or the topic metadata is not yet
+/// available.
 async fn hand_over(producer: &Producer, record: ProducerRecord) -> Result<Delivery> {
     match producer.try_send(record) {
         Ok(delivery) => Ok(delivery),

@@ -1,22 +1,19 @@
-//! `timberline drill`: a failure rehearsed under load, again and again, and what it cost.
+//! `timberline drill`: injects failures under load and measures their impact.
 //!
-//! A cluster of processes is started, a topic of three replicas gets an open-loop load (`load`), and then each repetition
-//! strikes: it kills or stops brokers, waits until every partition has acknowledged a record that was due after that,
-//! starts the brokers again, waits until all replicas are up to date, and until every partition has acknowledged once more.
-//! Last of all the topic is read from its beginning and compared with what was acknowledged (`books`).
+//! A drill starts a cluster and an open-loop load (`load`) on a topic with three replicas. Each
+//! repetition kills or stops brokers, waits until every partition acknowledges a later record,
+//! restarts the brokers, and waits for replicas to catch up and for further acknowledgements.
+//! Finally the topic is compared with the acknowledged records (`tracker`).
 //!
-//! **What is measured** (`gaps`): the longest time between two acknowledgements that one partition saw within a
-//! repetition, as the application sees it, the repetition's whole course included; a gap that is still open at the end
-//! counts as long as it is. A load of R records a second over P partitions can't tell gaps below P/R seconds from none.
+//! **Measurement** (`gaps`): the longest time between two acknowledgements for one partition during
+//! a repetition, including a gap still open at its end. With R records per second over P
+//! partitions, gaps shorter than P/R seconds cannot be detected.
 //!
-//! A `transfer` hands leaderships over all the time (`transfer`), a `resize` strikes nobody (`resize`), a `disk-loss` strikes in any order
-//! (`disks`), a `roll` stops one broker after another and obeys the gate (`roll`), a `rebuild`
-//! has figures of its own ([`rebuild`]), and so have the last resort ([`last_resort`]), the drills of consumer groups
-//! ([`group`]), the one that changes topics meanwhile ([`metadata`]), the one that damages files ([`damage`]), the one whose brokers
-//! are far from each other ([`slow_link`]), the one that lets a year of ordinary use pass ([`weeks`]), and the one of
-//! [`transactions`].
+//! The modules `transfer`, `resize`, `disks` and `roll` vary this sequence. These drills have their
+//! own reports: [`rebuild`], [`last_resort`], [`group`], [`metadata`], [`damage`], [`slow_link`],
+//! [`weeks`] and [`transactions`].
 //!
-//! What does not come back within a bound ends the drill; what was measured until then is reported with the failure.
+//! If recovery times out, the drill ends and reports the failure with the measurements so far.
 
 mod books;
 pub mod damage;
@@ -58,57 +55,59 @@ use tail::{Tail, ends_of, read_back};
 
 /// The topic of a drill.
 pub const TOPIC: &str = "drill";
-/// Every partition gets at least so many records a second.
+/// Minimum records per second per partition.
 pub const PARTITION_RATE_MIN: f64 = 20.0;
-/// Replicas of every partition, where there are brokers enough.
+/// Replication factor, if there are enough brokers.
 const REPLICAS: usize = 3;
 /// How long brokers may take to form a cluster.
 const START_PATIENCE: Duration = Duration::from_secs(60);
 /// How long a partition may be without an acknowledgement before the drill gives up.
 const SILENCE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long a broker may take to stop when asked to.
+/// Timeout for a graceful broker shutdown.
 const STOP_PATIENCE: Duration = Duration::from_secs(60);
 /// How long replicas may take to be up to date again.
 const CATCH_UP_PATIENCE: Duration = Duration::from_secs(180);
-/// How long a lost broker stays away.
+/// How long a lost broker stays down.
 const LOST_FOR: Duration = Duration::from_secs(10);
-/// Between two looks at what is acknowledged.
+/// Interval between checks for acknowledgements.
 const GLANCE_EVERY: Duration = Duration::from_millis(2);
 /// How long an operation of the cluster may take.
 const OPERATION_PATIENCE: Duration = Duration::from_secs(600);
-/// Between two looks at it.
+/// Interval between polls of an operation.
 const OPERATION_EVERY: Duration = Duration::from_millis(50);
-/// In every such repetition the broker struck is the one that leads the metadata.
+/// Every Nth repetition targets the controller.
 const CONTROLLER_EVERY: u64 = 3;
 
-/// What is rehearsed.
+/// The failure scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrillKind {
-    /// `kill -9` of the broker that leads most partitions; every third time of the one that leads the metadata.
+    /// Kills the broker that leads the most partitions with SIGKILL. Every third repetition kills
+    /// the metadata leader instead.
     LeaderKill,
-    /// SIGTERM, broker after broker, as a rolling restart does.
+    /// Stops one broker at a time with SIGTERM, as a rolling restart does.
     Handoff,
-    /// `kill -9` of all brokers of a rack, rack after rack.
+    /// Kills all brokers in a rack with SIGKILL, one rack at a time.
     RackLoss,
-    /// As [`LeaderKill`](Self::LeaderKill), and the broker stays away for some seconds.
+    /// Like [`LeaderKill`](Self::LeaderKill), but the broker stays down for several seconds.
     BrokerLoss,
-    /// One broker comes back with an empty disk, while any others are killed, held and started in any order.
+    /// One broker restarts with an empty disk while others are killed, paused and restarted in
+    /// random order.
     DiskLoss,
-    /// Two brokers join, replicas move onto them, and two leave for good: the controller and the oldest other one first,
-    /// then the youngest. All the time a consumer reads along.
+    /// Two brokers join and receive replicas, then two are removed: first the controller and the
+    /// oldest other broker, next the newest. A consumer tails the topic throughout.
     Resize,
-    /// A rolling restart: every broker once, each when it may be stopped.
+    /// Restarts each broker once, as soon as it is safe to stop.
     Roll,
-    /// Leaderships are handed over thirty times a second, for ten seconds.
+    /// Transfers leadership 30 times per second for 10 seconds.
     Transfer {
-        /// Meanwhile a broker is killed, and started again.
+        /// Whether to kill and restart a broker during the transfers.
         kills: bool,
     },
 }
 
 impl DrillKind {
-    /// Its name on the command line.
+    /// The drill's subcommand name.
     pub fn as_str(self) -> &'static str {
         match self {
             DrillKind::LeaderKill => "leader-kill",
@@ -123,136 +122,136 @@ impl DrillKind {
     }
 }
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct DrillOptions {
-    /// What.
+    /// The failure scenario.
     pub kind: DrillKind,
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// Repetitions.
+    /// Number of repetitions.
     pub times: u64,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     pub partitions: i32,
-    /// Records a second in total; raised to 20 for each partition.
+    /// Total records per second, raised to at least 20 per partition.
     pub rate: f64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub size: usize,
-    /// Chooses what happens in a [`DrillKind::DiskLoss`].
+    /// Random seed for the faults in [`DrillKind::DiskLoss`].
     pub seed: u64,
-    /// A shell command that starts the client which sends the records; `None`: this project's own client.
+    /// Shell command that starts an external producer, or `None` to use the Timberline client.
     pub client: Option<String>,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DrillEvent {
-    /// The cluster is there and the load runs.
+    /// The cluster is ready and the load has started.
     Loaded {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// Records a second.
+        /// Records per second.
         rate: f64,
     },
-    /// Brokers were struck.
+    /// Brokers were killed or stopped.
     Struck {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Their numbers.
+        /// The broker IDs.
         brokers: Vec<i32>,
-        /// One of them led the metadata.
+        /// Whether one of the brokers was the controller.
         controller: bool,
     },
-    /// One broker is to lose its disk, and others are struck beside it.
+    /// One broker loses its disk while others are disrupted.
     DiskLost {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Their numbers, and what happens to each.
+        /// The affected broker IDs and the fault injected into each.
         struck: Vec<(i32, &'static str)>,
     },
     /// Brokers joined, and replicas moved onto them.
     Grown {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Their numbers.
+        /// The broker IDs.
         brokers: Vec<i32>,
         /// Replicas that moved.
         moves: usize,
-        /// From the start of the first one until the last replica had moved.
+        /// Time from starting the first new broker until the last replica had moved.
         took: Duration,
     },
     /// Brokers have left the cluster.
     Shrunk {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Their numbers.
+        /// The broker IDs.
         brokers: Vec<i32>,
-        /// One of them led the metadata.
+        /// Whether one of the brokers was the controller.
         controller: bool,
-        /// From the first one's decommissioning until the last one was removed.
+        /// Time from decommissioning the first broker until the last was removed.
         took: Duration,
     },
-    /// A broker was restarted in its turn.
+    /// A broker was restarted as part of a rolling restart.
     Rolled(RolledBroker),
-    /// All is well again.
+    /// The cluster has recovered.
     Recovered {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Its longest gaps.
+        /// The longest acknowledgement gaps in this repetition.
         gaps: RoundGaps,
-        /// From the strike until every partition was led by a broker that was not struck, if that was seen.
+        /// Time from the fault until unaffected brokers led all partitions, if observed.
         last_leader: Option<Duration>,
-        /// From the start of the brokers until all replicas were up to date.
+        /// Time from restarting the brokers until all replicas were in sync.
         caught_up: Duration,
     },
-    /// The load has ended; all is read back.
+    /// The load has ended and the records are being read back.
     Reading {
         /// Records acknowledged.
         acknowledged: u64,
     },
 }
 
-/// What a drill came to; the fields of `drill -o json`.
+/// The result of the drill, as printed by `drill -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DrillReport {
-    /// Repetitions that were gone through to their end.
+    /// Completed repetitions.
     pub times: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
     /// Records read, each counted once.
     pub read: u64,
-    /// Acknowledged and not read.
+    /// Records that were acknowledged but not read.
     pub lost: u64,
-    /// Times that a record was read again.
+    /// Number of duplicate reads.
     pub duplicated: u64,
-    /// Records that the producer gave up, that were read altered, elsewhere or in another order than they were sent, or that
-    /// nobody sent; and 1 for a drill that could not be gone through to its end.
+    /// Failed, altered, misplaced, reordered and unknown records, plus 1 if the drill did not
+    /// finish.
     pub errors: u64,
-    /// Those of them that the producer gave up: acknowledgements that failed.
+    /// The errors that were delivery failures.
     pub failed: u64,
-    /// Over the repetitions, of the longest time between two acknowledgements that one partition saw.
+    /// Distribution of each repetition's longest acknowledgement gap in one partition.
     pub worst_partition_gap_ms: GapSummary,
-    /// The same of any two acknowledgements.
+    /// Distribution of each repetition's longest time without any acknowledgement.
     pub any_ack_gap_ms: GapSummary,
-    /// From the strike until every partition was led by a broker that was not struck.
+    /// Time from the fault until unaffected brokers led all partitions.
     pub last_leader_ms: GapSummary,
-    /// From the start of the brokers until all replicas were up to date.
+    /// Time from restarting the brokers until all replicas were in sync.
     pub caught_up_ms: GapSummary,
-    /// Of a `roll`, the restart of each broker.
+    /// Per-broker restart results of the `roll` drill.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub brokers: Vec<RolledBroker>,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// Why it was not gone through to its end, or the first error of a record; told beside the figures.
+    /// Why the drill did not finish, or the first record error; reported separately.
     #[serde(skip)]
     pub failure: Option<String>,
 }
 
 impl DrillReport {
-    /// Nothing is lost, doubled or wrong.
+    /// Whether there were no lost records, duplicates or errors.
     pub fn is_clean(&self) -> bool {
         self.lost == 0 && self.duplicated == 0 && self.errors == 0
     }
@@ -265,7 +264,7 @@ impl DrillReport {
         self.errors += verdict.altered + verdict.misplaced + verdict.unknown + verdict.out_of_order;
     }
 
-    /// What a consumer that read along from the beginning saw; only what is wrong with it counts.
+    /// Adds the anomalies that the tailing consumer observed.
     fn count_along(&mut self, books: &[Books]) {
         for books in books {
             let verdict = Verdict {
@@ -283,11 +282,10 @@ impl DrillReport {
     }
 }
 
-/// Runs a drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs a drill. Brokers are killed on completion or drop; the caller owns their directory.
 ///
 /// # Errors
-/// It could not even begin: the options make no sense, or there is no cluster to strike. All that goes wrong later is in
-/// the report.
+/// The options are invalid or the cluster cannot start. Later failures are in the report.
 pub fn run<'a>(
     options: &'a DrillOptions,
     tell: Tell<'a, DrillEvent>,
@@ -353,7 +351,7 @@ async fn run_unboxed(
     let mut unfinished = None;
     let gone_through = stage.rounds(options.times, &mut rounds, &mut tell).await;
     if gone_through.is_err() {
-        // The gap that ended it counts, open as it is.
+        // Include the open gap that ended the drill.
         unfinished = Some(load.gaps.until(Instant::now()));
     }
     let Stage {
@@ -362,7 +360,7 @@ async fn run_unboxed(
     report.brokers = rolled;
     summarize(&mut report, &rounds, unfinished);
     let finished = load.finish().await;
-    // A load that ended by itself is why the rest was not gone through.
+    // Prefer the load's error, since a failed load also fails the repetitions.
     if let Some(error) = finished.as_ref().err().or(gone_through.as_ref().err()) {
         report.fail(error);
     }
@@ -437,7 +435,7 @@ fn check(options: &DrillOptions) -> Result<f64> {
         .max(PARTITION_RATE_MIN * f64::from(options.partitions)))
 }
 
-/// What one repetition cost.
+/// The measurements from one repetition.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     gaps: RoundGaps,
@@ -463,7 +461,7 @@ struct Stage<'a> {
     replicas: usize,
     kind: DrillKind,
     seed: u64,
-    /// Brokers that a roll has restarted.
+    /// Brokers restarted by the `roll` drill.
     rolled: Vec<RolledBroker>,
 }
 
@@ -524,7 +522,7 @@ impl Stage<'_> {
             controller: controller.is_some_and(|id| victims.contains(&id)),
             brokers: victims.clone(),
         });
-        // Nobody is left to lead where all brokers were struck: they are started again at once.
+        // If all brokers were stopped, no failover is possible, so restart them immediately.
         let survived = victims.len() < self.cluster.specs().count();
         if survived {
             self.wait_acknowledged(Instant::now()).await?;
@@ -579,7 +577,7 @@ impl Stage<'_> {
                 let rack = racks.get(in_turn(racks.len())).ok_or_else(nobody)?;
                 Ok(self.cluster.of_rack(rack))
             }
-            // Nobody is struck, or in a way of its own.
+            // These drills choose their own targets, if any.
             DrillKind::DiskLoss
             | DrillKind::Resize
             | DrillKind::Roll
@@ -623,7 +621,7 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
     }
 }
 
-/// Waits until all replicas of all partitions are there and up to date.
+/// Waits until every partition is fully replicated and in sync.
 async fn wait_whole(
     cluster: &mut Cluster,
     observer: &Observer,

@@ -1,8 +1,9 @@
-//! A client of the user's choice that sends the records of a drill.
+//! An external producer for drills.
 //!
-//! The shell starts it once, with the addresses in `KAFKA` and `TIMBERLINE_BOOTSTRAP` and the topic in `TOPIC`. It reads a
-//! line for each record: partition, number, and the value in hexadecimal. It prints a line for the fate of each: partition,
-//! number, and the offset, or what went wrong. When its input ends it waits for the fates that are open, and ends.
+//! The shell starts it with `KAFKA`, `TIMBERLINE_BOOTSTRAP` and `TOPIC` set. Each input line holds
+//! a partition, a sequence number and a hexadecimal value. Each output line holds the partition,
+//! the number, and the offset or an error. At the end of input, the producer waits for pending
+//! records and exits.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -18,16 +19,16 @@ use tokio::sync::oneshot;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
-/// How long it may wait for the fates that are open: Kafka's clients give up after two minutes.
+/// Timeout for pending records. Kafka clients time out after two minutes.
 const END_PATIENCE: Duration = Duration::from_secs(150);
 
-/// Where a record lies, or why it does not.
+/// A record's offset or error.
 type Fate = Result<i64, String>;
 
-/// By partition and number.
+/// Outcome channels, keyed by partition and sequence number.
 type Tellers = HashMap<(i32, u64), oneshot::Sender<Fate>>;
 
-/// Records whose fate is open; `None` when the program tells no more.
+/// Pending records, or `None` after the client's output has closed.
 #[derive(Debug)]
 struct OpenFates(Mutex<Option<Tellers>>);
 
@@ -36,14 +37,14 @@ impl OpenFates {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None`: the program tells no more.
+    /// Returns `None` if the client's output has closed.
     fn add(&self, partition: i32, number: u64) -> Option<oneshot::Receiver<Fate>> {
         let (teller, fate) = oneshot::channel();
         self.lock().as_mut()?.insert((partition, number), teller);
         Some(fate)
     }
 
-    /// Takes what the program printed; what is no fate of an open record is of no concern here.
+    /// Handles an output line, ignoring lines that match no pending record.
     fn told(&self, line: &str) {
         let mut words = line.trim().splitn(3, ' ');
         let record = (|| Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?)))();
@@ -57,12 +58,12 @@ impl OpenFates {
     }
 }
 
-/// The running program. Dropped, it is killed with all that it started.
+/// A running external client. Dropping it kills its process group.
 #[derive(Debug)]
 pub(super) struct ClientProgram {
     child: Child,
     group: Option<Pid>,
-    /// `None`: nothing more comes.
+    /// The client's standard input, or `None` once closed.
     input: Option<ChildStdin>,
     open: Arc<OpenFates>,
     line: String,
@@ -109,7 +110,8 @@ impl ClientProgram {
         })
     }
 
-    /// Hands a record to the program, and gives back where its fate will be told: nothing is told when it ends before.
+    /// Sends a record and returns a receiver for its outcome, which closes if the client exits
+    /// first.
     pub(super) async fn send(
         &mut self,
         partition: i32,
@@ -132,9 +134,9 @@ impl ClientProgram {
         Err(ended(status.map_err(Error::io("the client program"))?))
     }
 
-    /// Tells the program that nothing more comes, and waits until it ends.
+    /// Closes the client's input and waits for it to exit.
     pub(super) async fn finish(mut self) -> Result<()> {
-        // The program sees the end of its input when nobody holds it.
+        // Dropping the handle closes the client's input.
         self.input = None;
         match tokio::time::timeout(END_PATIENCE, self.child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
@@ -149,7 +151,7 @@ impl ClientProgram {
 
 impl Drop for ClientProgram {
     fn drop(&mut self) {
-        // An identifier is free for others once the program was waited for.
+        // The PID may be reused once the process has been reaped.
         if let (Some(group), Some(_)) = (self.group, self.child.id()) {
             let _ = kill_process_group(group, Signal::KILL);
         }

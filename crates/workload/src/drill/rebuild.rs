@@ -1,12 +1,11 @@
-//! `timberline drill rebuild`: a large replica is built anew under load, how fast that goes, and what producers feel of it.
+//! `timberline drill rebuild`: measures a replica rebuild and its effect on producers.
 //!
-//! A topic of one partition is filled, and its beginning is trimmed, so that the log can't be sent from its first entry.
-//! Then a load of fixed rate runs for a while on its own, and on while a broker that does not lead loses its replica with
-//! its disk, or a fresh broker takes over from it. In the end the new replica is made the leader, and all is read from it.
+//! A partition is filled and trimmed, so that it cannot be replicated from its first entry. A
+//! fixed-rate load runs before and while a follower recovers from disk loss or is replaced by a new
+//! broker. The new replica then becomes leader and is read back.
 //!
-//! **What is measured**: the bytes of the log, as the leader has them when the rebuilding begins, over the time from the
-//! start of the process, or of the move, until the replica is in sync; what the load adds meanwhile is not counted. The
-//! latencies of the load run from when a record was due until its acknowledgement.
+//! **Measurements**: the initial log size divided by the time from the process start or
+//! reassignment until the replica is in sync, and latency from scheduled send to acknowledgement.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -29,17 +28,17 @@ use crate::observer::{LOOK_EVERY, Observer};
 const PARTITION: i32 = 0;
 /// How long the rebuilding may take.
 const REBUILD_PATIENCE: Duration = Duration::from_secs(900);
-/// The load runs for so long before it is measured.
+/// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Segments of a log that is rebuilt, at least, so that most of it is sealed.
+/// Minimum number of segments in the log, so that most of it is sealed.
 const SEGMENTS_MIN: u64 = 8;
-/// Bounds of a segment, in bytes.
+/// Bounds on the segment size, in bytes.
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
-/// Records a second while the topic is filled: the producer's buffer is what holds them up.
+/// Records per second while filling the topic. In practice the producer's buffer limits the rate.
 const AS_FAST_AS_POSSIBLE: f64 = 1e12;
 
-/// How the replica came to be lost.
+/// The scenario that causes the replica to be rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RebuildWay {
@@ -49,108 +48,109 @@ pub enum RebuildWay {
     NewBroker,
 }
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct RebuildOptions {
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// How.
+    /// The cause of the rebuild.
     pub way: RebuildWay,
-    /// Bytes of values that are to be rebuilt.
+    /// Total value bytes to rebuild.
     pub size: u64,
-    /// Bytes of values before those, that are trimmed.
+    /// Additional value bytes that are written first and then trimmed.
     pub trimmed: u64,
-    /// Bytes of values a second.
+    /// Produce rate in value bytes per second.
     pub rate: f64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub record_size: usize,
-    /// How long the load is measured on its own.
+    /// Duration of the baseline measurement before the rebuild.
     pub before: Duration,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum RebuildEvent {
-    /// The log is there.
+    /// The log has been filled.
     Filled {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// The first offset there still is.
+        /// The log start offset.
         log_start: i64,
-        /// The bytes of the log.
+        /// Log size in bytes.
         bytes: u64,
-        /// How long that took.
+        /// Time taken to fill the log.
         took: Duration,
     },
-    /// The load was measured on its own; now the replica is built.
+    /// The baseline measurement is complete and the rebuild has started.
     Begun {
-        /// On this broker.
+        /// The broker that is rebuilding the replica.
         broker: i32,
-        /// Latencies of the load.
+        /// Produce latencies before the rebuild.
         before: LatencySummary,
     },
     /// The replica is in sync.
     Rebuilt {
-        /// How long it took.
+        /// Elapsed time.
         took: Duration,
-        /// Latencies of the load meanwhile.
+        /// Produce latencies during the rebuild.
         during: LatencySummary,
     },
-    /// The replica leads, and all is read from it.
+    /// The rebuilt replica is now the leader, and all records are being read from it.
     Reading {
-        /// The broker that it is on.
+        /// The broker that hosts the rebuilt replica.
         broker: i32,
     },
 }
 
-/// What it came to; the fields of `drill rebuild -o json`.
+/// The result of the drill, as printed by `drill rebuild -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RebuildReport {
     /// Bytes of the log that was rebuilt.
     pub bytes: u64,
-    /// The first offset of it.
+    /// The log start offset.
     pub log_start: i64,
     /// How long the rebuilding took.
     pub rebuild_seconds: f64,
-    /// MB a second (10⁶ bytes) of it.
+    /// Rebuild throughput in MB (10⁶ bytes) per second.
     pub rebuild_mb_s: f64,
-    /// Latencies of the load before, in milliseconds.
+    /// Produce latencies before the rebuild, in milliseconds.
     pub before_ms: LatencySummary,
-    /// The same while the replica was rebuilt.
+    /// Produce latencies during the rebuild, in milliseconds.
     pub during_ms: LatencySummary,
-    /// The 99th percentile of these to that of those.
+    /// Ratio of p99 latency during the rebuild to the baseline.
     pub p99_ratio: f64,
     /// Records of the load that were acknowledged.
     pub acknowledged: u64,
-    /// Records read from the new replica, the load's and older ones, each counted once.
+    /// Distinct records read from the new replica, including those from the initial fill.
     pub read: u64,
-    /// Acknowledged, not trimmed, and not read.
+    /// Acknowledged records that were neither trimmed nor read.
     pub lost: u64,
-    /// Times that a record was read again.
+    /// Number of duplicate reads.
     pub duplicated: u64,
-    /// Records that the producer gave up, or that were read altered or elsewhere.
+    /// Records abandoned by the producer, or read with the wrong contents or at the wrong position.
     pub errors: u64,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// The first error of a record; told beside the figures.
+    /// The first record error; reported separately.
     #[serde(skip)]
     pub failure: Option<String>,
 }
 
 impl RebuildReport {
-    /// Nothing is lost, doubled or wrong.
+    /// Whether there were no lost records, duplicates or errors.
     pub fn is_clean(&self) -> bool {
         self.lost == 0 && self.duplicated == 0 && self.errors == 0
     }
 }
 
-/// Rehearses it once. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill once. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// The options make no sense, or it could not be gone through to its end.
+/// Fails if the options are invalid or the drill cannot complete.
 pub fn run<'a>(
     options: &'a RebuildOptions,
     tell: Tell<'a, RebuildEvent>,
@@ -250,7 +250,7 @@ impl RebuildReport {
     }
 }
 
-/// Returns what the topic is filled with.
+/// Validates the options and returns the plan for filling the topic.
 fn check(options: &RebuildOptions) -> Result<Plan> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.record_size < SIZE_MIN {
@@ -286,7 +286,7 @@ struct Filled {
     bytes: u64,
 }
 
-/// What is read of it: record N of the producer that filled it lies at offset N.
+/// Verifies the records from the initial fill: record N must be at offset N.
 struct Old {
     run: u64,
     next: i64,
@@ -308,7 +308,7 @@ impl Old {
     }
 }
 
-/// The cluster that it happens to.
+/// The cluster under test.
 struct Stage {
     cluster: Cluster,
     client: Client,
@@ -383,7 +383,7 @@ impl Stage {
         home.unwrap_or_default()
     }
 
-    /// A broker that does not lead loses all it has. Returns which, and how long it took until its replica was there again.
+    /// Wipes a follower's disk. Returns its ID and the rebuild time.
     async fn lose_disk(
         &mut self,
         load: &Load,
@@ -396,7 +396,7 @@ impl Stage {
             std::fs::remove_dir_all(&spec.data_dir)
                 .map_err(Error::io(format!("removing {}", spec.data_dir.display())))?;
         }
-        // Or the replica that is gone could be taken for the new one.
+        // Otherwise the old replica could be mistaken for the new one.
         self.wait_for(|topic| !in_sync(topic, victim)).await?;
         load.gaps.take_latencies();
         tell(victim);
@@ -410,7 +410,7 @@ impl Stage {
         Ok((victim, begun.elapsed()))
     }
 
-    /// A broker joins and takes the place of one that does not lead, in its rack.
+    /// Replaces a follower with a new broker in the same rack.
     async fn replace(
         &mut self,
         load: &Load,
@@ -443,7 +443,7 @@ impl Stage {
         Ok((joined, begun.elapsed()))
     }
 
-    /// The leader of the partition, and another broker that has it.
+    /// Returns the partition's leader and one follower.
     async fn leader_and_other(&self) -> Result<(i32, i32)> {
         let topic = self.observer.look().await?;
         let found = topic.partitions.first().and_then(|info| {
@@ -481,7 +481,7 @@ impl Stage {
     }
 }
 
-/// The broker has the replica, and it is up to date.
+/// Whether the broker has an in-sync replica.
 fn in_sync(topic: &TopicInfo, broker: i32) -> bool {
     topic
         .partitions

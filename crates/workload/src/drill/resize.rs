@@ -1,4 +1,5 @@
-//! A cluster that grows and shrinks under load: two brokers join, replicas move onto them, and two leave for good.
+//! A cluster that grows and shrinks under load: two brokers join, replicas move onto them, and two
+//! leave for good.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +9,14 @@ use super::{
 use crate::error::{Error, Result};
 use crate::observer::LOOK_EVERY;
 
-/// Brokers that join, and that leave.
+/// Number of brokers added and removed.
 const BROKERS: usize = 2;
-/// How long the brokers may take to tell each other of an operation that is done.
+/// Timeout for the result of a completed operation to reach all brokers.
 const GONE_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Stage<'_> {
-    /// One repetition. In odd ones the controller leaves and the oldest other broker, so that with the second one nobody is
-    /// left of those that founded the cluster, whose addresses clients and brokers began with; in even ones the youngest.
+    /// One repetition. Odd ones remove the controller and the oldest other broker, eventually
+    /// replacing all initial brokers; even ones remove the newest.
     pub(super) async fn resize(
         &mut self,
         round: u64,
@@ -55,7 +56,7 @@ impl Stage<'_> {
         });
         let left = Instant::now();
         if founders_leave {
-            // Those that it was told of at first are gone: it must find the others by what it has learned.
+            // The seeds are gone, so a restarted broker must use the addresses that it has learned.
             for &id in &joined {
                 self.cluster.terminate(id, STOP_PATIENCE).await?;
                 self.cluster.restart(id)?;
@@ -73,7 +74,7 @@ impl Stage<'_> {
         })
     }
 
-    /// The controller, and the oldest of the others.
+    /// Selects the brokers to remove: the controller and the oldest other broker.
     async fn leaving(&mut self) -> Result<Vec<i32>> {
         let controller = self.observer.controller().await?;
         let mut ids: Vec<_> = self.cluster.specs().map(|spec| spec.id).collect();
@@ -88,7 +89,7 @@ impl Stage<'_> {
         racks.map(|spec| spec.rack.clone()).collect()
     }
 
-    /// Brokers join, and all brokers know of them.
+    /// Adds brokers and waits until the whole cluster has discovered them.
     async fn grow(&mut self, racks: &[Option<String>]) -> Result<Vec<i32>> {
         let mut joined = Vec::new();
         for at in 0..BROKERS {
@@ -113,7 +114,7 @@ impl Stage<'_> {
         }
     }
 
-    /// A broker gives up what it has, stops, and is no member any more.
+    /// Decommissions, stops and removes a broker.
     async fn dismiss(&mut self, id: i32) -> Result<()> {
         let admin = self.client.admin();
         let operation = admin.decommission_broker(id, false).await?;
@@ -129,7 +130,7 @@ impl Stage<'_> {
         self.cluster.forget(id)
     }
 
-    /// Nobody says any more that the broker has a replica.
+    /// Waits until the metadata lists no replica on the broker.
     async fn wait_gone(&self, id: i32) -> Result<()> {
         let begun = Instant::now();
         loop {

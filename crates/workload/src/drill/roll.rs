@@ -1,8 +1,8 @@
-//! A rolling restart under load, as an operator or an orchestrator does it: ask whether the broker may be stopped, stop it,
-//! start it, wait until it serves and all replicas are in sync, and go on with the next.
+//! A rolling restart under load: wait for `can-stop`, restart a broker, and wait until all replicas
+//! are in sync.
 //!
-//! The gaps of a broker are those from before it is stopped until the next one's turn, so nothing that happens on the way
-//! is left out; those of the last one go on until the preferred leaders lead again.
+//! A broker's gaps are measured from before it stops until the next broker's restart or, for the
+//! last one, until preferred leaders are restored.
 
 use std::time::{Duration, Instant};
 
@@ -14,35 +14,35 @@ use super::{
 use crate::error::{Error, Result};
 use crate::observer::{LOOK_EVERY, are_preferred};
 
-/// How long it is waited for preferred leaders; that they lead again is not what is rehearsed.
+/// Best-effort wait for preferred leaders, which this drill does not verify.
 const PREFERRED_PATIENCE: Duration = Duration::from_secs(15);
 
-/// What the restart of one broker cost.
+/// Measurements from one broker's restart.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RolledBroker {
-    /// The repetition, from 1.
+    /// The 1-based repetition number.
     pub round: u64,
-    /// Its number.
+    /// The broker ID.
     pub broker: i32,
-    /// It led the metadata.
+    /// Whether the broker was the controller.
     pub controller: bool,
-    /// How long it was not to be stopped, and how often that was the answer.
+    /// Time spent waiting for `can-stop`.
     pub gate_waited_ms: f64,
-    /// See there.
+    /// Number of negative `can-stop` responses.
     pub gate_refusals: u64,
-    /// From SIGTERM until the process had ended.
+    /// Time from SIGTERM until the process exited.
     pub stopped_ms: f64,
-    /// From its new start until it served.
+    /// Time from restart until the broker was ready.
     pub served_ms: f64,
-    /// From its new start until all replicas were in sync.
+    /// Time from restart until all replicas were in sync.
     pub in_sync_ms: f64,
     /// The longest time between two acknowledgements that one partition saw.
     pub worst_partition_gap_ms: f64,
-    /// That partition.
+    /// The partition with the longest gap.
     pub partition: i32,
-    /// The same of any two acknowledgements.
+    /// The longest time without any acknowledgement.
     pub any_ack_gap_ms: f64,
-    /// Records that the producer gave up.
+    /// Records that the producer failed to deliver.
     pub failed: u64,
 }
 
@@ -51,7 +51,7 @@ fn ms(span: Duration) -> f64 {
 }
 
 impl Stage<'_> {
-    /// One repetition: every broker once, in the order of their numbers.
+    /// Runs one repetition, restarting each broker once in ID order.
     pub(super) async fn roll(
         &mut self,
         round: u64,
@@ -101,7 +101,7 @@ impl Stage<'_> {
         })
     }
 
-    /// Asks whether the broker may be stopped until the answer is yes.
+    /// Polls until the broker is safe to stop.
     async fn pass_the_gate(&mut self, rolled: &mut RolledBroker) -> Result<()> {
         let begun = Instant::now();
         loop {
@@ -122,7 +122,7 @@ impl Stage<'_> {
         }
     }
 
-    /// Waits until every partition is led by the first of its replicas, or not any longer.
+    /// Waits for preferred leaders, or until the timeout.
     async fn wait_preferred(&self) {
         let until = Instant::now() + PREFERRED_PATIENCE;
         while Instant::now() < until {

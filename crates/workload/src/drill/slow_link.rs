@@ -1,8 +1,8 @@
-//! `timberline drill slow-link`: a cluster whose brokers have links that carry so much and no more, over a distance, under more load
-//! than fits.
+//! `timberline drill slow-link`: saturates inter-broker links with limited bandwidth and added
+//! delay.
 //!
-//! One producer writes as fast as it goes; beside it another client writes a few records a second to a topic of its own. Clients are
-//! near, unless they get a distance of their own.
+//! One producer writes at full speed, and another at a low rate to a separate topic. Client links
+//! can be delayed too.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,72 +28,72 @@ use crate::process::BrokerSpec;
 use crate::relay::Relays;
 use crate::scrape::metric;
 
-/// Of the producer that writes little.
+/// The low-rate producer's topic.
 const SMALL_TOPIC: &str = "drill-small";
-/// Its records a second, and their bytes.
+/// Records per second and record size of the low-volume producer.
 const SMALL_RATE: f64 = 200.0;
 const SMALL_BYTES: usize = 100;
-/// Between two looks at what a byte waits for on the links.
+/// Interval between link latency probes.
 const PING_EVERY: Duration = Duration::from_millis(50);
-/// So long a plain connection writes.
+/// Duration of the plain TCP baseline.
 const PLAIN_FOR: Duration = Duration::from_secs(2);
-/// Why brokers hold elections.
+/// The election reasons reported in broker metrics.
 const REASONS: [&str; 4] = ["startup", "timeout", "connection_lost", "transfer"];
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct SlowLinkOptions {
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// What lies between them.
+    /// Bandwidth and delay of the links.
     pub link: LinkShape,
-    /// From a client to a broker and back.
+    /// Round-trip time between a client and a broker.
     pub client_round_trip: Duration,
-    /// Partitions of the topic that gets all it can.
+    /// Number of partitions in the topic written at full speed.
     pub partitions: i32,
-    /// Bytes of values that are written to it.
+    /// Total value bytes to write at full speed.
     pub bytes: u64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub size: usize,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum SlowLinkEvent {
-    /// The cluster is there, and the load begins.
+    /// The cluster is ready and the load is starting.
     Loaded {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// What the links allow, 10⁶ bytes of values a second; `None`: they have no end.
+        /// Link capacity in MB/s of values, or `None` if unlimited.
         allowed: Option<f64>,
     },
 }
 
-/// What it came to; the fields of `drill slow-link -o json`.
+/// The result of the drill, as printed by `drill slow-link -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SlowLinkReport {
-    /// 10⁶ bytes of values a second that were acknowledged.
+    /// Acknowledged value throughput in MB (10⁶ bytes) per second.
     pub mb_per_second: f64,
-    /// What the links allow with the leaders as they were.
+    /// Maximum throughput that the links allow for the observed leader placement.
     pub allowed_mb_per_second: Option<f64>,
-    /// The first to the second.
+    /// Throughput as a fraction of link capacity.
     pub share: Option<f64>,
-    /// What one plain connection carries from where the clients are, if that is not near.
+    /// Throughput of one plain connection over the delayed client link, if any.
     pub plain_mb_per_second: Option<f64>,
-    /// From a record's send to its acknowledgement, at full speed.
+    /// Acknowledgement latency of the full-speed producer.
     pub latency_ms: LatencySummary,
-    /// The same of the producer that writes little.
+    /// Latency of the low-rate producer.
     pub small_latency_ms: LatencySummary,
-    /// What a byte took from a broker to another one and back meanwhile.
+    /// Inter-broker round-trip time under load.
     pub ping_ms: LatencySummary,
-    /// Bytes that brokers sent each other for each byte of values and follower.
+    /// Inter-broker bytes sent per value byte per follower.
     pub bytes_for_a_byte: f64,
     /// Leaders elected under load.
     pub elections: u64,
-    /// Records acknowledged, of both producers.
+    /// Records acknowledged across both producers.
     pub acknowledged: u64,
     /// Records in the topics.
     pub written: u64,
@@ -102,16 +102,17 @@ pub struct SlowLinkReport {
 }
 
 impl SlowLinkReport {
-    /// Nothing failed, is missing or was written twice, and nobody was elected.
+    /// Whether there were no errors, missing records, duplicates or elections.
     pub fn is_clean(&self) -> bool {
         self.errors == 0 && self.acknowledged == self.written && self.elections == 0
     }
 }
 
-/// Runs the drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// The options make no sense, there is no cluster, or nothing could be written.
+/// Fails if the options are invalid, the cluster does not start, or no record can be written.
 pub fn run<'a>(
     options: &'a SlowLinkOptions,
     tell: Tell<'a, SlowLinkEvent>,
@@ -194,7 +195,7 @@ async fn run_unboxed(
     })
 }
 
-/// What lies between clients and brokers.
+/// Simulated links between clients and brokers.
 struct Distance {
     links: Arc<Links>,
     relays: Relays,
@@ -202,7 +203,7 @@ struct Distance {
 }
 
 impl Distance {
-    /// Brokers tell clients to come over it. `None`: they are near.
+    /// Makes brokers advertise the delayed links. Returns `None` without a delay.
     async fn between(round_trip: Duration, specs: &mut [BrokerSpec]) -> Result<Option<Distance>> {
         if round_trip.is_zero() {
             return Ok(None);
@@ -236,14 +237,14 @@ impl Distance {
         addresses.map(|address| address.to_string()).collect()
     }
 
-    /// Bytes a second of one plain connection to a broker.
+    /// Measures the throughput of one raw connection to a broker, in bytes per second.
     async fn carries(&self) -> f64 {
         let broker = self.brokers.first().copied().unwrap_or_default();
         self.links.carry_plain((0, broker), PLAIN_FOR).await
     }
 }
 
-/// The topic, once all its replicas are in sync, wherever its leaders are.
+/// Returns the topic once all its replicas are in sync, regardless of leader placement.
 async fn settled(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
     let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
     let whole = async {
@@ -261,7 +262,8 @@ async fn settled(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
         .map_err(late)?
 }
 
-/// Bytes of values a second that links of this size carry, if all partitions get as much: leaders send each record to all followers.
+/// Maximum value bytes per second at this link bandwidth, assuming equal load on all partitions.
+/// Leaders send each record to every follower.
 fn allowed(topic: &TopicInfo, bytes_per_second: f64) -> Option<f64> {
     let mut shares: BTreeMap<(i32, bool), f64> = BTreeMap::new();
     let part = 1.0 / topic.partitions.len() as f64;
@@ -279,7 +281,7 @@ fn allowed(topic: &TopicInfo, bytes_per_second: f64) -> Option<f64> {
     allowed.is_finite().then_some(allowed)
 }
 
-/// Leaders that the brokers say to have elected.
+/// Total number of elections reported by the brokers.
 async fn elections(cluster: &Cluster) -> u64 {
     let mut all = 0.0;
     for spec in cluster.specs() {
@@ -291,7 +293,7 @@ async fn elections(cluster: &Cluster) -> u64 {
     all as u64
 }
 
-/// What the producer that writes little saw.
+/// Results of the low-volume producer.
 #[derive(Default)]
 struct Small {
     latencies: Latencies,
@@ -299,7 +301,7 @@ struct Small {
     errors: u64,
 }
 
-/// Both producers, and what a byte waits for, as long as the first one has something to write.
+/// Runs both producers and the latency probe until the full-speed producer finishes.
 async fn load(
     options: &SlowLinkOptions,
     [client, other]: [&Client; 2],
@@ -339,7 +341,7 @@ async fn write_little(client: &Client, mut over: watch::Receiver<bool>) -> Resul
     loop {
         tokio::select! {
             at = due.tick() => {
-                // From when it was due, whether the sender got to it or not.
+                // Measure from the scheduled send time.
                 let record = ProducerRecord::value(SMALL_TOPIC, vec![7; SMALL_BYTES]);
                 let delivery = producer.send(record).await?;
                 under_way.spawn(async move { delivery.await.ok().map(|_| at.elapsed()) });

@@ -1,4 +1,4 @@
-//! Reading: back, when all is sent, and along, while it is.
+//! Consumers that tail a topic during a drill or read it back afterwards.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use crate::drill::books::{Books, Seen, recognize};
 use crate::error::{Error, Result};
 
-/// Longest wait for the next record that must come.
+/// Timeout for the next expected record.
 const READ_PATIENCE: Duration = Duration::from_secs(30);
 
 /// A record that was read.
@@ -20,14 +20,14 @@ pub(super) struct Noted {
     pub(super) seen: Seen,
 }
 
-/// A consumer that reads a topic along from its beginning, and notes what comes.
+/// A consumer that tails a topic from the beginning and tracks the records it receives.
 pub(super) struct Tail {
     ends: watch::Sender<Option<Vec<i64>>>,
     task: JoinHandle<Result<Vec<Noted>>>,
 }
 
 impl Tail {
-    /// Begins to read.
+    /// Starts the consumer.
     pub(super) async fn start(
         client: &Client,
         topic: &str,
@@ -51,17 +51,17 @@ impl Tail {
         Ok(Tail { ends, task })
     }
 
-    /// Reads up to these ends, and gives what was noted in the order in which it came.
+    /// Reads up to the given end offsets and returns the records in the order received.
     ///
     /// # Errors
-    /// The consumer gave up, or records do not come.
+    /// Fails if the consumer fails or times out waiting for records.
     pub(super) async fn finish(self, ends: Vec<i64>) -> Result<Vec<Noted>> {
         self.ends.send_replace(Some(ends));
         self.task.await?
     }
 }
 
-/// The ends that the partitions of a topic have now.
+/// Returns the current end offsets of a topic's partitions.
 pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> Result<Vec<i64>> {
     let latest: Vec<_> = (0..partitions as i32)
         .map(|partition| (partition, Position::Latest))
@@ -70,7 +70,7 @@ pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> 
     Ok(ends.iter().map(|end| end.offset).collect())
 }
 
-/// Reads a topic from its beginning to the end it has now, into the books of its partitions.
+/// Reads a topic up to its current end and adds the records to the partition ledgers.
 pub(super) async fn read_back(client: &Client, topic: &str, books: &mut [Books]) -> Result<()> {
     let partitions = books.len();
     let note = |partition: i32, offset, value: &[u8]| {
@@ -81,7 +81,7 @@ pub(super) async fn read_back(client: &Client, topic: &str, books: &mut [Books])
     read_all(client, topic, partitions, note).await
 }
 
-/// Reads a topic from its beginning to the end it has now.
+/// Reads a topic from the beginning to its current end.
 pub(super) async fn read_all(
     client: &Client,
     topic: &str,
@@ -104,8 +104,7 @@ async fn consumer(client: &Client, topic: &str, partitions: usize) -> Result<Con
     Ok(consumer)
 }
 
-/// Reads until all partitions are at their ends, which may be told later. Until then there may be nothing to read for as
-/// long as nothing is written.
+/// Reads up to the end offsets, which may be supplied later. No timeout applies until then.
 async fn read(
     consumer: &mut Consumer,
     partitions: usize,
@@ -121,7 +120,7 @@ async fn read(
                 batch = consumer.recv_batch() => batch?,
                 told = ends.changed() => match told {
                     Ok(()) => continue,
-                    // Nobody waits for the rest.
+                    // The caller no longer needs the result.
                     Err(_) => return Ok(()),
                 },
             },

@@ -1,4 +1,4 @@
-//! Leaderships that never rest: they are handed from broker to broker all the time, under load.
+//! Continuous leadership transfers under load.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +7,17 @@ use timberline_client::Client;
 use super::{CATCH_UP_PATIENCE, DrillEvent, Round, START_PATIENCE, Stage, TOPIC};
 use crate::error::Result;
 
-/// How long a repetition goes on.
+/// Duration of a repetition.
 const LASTS: Duration = Duration::from_secs(10);
-/// Between two hand-overs: thirty a second.
+/// Interval between transfers: 30 per second.
 const EVERY: Duration = Duration::from_millis(33);
-/// A broker that is killed meanwhile goes after this.
+/// Delay before a broker is killed, if kills are enabled.
 const KILL_AFTER: Duration = Duration::from_secs(3);
-/// Hand-overs under way at a time.
+/// Maximum concurrent transfers.
 const UNDER_WAY_MAX: usize = 16;
 
 impl Stage<'_> {
-    /// One repetition. With `kills` a broker dies in the middle of it, another one each time.
+    /// Runs one repetition. With `kills`, a different broker is killed during each repetition.
     pub(super) async fn hand_around(
         &mut self,
         round: u64,
@@ -57,7 +57,7 @@ impl Stage<'_> {
     }
 }
 
-/// Asks for one after another. Some are refused: a broker is gone, or not in sync.
+/// Requests transfers continuously. Some fail because the target is down or out of sync.
 async fn hand_over(client: Client, partitions: i32, brokers: Vec<i32>) {
     let until = Instant::now() + LASTS;
     let mut under_way = tokio::task::JoinSet::new();

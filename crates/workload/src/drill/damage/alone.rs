@@ -1,4 +1,4 @@
-//! One broker, whose files nobody else has: all but what is damaged must be there, and the rest must go on.
+//! The single-broker damage drill: undamaged data must survive and remain available.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ use super::{
 use crate::drill::gaps::GapSummary;
 use crate::error::{Error, Result};
 
-/// A changed byte takes the batch that it is in with it; this is more than two of them.
+/// A changed byte destroys its whole batch; this allowance exceeds two batches.
 const BATCHES_BYTES: u64 = 1 << 20;
-/// How long a partition that is whole may take to acknowledge a record.
+/// Timeout for an undamaged partition to acknowledge a record.
 const WRITE_PATIENCE: Duration = Duration::from_secs(20);
 
 impl Stage {
@@ -32,7 +32,7 @@ impl Stage {
         };
         report.acknowledged = self.layout.fill_ends.iter().sum::<i64>() as u64;
         let dir = self.data_dir(broker)?;
-        // What a broker leaves that was killed, and what one leaves that was stopped.
+        // Save one directory after a kill and one after a clean shutdown.
         self.cluster.kill(broker)?;
         let killed = keep(&dir, "killed")?;
         self.cluster.restart(broker)?;
@@ -92,7 +92,7 @@ impl Stage {
         remove(&stopped)
     }
 
-    /// Reads everything, and writes to what is whole.
+    /// Reads all records and writes to undamaged partitions.
     async fn look(
         &self,
         trial: &Trial,
@@ -108,7 +108,7 @@ impl Stage {
         let client = client.map_err(|error| failed(report, "connecting", &error))?;
         let seen = scan(&client, TOPIC, &self.layout).await;
         let mut seen = seen.map_err(|error| failed(report, "reading", &error))?;
-        // What was there in the end is missing, too, if the log is shorter.
+        // Count records lost from the end of a truncated log.
         seen.count_ends(&self.layout.fill_ends);
         report.wrong += seen.wrong;
         let lost = undue(trial, struck, &seen);
@@ -143,7 +143,7 @@ fn undue(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
     let due_bytes = match (trial.target, trial.harm) {
         (Target::Segment | Target::Footer, Harm::Flip | Harm::Zero) => BATCHES_BYTES,
         (Target::Segment | Target::Footer, _) => struck.bytes + BATCHES_BYTES,
-        // It has what was acknowledged last, and of what was stopped in order nothing is in it alone.
+        // The journal holds the only copy of recent records, except after a clean shutdown.
         (Target::Journal, _) if !trial.clean => u64::MAX,
         _ => 0,
     };
@@ -157,7 +157,7 @@ fn undue(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
         .sum()
 }
 
-/// A copy beside the directory.
+/// Copies the directory to a sibling named `name`.
 fn keep(dir: &Path, name: &str) -> Result<PathBuf> {
     let kept = dir.with_file_name(name);
     copy(dir, &kept)?;

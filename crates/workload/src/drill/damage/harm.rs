@@ -1,4 +1,4 @@
-//! What happens to the files of a broker that is down: chosen by a seed, and done.
+//! Selects and applies random damage to a stopped broker's files.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -11,57 +11,57 @@ use timberline_client::TopicId;
 
 use crate::error::{Error, Result};
 
-/// What a page is.
+/// Page size.
 const PAGE_BYTES: u64 = 4096;
-/// Bytes that are looked through at a time for the end of what is used.
+/// Chunk size when scanning for the end of the used data.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The topic that the brokers keep their own log under.
+/// The topic ID of the metadata log.
 const METADATA: TopicId = TopicId([0; 16]);
 
-/// Which file.
+/// The kind of file to damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     /// A segment of the topic under load.
     Segment,
-    /// The end of one, where a closed segment has its index.
+    /// The end of a segment, where a sealed segment stores its index.
     Footer,
-    /// A segment of the brokers' own logs: metadata and groups.
+    /// A segment of an internal log (metadata or groups).
     Internal,
     /// One of the two checkpoint tables.
     Table,
     Journal,
 }
 
-/// How.
+/// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Harm {
-    /// One bit is another one.
+    /// Flip one bit.
     Flip,
-    /// A page is zero.
+    /// A page is overwritten with zeros.
     Zero,
-    /// The file ends earlier.
+    /// The file is truncated.
     Truncate,
-    /// It is gone.
+    /// Delete the file.
     Remove,
 }
 
 /// One trial.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Trial {
-    /// Place of the broker among all.
+    /// Index of the target broker.
     pub(super) broker: usize,
-    /// It was stopped in order; otherwise it was killed.
+    /// Whether the broker is stopped gracefully instead of killed.
     pub(super) clean: bool,
     pub(super) target: Target,
     pub(super) harm: Harm,
-    /// Where in the used part of the file, from 0 to 1.
+    /// Relative position of the damage within the used part of the file, from 0 to 1.
     at: f64,
-    /// Chooses among files.
+    /// Random value that selects the file.
     pick: u64,
 }
 
 impl Trial {
-    /// The `turn`th of this seed, whatever was before.
+    /// Derives a trial from the seed and its index, independently of earlier trials.
     pub(super) fn of(seed: u64, turn: u64, brokers: usize, targets: &[Target]) -> Trial {
         let mixed = xxhash_rust::xxh3::xxh3_64(&turn.to_be_bytes());
         let mut rng = SmallRng::seed_from_u64(seed ^ mixed);
@@ -76,10 +76,10 @@ impl Trial {
         }
     }
 
-    /// Does it to the directory of a broker that is down.
+    /// Injects the damage into a stopped broker's data directory.
     ///
     /// # Errors
-    /// [`Error::Io`], and [`Error::Invalid`] when there is no such file.
+    /// [`Error::Io`], or [`Error::Invalid`] if there is no file of the target kind.
     pub(super) fn strike(&self, data_dir: &Path, topic: TopicId) -> Result<Struck> {
         let files = match self.target {
             Target::Segment | Target::Footer => segments(data_dir, |id| id == topic)?,
@@ -139,18 +139,18 @@ impl Trial {
     }
 }
 
-/// What was done.
+/// A description of the injected damage.
 #[derive(Clone, Debug)]
 pub(super) struct Struck {
-    /// For people.
+    /// A human-readable description.
     pub(super) what: String,
-    /// Bytes that are not what they were.
+    /// Number of damaged bytes.
     pub(super) bytes: u64,
-    /// The partition of the topic under load whose segment it is.
+    /// The partition that owns the damaged segment, if it belongs to the drill topic.
     pub(super) partition: Option<i32>,
 }
 
-/// Segments of the topics of which this is true, oldest first.
+/// Lists the segments of the topics selected by `wanted`, oldest first.
 fn segments(data_dir: &Path, wanted: impl Fn(TopicId) -> bool) -> Result<Vec<PathBuf>> {
     let logs = data_dir.join("logs");
     let io = || Error::io(format!("reading {}", logs.display()));
@@ -172,19 +172,19 @@ fn segments(data_dir: &Path, wanted: impl Fn(TopicId) -> bool) -> Result<Vec<Pat
     Ok(found)
 }
 
-/// 32 hex digits.
+/// Parses a topic ID from 32 hex digits.
 fn topic_of(name: &str) -> Option<TopicId> {
     let id = u128::from_str_radix(name, 16).ok()?;
     Some(TopicId(id.to_be_bytes()))
 }
 
-/// `PPPPP-FFFFFFFFFFFFFFFF.seg`.
+/// Parses the partition from a file name of the form `PPPPP-FFFFFFFFFFFFFFFF.seg`.
 fn partition_of(segment: &Path) -> Option<i32> {
     let name = segment.file_name()?.to_str()?;
     name.split_once('-')?.0.parse().ok()
 }
 
-/// Space is reserved ahead, and zero: what lies before it.
+/// Returns the length excluding trailing preallocated zeros.
 fn used_bytes(file: &File) -> std::io::Result<u64> {
     let mut end = file.metadata()?.len();
     while end > 0 {

@@ -1,13 +1,14 @@
-//! `timberline drill damage`: a broker's files are damaged while it is down, and what comes of that.
+//! `timberline drill damage`: damages a stopped broker's files and checks recovery.
 //!
-//! A topic is filled. In each trial a broker is killed, or stopped; a byte of one of its files changes, a page becomes zero, or a file
-//! is cut or removed (`harm`); and it is started again.
+//! After a topic is filled, each trial kills or stops a broker, changes a byte, zeroes a page, or
+//! truncates or removes a file (`harm`), and restarts the broker.
 //!
-//! **Three brokers** (here): all of this under load. Everything is read from the damaged broker's rack (`scan`): nothing may be wrong or
-//! missing, whatever the broker lacks. Then the cluster must be whole again by itself. A broker that does not get there counts, and
-//! goes on with an empty directory. In the end all is compared with what was acknowledged, and every directory is verified.
+//! **Three brokers** (this module) run under load. All records must be readable from the damaged
+//! broker's rack (`scan`), and the cluster must repair itself. A broker that does not recover is
+//! counted and restarted with an empty directory. Finally all records and directories are verified.
 //!
-//! **One broker** (`alone`): each trial begins with a copy of the same directory. Nothing may be missing but what was damaged.
+//! **One broker** (`alone`) starts each trial from a copy of the same directory. Only damaged
+//! records may be missing.
 
 mod alone;
 mod harm;
@@ -34,105 +35,105 @@ use crate::error::{Error, Result};
 use crate::process::BrokerSpec;
 use crate::scrape::metric;
 
-/// How long the cluster may take to be whole again, for each GiB that a broker has and at least.
+/// Repair timeout per GiB of broker data, and its minimum.
 const WHOLE_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks whether it is.
+/// Interval between checks of repair progress.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Segments of a partition, at least, so that most of them are closed.
+/// Minimum segments per partition, so that most segments are sealed.
 const SEGMENTS_MIN: u64 = 4;
-/// Bounds of a segment, in bytes.
+/// Bounds on the segment size, in bytes.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
-/// Records a second while the topic is filled: the producer's buffer is what holds them up.
+/// Records per second while filling the topic. In practice the producer's buffer limits the rate.
 const AS_FAST_AS_POSSIBLE: f64 = 1e12;
-/// Partitions of the topic.
+/// Number of partitions in the topic.
 const PARTITIONS: usize = 3;
-/// Bytes of a value.
+/// Value size in bytes.
 const RECORD_BYTES: usize = 1024;
-/// Small, so that it is filled more than once.
+/// A small journal, so that it fills more than once.
 const JOURNAL: &str = "storage.journal_bytes=16MiB";
-/// Replicas that a broker knows to be damaged.
+/// The metric that counts a broker's damaged replicas.
 const DAMAGED: &str = "timberline_partitions{state=\"damaged\"}";
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct DamageDrillOptions {
-    /// On which brokers: one, or three and more. They are started for it, and ended with it.
+    /// The cluster to run for the duration of the drill: one broker, or at least three.
     pub cluster: ClusterOptions,
-    /// Trials.
+    /// Number of trials.
     pub times: u64,
-    /// Bytes of values that the topic is filled with.
+    /// Total value bytes initially written to the topic.
     pub size: u64,
-    /// Records a second meanwhile.
+    /// Records per second during the trials.
     pub rate: f64,
-    /// Chooses what happens; `None`: another one each time.
+    /// Random seed; generated if `None`.
     pub seed: Option<u64>,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DamageDrillEvent {
     /// The topic is filled.
     Filled {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// What repeats the choices.
+        /// The random seed.
         seed: u64,
     },
     /// A trial is over.
     Tried {
-        /// From 1.
+        /// Sequence number, starting at 1.
         trial: u64,
         /// The broker.
         broker: i32,
-        /// What was done to it.
+        /// A description of the injected damage.
         what: String,
-        /// What came of it; `None`: all is well.
+        /// The problem found, if any.
         wrong: Option<String>,
-        /// From the broker's start until all was whole.
+        /// Time from broker start until repair completed.
         whole: Option<Duration>,
     },
-    /// All is read back, and every directory verified.
+    /// All records are being read back and every data directory verified.
     Reading,
 }
 
-/// What it came to; the fields of `drill damage -o json`.
+/// The result of the drill, as printed by `drill damage -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DamageDrillReport {
-    /// Repeats the choices.
+    /// The random seed.
     pub seed: u64,
-    /// Trials that were gone through.
+    /// Number of completed trials.
     pub trials: u64,
     /// Brokers that did not start.
     pub not_started: u64,
-    /// Trials after which the cluster was not whole again by itself.
+    /// Trials in which the cluster did not repair itself.
     pub not_whole: u64,
-    /// Records that were read with other bytes than were written, or elsewhere.
+    /// Records read with the wrong contents or at the wrong position.
     pub wrong: u64,
-    /// Acknowledged records that nobody could read; of one broker those that were not damaged.
+    /// Unreadable acknowledged records; with one broker, excludes damaged records.
     pub lost: u64,
-    /// Errors that producers and readers saw, of one broker those that are not about what was damaged; and 1 for a drill that could
-    /// not be gone through to its end.
+    /// Client errors (with one broker, excluding those for damaged data), plus 1 if the drill did
+    /// not finish.
     pub errors: u64,
-    /// Directories in which damage was left in the end.
+    /// Number of data directories still damaged at the end.
     pub damaged_after: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
-    /// From a broker's start until all was whole.
+    /// Time from broker start until repair completed.
     pub whole_after_ms: GapSummary,
-    /// Bytes of values that the topic was filled with.
+    /// Total value bytes initially written to the topic.
     pub bytes: u64,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// What was wrong, trial by trial.
+    /// The problems found in each trial.
     pub findings: Vec<String>,
 }
 
 impl DamageDrillReport {
-    /// Every broker came back, nothing is wrong or lost, and all is whole.
+    /// Whether every broker restarted and recovered fully, without errors or data loss.
     pub fn is_clean(&self) -> bool {
         let DamageDrillReport {
             not_started,
@@ -152,10 +153,11 @@ impl DamageDrillReport {
     }
 }
 
-/// Runs the drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// The options make no sense, or it could not even begin. All that goes wrong later is in the report.
+/// Fails if the options are invalid or setup fails. Later failures are recorded in the report.
 pub fn run<'a>(
     options: &'a DamageDrillOptions,
     tell: Tell<'a, DamageDrillEvent>,
@@ -215,7 +217,7 @@ fn check(options: &DamageDrillOptions) -> Result<()> {
     Ok(())
 }
 
-/// The cluster that it happens to.
+/// The cluster under test.
 struct Stage {
     cluster: Cluster,
     program: PathBuf,
@@ -229,7 +231,7 @@ struct Stage {
 impl Stage {
     async fn start(options: &DamageDrillOptions, seed: u64) -> Result<Stage> {
         let mut described = options.cluster.clone();
-        // First, so that what the caller says counts.
+        // Insert first, so that the caller's flags take precedence.
         described
             .flags
             .splice(0..0, ["--set".to_owned(), JOURNAL.to_owned()]);
@@ -351,7 +353,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Ends a broker and damages what it has.
+    /// Stops a broker and damages its data directory.
     async fn strike(&mut self, trial: &Trial, broker: i32) -> Result<Struck> {
         match trial.clean {
             true => {
@@ -373,7 +375,7 @@ impl Stage {
         Ok(spec.data_dir.clone())
     }
 
-    /// From a broker's start until all is whole, without the time that reading took; or what is wrong.
+    /// Restarts a broker and returns the repair time, excluding time spent reading.
     async fn come_back(
         &mut self,
         broker: i32,
@@ -392,12 +394,12 @@ impl Stage {
         let read_from = begun + in_sync;
         self.read_near(broker, report).await?;
         let read_until = Instant::now();
-        // What nobody had read was not known to be damaged.
+        // Reading may have revealed further damage.
         self.wait_whole(broker, report).await?;
         Ok(begun.elapsed().saturating_sub(read_until - read_from))
     }
 
-    /// Waits until every partition of the cluster is led and in sync, and the broker knows of no damage.
+    /// Waits until every partition has a leader and is in sync, and the broker reports no damage.
     async fn wait_whole(
         &mut self,
         broker: i32,
@@ -442,7 +444,8 @@ impl Stage {
         }
     }
 
-    /// Reads everything as a consumer in the broker's rack does: from its replicas, where they are in sync.
+    /// Reads all records as a consumer in the broker's rack, which fetches from that broker's
+    /// in-sync replicas.
     async fn read_near(&self, broker: i32, report: &mut DamageDrillReport) -> Result<(), String> {
         let rack = self.spec(broker).and_then(|spec| spec.rack.clone());
         let scanned = async {
@@ -468,9 +471,9 @@ impl Stage {
         }
     }
 
-    /// A broker that does not get well by itself goes on with an empty directory.
+    /// Restarts a broker that did not recover, with an empty directory.
     async fn replace(&mut self, broker: i32) -> Result<()> {
-        // It may have ended by itself.
+        // The broker may have exited already.
         self.cluster.kill(broker)?;
         let dir = self.data_dir(broker)?;
         std::fs::remove_dir_all(&dir).map_err(Error::io(format!("removing {}", dir.display())))?;
@@ -523,7 +526,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Stops all brokers and has every byte of their directories checked.
+    /// Stops all brokers and verifies every byte of their data directories.
     async fn verify(&mut self, report: &mut DamageDrillReport) -> Result<()> {
         let brokers: Vec<_> = self
             .cluster
@@ -543,7 +546,7 @@ impl Stage {
                 .map_err(Error::io("running `timberline verify log`"))?;
             if !output.status.success() {
                 report.damaged_after += 1;
-                // The places, then what that means.
+                // Standard output lists the damage, and standard error summarizes it.
                 let said = [output.stdout, output.stderr].concat();
                 let said = String::from_utf8_lossy(&said);
                 report.findings.push(format!(

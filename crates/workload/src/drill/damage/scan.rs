@@ -1,4 +1,4 @@
-//! Reading a log of which every record is known, byte by byte, whatever is said of damage on the way.
+//! Verifies a log with known contents, skipping reported damage.
 
 use std::time::Duration;
 
@@ -8,23 +8,24 @@ use crate::drill::books::{Seen, recognize};
 use crate::drill::tail::ends_of;
 use crate::error::{Error, Result};
 
-/// Longest wait for a record that must come.
+/// Timeout for an expected record.
 const READ_PATIENCE: Duration = Duration::from_secs(30);
-/// Errors of one scan, at most: each is followed by another place in the log.
+/// Maximum errors per scan. After each error the scan resumes at another offset.
 const ERRORS_MAX: usize = 10_000;
 
-/// Which record is where: the topic was filled by one producer, and another one goes on behind that.
+/// The expected layout: the initial fill, followed by the load's records.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) fill_run: u64,
     pub(super) load_run: u64,
-    /// Where the filling ended in each partition.
+    /// Each partition's end offset after the initial fill.
     pub(super) fill_ends: Vec<i64>,
 }
 
 impl Layout {
-    /// Whether this may be the record that was written there. `last` is the number of the load's last record before it: some that
-    /// the producer gave up may be missing, but none is there twice or in another order.
+    /// Whether this record is valid at this offset. `last` is the sequence number of the previous
+    /// background-load record. Records that the producer abandoned may be missing, but none may be
+    /// duplicated or reordered.
     fn is_right(&self, partition: i32, offset: i64, value: &[u8], last: &mut Option<u64>) -> bool {
         let end = self.fill_ends.get(partition as usize).copied();
         if offset < end.unwrap_or_default() {
@@ -44,19 +45,19 @@ impl Layout {
     }
 }
 
-/// What a reader saw.
+/// The results of a scan.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scan {
     pub(super) read: u64,
-    /// Records that are others than were written there.
+    /// Records that differ from those written at their offsets.
     pub(super) wrong: u64,
-    /// Records that did not come, by partition.
+    /// Number of missing records per partition.
     pub(super) missing: Vec<i64>,
-    /// Where the partitions ended.
+    /// The end offset of each partition.
     ends: Vec<i64>,
-    /// Numbers of the load's last records.
+    /// The last background-load sequence number read from each partition.
     last: Vec<Option<u64>>,
-    /// What the reader was told instead of them.
+    /// Errors returned in place of the missing records.
     pub(super) errors: Vec<ClientError>,
 }
 
@@ -65,7 +66,7 @@ impl Scan {
         self.missing.iter().sum()
     }
 
-    /// Partitions must have reached these ends: what was not there at all is missing, too.
+    /// Counts records as missing if a partition ends before its expected end offset.
     pub(super) fn count_ends(&mut self, ends: &[i64]) {
         let reached = self.ends.iter().zip(ends);
         for ((reached, end), missing) in reached.zip(&mut self.missing) {
@@ -74,7 +75,7 @@ impl Scan {
     }
 }
 
-/// Reads from the beginning to the end that there is now; behind what is damaged it goes on.
+/// Reads from the beginning to the current end, skipping damaged ranges.
 pub(super) async fn scan(client: &Client, topic: &str, layout: &Layout) -> Result<Scan> {
     let partitions = layout.fill_ends.len();
     let mut scan = Scan {
@@ -126,7 +127,7 @@ pub(super) async fn scan(client: &Client, topic: &str, layout: &Layout) -> Resul
     Ok(scan)
 }
 
-/// Where reading goes on behind damage.
+/// The partition and offset at which to resume after damage.
 fn behind(error: &ClientError) -> Option<(i32, i64)> {
     match error {
         ClientError::DataDamaged { partition, to, .. }

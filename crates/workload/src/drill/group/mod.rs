@@ -1,16 +1,14 @@
-//! `timberline drill group-join`, `group-kill` and `coordinator-kill`: what happens to consumers of a group when members come, go
-//! and die, and when the broker that coordinates them does.
+//! Consumer group drills: membership changes and coordinator failure under an open-loop load.
 //!
-//! A cluster of processes is started and a topic gets an open-loop load, as in the other drills. The consumers are those of the client
-//! library, each with a runtime of its own (`squad`), and every record that they read is compared with what was acknowledged: each
-//! must be read at least once.
+//! Each consumer has its own runtime (`consumers`). Every acknowledged record must be read at least
+//! once.
 //!
-//! - **group-join**: one consumer reads everything, then the others join, one after the other. Measured from the last one's start until
-//!   every partition was read by the member that it came to, of a record sent after that; and what of the partitions that stayed
-//!   where they were stood still meanwhile.
-//! - **group-kill**: a consumer is killed, then another one leaves. Measured until all that it had is read by others.
-//! - **coordinator-kill**: the broker that coordinates is killed while consumers commit some hundred times a second. Measured is the longest time that
-//!   a consumer was without an answer to a commit; what the group stands at afterwards is compared with what was answered.
+//! - **group-join**: consumers join one after another. Measures the time from the last join until
+//!   each partition's new owner reads a later record, and stalls of unmoved partitions.
+//! - **group-kill**: one consumer is killed, then another leaves. Measures the time until others
+//!   read their partitions.
+//! - **coordinator-kill**: the coordinator is killed during frequent commits. Measures the longest
+//!   time without a commit response, and compares stored offsets with acknowledged commits.
 
 mod report;
 mod squad;
@@ -37,33 +35,33 @@ use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
 
-/// A partition that stays with its member and is behind by more than this has paused.
+/// An unmoved partition that lags by more than this counts as stalled.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long the members may take to read everything again.
+/// Timeout for the group to resume consuming all partitions.
 const SETTLE_PATIENCE: Duration = Duration::from_secs(120);
-/// Between two looks at what they read.
+/// Interval between checks of consumer progress.
 const GLANCE_EVERY: Duration = Duration::from_millis(5);
-/// Between two looks at the group.
+/// Interval between polls of the group state.
 const GROUP_EVERY: Duration = Duration::from_millis(50);
-/// The load runs for so long before something is done to it, and after.
+/// Undisturbed time before and after each fault.
 const QUIET: Duration = Duration::from_millis(1_000);
-/// Members that one drill may have.
+/// Maximum number of consumers in a drill.
 const CONSUMERS_MAX: usize = 64;
 
-/// What is rehearsed.
+/// The failure scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupDrillKind {
     /// Consumers join.
     GroupJoin,
-    /// Consumers are killed, and leave.
+    /// Consumers are killed or leave gracefully.
     GroupKill,
     /// The coordinator is killed.
     CoordinatorKill,
 }
 
 impl GroupDrillKind {
-    /// Its name on the command line.
+    /// The drill's subcommand name.
     pub fn as_str(self) -> &'static str {
         match self {
             GroupDrillKind::GroupJoin => "group-join",
@@ -73,63 +71,63 @@ impl GroupDrillKind {
     }
 }
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct GroupDrillOptions {
-    /// What.
+    /// The failure scenario.
     pub kind: GroupDrillKind,
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// Repetitions.
+    /// Number of repetitions.
     pub times: u64,
-    /// Consumers of the group.
+    /// Number of consumers in the group.
     pub consumers: usize,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     pub partitions: i32,
-    /// Records a second in total.
+    /// Total records per second.
     pub rate: f64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub size: usize,
     /// Session timeout of the members.
     pub session: Duration,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum GroupDrillEvent {
-    /// The cluster is there and the load runs.
+    /// The cluster is ready and the load has started.
     Loaded {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: std::path::PathBuf,
     },
-    /// All consumers were there, and all is read again.
+    /// All consumers have joined and every partition is being consumed.
     Joined {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// From the start of the last one.
+        /// Time since the last consumer started.
         took: Duration,
-        /// Partitions that did not move and stood still.
+        /// Number of partitions that stalled without being reassigned.
         paused: usize,
     },
-    /// A consumer was killed, or left, and others read what it had.
+    /// A consumer was killed or left, and the others took over its partitions.
     TakenOver {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Killed; otherwise it left.
+        /// Whether the consumer was killed instead of leaving gracefully.
         killed: bool,
-        /// From the kill, or the beginning of the leaving.
+        /// Time since the consumer was killed or began to leave.
         took: Duration,
     },
-    /// The coordinator was killed, and all is well again.
+    /// The group has recovered after its coordinator was killed.
     Coordinated {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
         /// The broker.
         broker: i32,
-        /// The longest time that a consumer was without an answer to a commit.
+        /// The longest time that a consumer went without a commit response.
         gap: Duration,
     },
     /// The load has ended; the consumers read the rest.
@@ -139,10 +137,12 @@ pub enum GroupDrillEvent {
     },
 }
 
-/// Runs a drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs a drill. The brokers are killed when the future completes or is dropped; the caller cleans
+/// up their directory.
 ///
 /// # Errors
-/// It could not even begin: the options make no sense, or there is no cluster. All that goes wrong later is in the report.
+/// Fails if the options are invalid or the cluster does not start. Later failures are recorded in
+/// the report.
 pub fn run<'a>(
     options: &'a GroupDrillOptions,
     tell: Tell<'a, GroupDrillEvent>,
@@ -210,7 +210,7 @@ struct Stage<'a> {
     watch: Arc<Watch>,
     members: Vec<Member>,
     next_member: usize,
-    /// Where the group stood when it was looked at last.
+    /// The committed offsets at the last check.
     stood: BTreeMap<i32, i64>,
 }
 
@@ -331,7 +331,7 @@ impl<'a> Stage<'a> {
             took,
             paused,
         });
-        // One stays, so that what is read goes on.
+        // Keep one member so that consumption continues.
         while self.members.len() > 1 {
             if let Some(member) = self.members.pop() {
                 member.leave().await;
@@ -398,7 +398,7 @@ impl<'a> Stage<'a> {
         let observer = Observer::connect(self.cluster.client_options(), TOPIC).await?;
         let replicas = REPLICAS.min(self.options.cluster.brokers);
         wait_whole(&mut self.cluster, &observer, replicas, CATCH_UP_PATIENCE).await?;
-        // The groups' topic has no observer: whoever leads it next needs a majority that knows all.
+        // The internal groups topic is not monitored: its next leader needs an up-to-date majority.
         let gap = self.watch.worst_commit_gap();
         self.look_at_offsets(figures).await?;
         figures.commit_gaps.push(gap);
@@ -409,7 +409,7 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// Compares where the group stands with what was answered to its members, and with where it stood before.
+    /// Compares stored offsets with acknowledged commits and the previous check.
     async fn look_at_offsets(&mut self, figures: &mut Figures) -> Result<()> {
         let answered = self.watch.committed();
         let admin = self.client.admin();
@@ -430,8 +430,8 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    /// Waits until the group is at rest and every partition is read by the member that holds it, of what was sent since the watch
-    /// began.
+    /// Waits until the group is stable and each partition's owner has read a record sent since
+    /// monitoring began.
     async fn settle(&mut self, since: Instant) -> Result<Vec<Sight>> {
         let mut looked = Instant::now();
         let mut stable = false;
@@ -462,7 +462,7 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// Whether members that are there read all of it, evenly.
+    /// Whether all partitions are being consumed and are evenly spread over the live members.
     fn all_read(&self, seen: &[Sight]) -> bool {
         let mut counts: BTreeMap<usize, usize> =
             self.members.iter().map(|one| (one.number, 0)).collect();
@@ -479,7 +479,8 @@ impl<'a> Stage<'a> {
             .is_some_and(|(least, most)| most - least <= 1)
     }
 
-    /// Ends the load, lets the members read the rest, and counts.
+    /// Stops the load, waits for the members to read the remaining records, and computes the
+    /// totals.
     async fn finish(
         mut self,
         report: &mut GroupDrillReport,
@@ -515,7 +516,7 @@ impl<'a> Stage<'a> {
             if reached.iter().zip(&ends).all(|(at, end)| at >= end) {
                 break;
             }
-            // What is missing then is lost.
+            // Records still missing after the timeout count as lost.
             if begun.elapsed() > SETTLE_PATIENCE {
                 break;
             }
@@ -530,7 +531,7 @@ impl<'a> Stage<'a> {
             report.read += verdict.read;
             report.lost += verdict.lost;
             report.duplicated += verdict.duplicated;
-            // What is read again is out of order, too.
+            // Ignore ordering errors, because redelivered records also appear out of order.
             report.errors += verdict.altered + verdict.misplaced + verdict.unknown;
         }
         for member in self.members.drain(..) {

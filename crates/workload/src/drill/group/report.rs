@@ -1,4 +1,4 @@
-//! What a drill of groups measured, and what it says in the end.
+//! Measurements and reports of the group drills.
 
 use std::time::Duration;
 
@@ -7,45 +7,47 @@ use serde::{Deserialize, Serialize};
 use super::GroupDrillKind;
 use crate::drill::gaps::GapSummary;
 
-/// What it came to; the fields of `drill group-join -o json` and its like. What a drill does not measure is left out.
+/// The JSON result of a group drill. Fields that the drill does not measure are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct GroupDrillReport {
-    /// Repetitions that were gone through to their end.
+    /// Completed repetitions.
     pub times: u64,
-    /// Consumers of the group.
+    /// Number of consumers in the group.
     pub consumers: usize,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     pub partitions: i32,
     /// Session timeout of the consumers, in milliseconds.
     pub session_timeout_ms: u64,
-    /// Of a join: from the start of the last consumer until every partition was read by the member that it came to.
+    /// Join drill: time from starting the last consumer until every partition was read by its
+    /// assigned member.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_join_to_all_consumed_ms: Option<GapSummary>,
-    /// Of a join: partitions that did not move and were more than half a second behind, over all repetitions.
+    /// Join drill: partitions that lagged by more than 500 ms without being reassigned, summed over
+    /// all repetitions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_partitions: Option<u64>,
-    /// Of a join: partitions that did not move, over all repetitions.
+    /// Join drill: partitions that were not reassigned, summed over all repetitions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unmoved_partitions: Option<u64>,
-    /// Of a join: the longest time from a record's sending to its reading in a partition that did not move.
+    /// Join drill: maximum end-to-end latency on a partition that was not reassigned.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worst_unmoved_ms: Option<GapSummary>,
-    /// Until all that a consumer had was read by others.
+    /// Time until other members were consuming all partitions of a departed consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takeover_ms: Option<Takeovers>,
-    /// Commits that were answered.
+    /// Acknowledged commits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commits: Option<u64>,
-    /// Commits that were answered, and behind which the group stood afterwards.
+    /// Acknowledged commits for which the stored offset was later lower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_commits: Option<u64>,
-    /// Times that the group stood behind where it had stood before.
+    /// Number of times that a committed offset decreased.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved_back: Option<u64>,
-    /// Partitions that changed their member although no member went.
+    /// Partitions that were reassigned although no member left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved_partitions: Option<u64>,
-    /// The longest time that a consumer was without an answer to a commit.
+    /// The longest time that a consumer went without a commit response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worst_commit_gap_ms: Option<GapSummary>,
     /// Records acknowledged.
@@ -54,28 +56,28 @@ pub struct GroupDrillReport {
     pub read: u64,
     /// Acknowledged records that no member read, and lost commits.
     pub lost: u64,
-    /// Times that a record was read again, as at-least-once allows.
+    /// Number of redeliveries, which at-least-once delivery permits.
     pub duplicated: u64,
-    /// What the producer gave up, was read altered or elsewhere; and 1 for a drill that could not be gone through to its end.
+    /// Failed, altered and misplaced records, plus 1 if the drill did not finish.
     pub errors: u64,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// Why it was not gone through to its end; told beside the figures.
+    /// Why the drill did not finish; reported separately.
     #[serde(skip)]
     pub failure: Option<String>,
 }
 
-/// Until others read what a consumer had.
+/// Time until other members took over a consumer's partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Takeovers {
-    /// After it was killed: its session has to end.
+    /// Takeover time after a kill, including the wait for the session to expire.
     pub kill: GapSummary,
-    /// After it began to leave.
+    /// Takeover time after a consumer began a graceful leave.
     pub leave: GapSummary,
 }
 
 impl GroupDrillReport {
-    /// Nothing is lost or wrong.
+    /// Whether there were no losses, errors or committed offset regressions.
     pub fn is_clean(&self) -> bool {
         self.lost == 0 && self.errors == 0 && self.moved_back.unwrap_or(0) == 0
     }
@@ -86,7 +88,7 @@ impl GroupDrillReport {
     }
 }
 
-/// What the repetitions measured.
+/// Measurements from all repetitions.
 #[derive(Default)]
 pub(super) struct Figures {
     pub(super) rounds: u64,

@@ -1,7 +1,7 @@
-//! The members of a drill's group, and what they see.
+//! The consumers of a group drill and their observations.
 //!
-//! Each member has a runtime of its own, so that it can be killed as a process is: from one moment to the next, its connections
-//! closed, nothing said.
+//! Each consumer has its own runtime, so that it can be killed like a process, closing its
+//! connections without leaving the group.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use crate::drill::books::{Seen, recognize};
 use crate::drill::tail::Noted;
 use crate::error::{Error, Result};
 
-/// Between two commits of a member: three of them make a hundred a second.
+/// Commit interval per member. Three members make about 100 commits per second.
 const COMMIT_EVERY: Duration = Duration::from_millis(25);
 /// How long a member may take to leave.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
@@ -30,28 +30,28 @@ pub(super) fn unix_ms() -> i64 {
 /// A partition as the members see it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sight {
-    /// The member that read it last.
+    /// The member that last read the partition.
     pub(super) owner: Option<usize>,
-    /// When this one first read a record that was written since [`Watch::begin`].
+    /// When the owner first read a record written after [`Watch::begin`].
     pub(super) since: Option<Instant>,
-    /// The longest time from a record's sending to its reading, since then.
+    /// Maximum end-to-end latency since monitoring began.
     pub(super) worst: Duration,
 }
 
 struct Sights {
     partitions: Vec<Sight>,
-    /// Only records that were sent later count.
+    /// Only records sent after this time are measured.
     from_ms: i64,
     noted: Vec<Noted>,
-    /// The last position of each partition whose commit was answered.
+    /// The last acknowledged offset commit of each partition.
     committed: BTreeMap<i32, i64>,
     commits: u64,
-    /// When a member's commit was answered last, and the longest time between two.
+    /// For each member, the time of the last commit response and the longest gap between responses.
     commit_gaps: BTreeMap<usize, (Instant, Duration)>,
     error: Option<String>,
 }
 
-/// What the members of a group have read and committed.
+/// Tracks the reads and commits of a group's members.
 pub(super) struct Watch {
     run: u64,
     sights: Mutex<Sights>,
@@ -82,7 +82,7 @@ impl Watch {
         self.sights.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on only what is sent later counts.
+    /// Restarts the measurement, ignoring records that were already sent.
     pub(super) fn begin(&self) {
         let mut sights = self.lock();
         sights.from_ms = unix_ms();
@@ -112,7 +112,7 @@ impl Watch {
         self.lock().commits
     }
 
-    /// The longest time that a member was without an answer to a commit; one that is still open counts.
+    /// The longest time that a member went without a commit response, including ongoing gaps.
     pub(super) fn worst_commit_gap(&self) -> Duration {
         let now = Instant::now();
         let gaps = self.lock().commit_gaps.clone();
@@ -122,7 +122,7 @@ impl Watch {
         gaps.max().unwrap_or_default()
     }
 
-    /// Forgets a member that has gone.
+    /// Stops tracking a departed member.
     pub(super) fn forget(&self, member: usize) {
         self.lock().commit_gaps.remove(&member);
     }
@@ -198,7 +198,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Starts a member. With `commits` it commits what it read, again and again, and waits for the answer.
+    /// Starts a member. If `commits` is set, the member repeatedly commits its offsets and waits
+    /// for each response.
     pub(super) fn start(
         number: usize,
         client: ClientOptions,
@@ -228,14 +229,14 @@ impl Member {
         })
     }
 
-    /// As `kill -9` of its process.
+    /// Stops the member abruptly, simulating `kill -9`.
     pub(super) fn kill(mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 
-    /// Leaves in order, and waits for that.
+    /// Leaves the group gracefully and waits for completion.
     pub(super) async fn leave(mut self) {
         drop(self.close.take());
         let _ = tokio::time::timeout(LEAVE_PATIENCE, self.left.recv()).await;
@@ -267,7 +268,7 @@ async fn run(
             _ = &mut closing => break,
         };
         watch.read(number, &batch)?;
-        // Of what it holds now: what was read before may be another's by then.
+        // Commit only the current assignment; earlier partitions may have moved.
         if commits && committed_at.elapsed() >= COMMIT_EVERY {
             let commit = OffsetCommit::after_batch(&batch);
             consumer.commit_offsets([commit]).await?;

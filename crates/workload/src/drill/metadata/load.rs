@@ -1,4 +1,4 @@
-//! The load of one partition in a metadata drill: records that are due at fixed times, whoever leads it and whatever is done to it.
+//! The open-loop load for each partition in the metadata drill.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ use super::notes::{Lane, Notes};
 use super::told;
 use crate::drill::books::{Books, SIZE_MIN, value};
 
-/// Records without an outcome, at most; beyond, the load waits.
+/// Maximum number of in-flight records. The sender waits at this limit.
 const OPEN_MAX: usize = 1 << 14;
-/// After a record that the producer did not take.
+/// Backoff after the producer rejects a record.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Partitions of one topic under load.
@@ -44,7 +44,7 @@ impl Load {
         }
     }
 
-    /// Begins to write to partitions up to this number.
+    /// Extends the load to `total` partitions.
     pub(super) fn grow(&mut self, producer: &Producer, total: i64) {
         while (self.tasks.len() as i64) < total {
             let partition = self.tasks.len() as i32;
@@ -63,7 +63,7 @@ impl Load {
         }
     }
 
-    /// Writes no more; the books of every partition, when every record has its outcome.
+    /// Stops producing, waits for every record's outcome and returns each partition's ledger.
     pub(super) async fn finish(self) -> Vec<Books> {
         self.stop.send_replace(true);
         let mut books = Vec::with_capacity(self.tasks.len());
@@ -82,9 +82,9 @@ struct Sender {
     run: u64,
     every: Duration,
     books: Books,
-    /// The partition was there before.
+    /// A time at which the partition already existed.
     asked: Moment,
-    /// The last record failed; the others of a row are only counted.
+    /// The last record failed; consecutive failures are counted but not reported.
     failing: bool,
 }
 

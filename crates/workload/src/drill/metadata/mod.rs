@@ -1,13 +1,13 @@
-//! `timberline drill metadata`: brokers are killed, paused and cut off while topics are made, grown, configured and deleted, and every
-//! record and every answer is checked.
+//! `timberline drill metadata`: kills, pauses and isolates brokers during topic changes, and
+//! verifies every record and response.
 //!
-//! Several topics live at a time (`topic`): each is created, gets a load (`load`) and readers (`reader`), is grown and configured, read
-//! back, and deleted, and the next one takes its place, sometimes under its name. Meanwhile others ask what commands ask
-//! (`questions`), each time by a client that knows nothing yet. A model of what may be true (`model`) judges the answers. In each
-//! round (`plan`) one, two or all brokers are struck, at random moments and for some seconds; then the round waits until every
-//! partition acknowledges again.
+//! Several topics exist at a time (`topic`). Each is created, written (`load`), read (`reader`),
+//! expanded, reconfigured, verified and deleted; its name may be reused. Fresh clients send
+//! metadata requests (`queries`), and a model (`model`) checks the responses. Each round (`plan`)
+//! disrupts one, two or all brokers for a few seconds, then waits until every partition
+//! acknowledges records.
 //!
-//! Nobody may see an error: producers, consumers, members of groups and commands have time enough to ride all of it out.
+//! Timeouts outlast the faults, so no client may see an error.
 
 mod load;
 mod model;
@@ -36,108 +36,108 @@ use crate::error::{Error, Result};
 use crate::latency::LatencySummary;
 use crate::relay::Relays;
 
-/// How long a command, and what a client asks before it begins, may take to get its answer.
+/// Timeout for commands and clients' initial requests.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at what is acknowledged.
+/// Interval between checks for acknowledgements.
 const GLANCE_EVERY: Duration = Duration::from_millis(20);
-/// Tasks that ask questions.
+/// Number of query tasks.
 const ASKERS: u64 = 3;
-/// Topics that live at a time, at most.
+/// Maximum number of concurrent topics.
 pub const TOPICS_MAX: u64 = 100;
-/// How often brokers look for what retention deletes.
+/// How often brokers enforce retention.
 const HOUSEKEEPING: &str = "log.housekeeping_interval=500ms";
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct MetadataDrillOptions {
-    /// On which brokers; they are started for it, and ended with it.
+    /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// Rounds.
+    /// Number of rounds.
     pub times: u64,
-    /// Topics that live at a time.
+    /// Number of concurrent topics.
     pub topics: u64,
-    /// Records a second of every partition.
+    /// Records per second for each partition.
     pub rate: f64,
-    /// Chooses what happens; `None`: another one each time.
+    /// Random seed; generated if `None`.
     pub seed: Option<u64>,
-    /// Connections between brokers are cut, too.
+    /// Whether to also cut connections between brokers.
     pub cuts: bool,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum MetadataDrillEvent {
-    /// The cluster is there, and topics are made.
+    /// The cluster is ready and topics are being created.
     Begun {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
-        /// What repeats the choices.
+        /// The random seed.
         seed: u64,
     },
     /// A round is over.
     Round {
-        /// From 1.
+        /// Sequence number, starting at 1.
         round: u64,
-        /// What was done to whom.
+        /// The affected brokers and their faults.
         struck: Vec<(i32, &'static str)>,
         /// The longest time between two acknowledgements that one partition saw.
         gap: Duration,
-        /// That partition.
+        /// The partition with the longest gap.
         partition: String,
     },
-    /// Something was wrong.
+    /// A check failed.
     Found(String),
-    /// No broker is struck any more; topics come to their end.
+    /// Fault injection has ended, and topics are being finalized.
     Ending,
 }
 
-/// What it came to; the fields of `drill metadata -o json`.
+/// The result of the drill, as printed by `drill metadata -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct MetadataDrillReport {
-    /// Repeats the choices.
+    /// The random seed.
     pub seed: u64,
-    /// Rounds that were gone through to their end.
+    /// Number of completed rounds.
     pub rounds: u64,
-    /// Times that a broker was killed.
+    /// Number of broker kills.
     pub kills: u64,
-    /// Times that one was paused.
+    /// Number of broker pauses.
     pub pauses: u64,
-    /// Times that one was cut off from others, in one direction or both.
+    /// Number of times a broker was cut off from the others, in one or both directions.
     pub cuts: u64,
-    /// Topics made.
+    /// Number of topics created.
     pub topics: u64,
-    /// Changes of topics that were acknowledged, creations and deletions among them.
+    /// Number of acknowledged topic changes, including creations and deletions.
     pub changes: u64,
-    /// Questions asked.
+    /// Requests checked.
     pub answers: u64,
-    /// Answers that can't have been true.
+    /// Responses that contradict the model.
     pub untrue: u64,
-    /// Errors of producers, consumers, members of groups and commands; records that were read altered, elsewhere or in another
-    /// order; and 1 for a drill that could not be gone through to its end.
+    /// Client errors and altered, misplaced or reordered records, plus 1 if the drill did not
+    /// finish.
     pub errors: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
     /// Records read, each counted once.
     pub read: u64,
-    /// Acknowledged and not read.
+    /// Records that were acknowledged but not read.
     pub lost: u64,
-    /// Times that a record was there again.
+    /// Number of duplicate records.
     pub duplicated: u64,
-    /// Over the rounds, of the longest time between two acknowledgements that one partition saw.
+    /// Distribution of each round's longest acknowledgement gap on any partition.
     pub worst_partition_gap_ms: GapSummary,
-    /// How long answers took, in milliseconds; while nobody can know them they wait.
+    /// Response latency in milliseconds, including waits during outages.
     pub answer_ms: LatencySummary,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// The first things that were wrong, with the time of day.
+    /// The first problems found, with timestamps.
     pub findings: Vec<String>,
 }
 
 impl MetadataDrillReport {
-    /// Every answer was true, nothing is lost or doubled, and nobody saw an error.
+    /// Whether there were no incorrect responses, lost records, duplicates or errors.
     pub fn is_clean(&self) -> bool {
         self.untrue == 0 && self.errors == 0 && self.lost == 0 && self.duplicated == 0
     }
@@ -169,11 +169,12 @@ impl MetadataDrillReport {
     }
 }
 
-/// Runs the drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// It could not even begin: the options make no sense, or there is no cluster to strike. All that goes wrong later is in the
-/// report.
+/// Fails if the options are invalid or the cluster does not start. Later failures are recorded in
+/// the report.
 pub fn run<'a>(
     options: &'a MetadataDrillOptions,
     tell: Tell<'a, MetadataDrillEvent>,
@@ -202,7 +203,7 @@ async fn run_unboxed(
     });
     let stop = watch::Sender::new(false);
     let quiet = watch::Sender::new(false);
-    // Dropped with this, whatever ends it.
+    // Dropping the set cancels the tasks on every exit path.
     let mut topics = JoinSet::new();
     for place in 0..options.topics {
         let notes = Arc::clone(&notes);
@@ -307,13 +308,13 @@ impl MetadataDrillReport {
     }
 }
 
-/// Waits until this is said, or can't be said any more.
+/// Waits until the flag is set or its sender is dropped.
 async fn told(word: &watch::Receiver<bool>) {
     let mut word = word.clone();
     let _ = word.wait_for(|said| *said).await;
 }
 
-/// The cluster that it happens to.
+/// The cluster under test.
 struct Stage {
     cluster: Cluster,
     relays: Relays,
@@ -323,7 +324,7 @@ struct Stage {
 impl Stage {
     async fn start(options: &MetadataDrillOptions) -> Result<Stage> {
         let mut described = options.cluster.clone();
-        // First, so that what the caller says counts.
+        // Insert first, so that the caller's flags take precedence.
         described
             .flags
             .splice(0..0, ["--set".to_owned(), HOUSEKEEPING.to_owned()]);
@@ -356,7 +357,7 @@ impl Stage {
         }
     }
 
-    /// Strikes, and waits until every partition acknowledges again.
+    /// Injects the faults and waits until every partition acknowledges records again.
     async fn round(&mut self, blows: &[Blow], notes: &Notes) -> Result<()> {
         let begun = Instant::now();
         let mut moments: Vec<(Duration, bool, &Blow)> = blows

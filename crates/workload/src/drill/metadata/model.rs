@@ -1,49 +1,49 @@
-//! What may be true of topics while changes of them are under way; answers are judged by it.
+//! A model of possible topic states, used to validate responses.
 //!
-//! Every change and every question has a beginning and an end on one clock that only counts. A change that was acknowledged is in
-//! force at every moment after its end. One that has no outcome may come into force at any moment after its beginning, also much
-//! later. An answer is true if it was true at some moment between the beginning and the end of its question.
+//! Changes and requests have start and end times on a logical clock. An acknowledged change is in
+//! effect after its end. A change with an unknown outcome may take effect at any time after its
+//! start. A response is valid if it was true at some time during its request.
 
 use std::collections::BTreeMap;
 
 use timberline_client::TopicId;
 
-/// A reading of the clock.
+/// A logical timestamp.
 pub(super) type Moment = u64;
 
-/// A change that was asked for.
+/// A requested change.
 #[derive(Clone, Copy, Debug)]
 struct Change {
     begun: Moment,
-    /// When it was acknowledged; `None`: nobody knows its outcome.
+    /// The acknowledgement time, or `None` if the outcome is unknown.
     done: Option<Moment>,
 }
 
 impl Change {
-    /// In force at this moment, whatever happened.
+    /// Whether the change had definitely taken effect by `at`.
     fn surely(&self, at: Moment) -> bool {
         self.done.is_some_and(|done| done <= at)
     }
 
-    /// It may be in force at this moment.
+    /// Whether the change may have taken effect by `at`.
     fn maybe(&self, at: Moment) -> bool {
         self.begun <= at
     }
 }
 
-/// A topic from its creation to its deletion; one that is made again under its name is another one.
+/// One incarnation of a topic, from creation to deletion.
 #[derive(Clone, Debug)]
 struct Life {
     id: Option<TopicId>,
     created: Change,
     deleted: Option<Change>,
-    /// Numbers of partitions, rising.
+    /// Successive partition counts, in increasing order.
     totals: Vec<(i64, Change)>,
-    /// Values of `retention.ms`, in their order.
+    /// Successive values of `retention.ms`.
     retentions: Vec<(i64, Change)>,
 }
 
-/// What is to be acknowledged.
+/// Identifies a pending change.
 #[derive(Clone, Debug)]
 pub(super) struct Ticket {
     topic: String,
@@ -59,7 +59,7 @@ enum What {
     Deleted,
 }
 
-/// What an answer says of a topic.
+/// The topic state that a response reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Told {
     pub(super) id: Option<TopicId>,
@@ -67,7 +67,7 @@ pub(super) struct Told {
     pub(super) retention_ms: Option<i64>,
 }
 
-/// All topics that ever were.
+/// The history of all topics, including deleted topics.
 #[derive(Debug, Default)]
 pub(super) struct Model {
     clock: Moment,
@@ -75,13 +75,13 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// The present moment; each is later than all before it.
+    /// Advances the logical clock and returns its value.
     pub(super) fn now(&mut self) -> Moment {
         self.clock += 1;
         self.clock
     }
 
-    /// A topic is about to be created.
+    /// Records the start of a request to create a topic.
     pub(super) fn create(&mut self, topic: &str, partitions: i64, retention_ms: i64) -> Ticket {
         let created = self.begin();
         let lives = self.topics.entry(topic.to_owned()).or_default();
@@ -99,7 +99,7 @@ impl Model {
         }
     }
 
-    /// It is about to get so many partitions.
+    /// Records the start of a request to grow a topic to `total` partitions.
     pub(super) fn grow(&mut self, topic: &str, total: i64) -> Option<Ticket> {
         self.change(topic, |life, change| {
             life.totals.push((total, change));
@@ -107,7 +107,7 @@ impl Model {
         })
     }
 
-    /// Its `retention.ms` is about to become this.
+    /// Records the start of a request to change a topic's `retention.ms`.
     pub(super) fn configure(&mut self, topic: &str, retention_ms: i64) -> Option<Ticket> {
         self.change(topic, |life, change| {
             life.retentions.push((retention_ms, change));
@@ -115,7 +115,7 @@ impl Model {
         })
     }
 
-    /// It is about to be deleted.
+    /// Records the start of a request to delete a topic.
     pub(super) fn delete(&mut self, topic: &str) -> Option<Ticket> {
         self.change(topic, |life, change| {
             life.deleted = Some(change);
@@ -123,7 +123,7 @@ impl Model {
         })
     }
 
-    /// The change was acknowledged; that of a creation says the topic's identity.
+    /// Records that a change was acknowledged. For a creation, `id` is the new topic ID.
     pub(super) fn acknowledged(&mut self, ticket: &Ticket, id: Option<TopicId>) {
         let now = self.now();
         let lives = self.topics.get_mut(&ticket.topic);
@@ -133,7 +133,7 @@ impl Model {
         let change = match ticket.what {
             What::Created => {
                 life.id = id;
-                // What it was created with came with it.
+                // The initial settings take effect with the creation.
                 life.totals[0].1.done = Some(now);
                 life.retentions[0].1.done = Some(now);
                 Some(&mut life.created)
@@ -152,7 +152,7 @@ impl Model {
         self.topics.keys().cloned().collect()
     }
 
-    /// Names of topics that nobody deletes now.
+    /// Names of existing topics that are not being deleted.
     pub(super) fn living(&self) -> Vec<String> {
         let living = self.topics.iter().filter(|(_, lives)| {
             let last = lives.last();
@@ -161,10 +161,10 @@ impl Model {
         living.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Judges an answer that says that there is no such topic, to a question that was begun at `asked`.
+    /// Validates a response stating that the topic does not exist, given the request's start time.
     ///
     /// # Errors
-    /// What is untrue about it.
+    /// Describes how the response contradicts the model.
     pub(super) fn denied(&mut self, topic: &str, asked: Moment) -> Result<(), String> {
         let answered = self.now();
         let there = |life: &&Life| {
@@ -177,10 +177,10 @@ impl Model {
         }
     }
 
-    /// Judges an answer that says that there is such a topic, and more of it.
+    /// Validates a response stating that the topic exists, including the reported details.
     ///
     /// # Errors
-    /// What is untrue about it.
+    /// Describes how the response contradicts the model.
     pub(super) fn there(&mut self, topic: &str, told: Told, asked: Moment) -> Result<(), String> {
         let answered = self.now();
         let lives = self.lives(topic).iter().filter(|life| {
@@ -239,7 +239,7 @@ impl Model {
     }
 }
 
-/// The last value that was in force for sure.
+/// The latest value that had definitely taken effect when the request started.
 fn least(values: &[(i64, Change)], asked: Moment) -> i64 {
     let mut sure = values.iter().rev().filter(|(_, one)| one.surely(asked));
     sure.next()
@@ -247,11 +247,12 @@ fn least(values: &[(i64, Change)], asked: Moment) -> i64 {
         .map_or(0, |(value, _)| *value)
 }
 
-/// Whether this may have been the value at some moment between the two.
+/// Whether the reported value could have been current at some point between the request and the
+/// response.
 fn may_be(values: &[(i64, Change)], told: i64, asked: Moment, answered: Moment) -> bool {
     values.iter().enumerate().any(|(at, (value, change))| {
         let mut later = values[at + 1..].iter();
-        // What has no outcome may come into force behind what was asked for after it.
+        // A change with an unknown outcome may take effect after later changes.
         let replaced = change.done.is_some() && later.any(|(_, later)| later.surely(asked));
         *value == told && change.maybe(answered) && !replaced
     })
@@ -294,7 +295,7 @@ mod tests {
         assert_eq!(model.denied("a", during), Ok(()));
         assert_eq!(model.there("a", partitions(2), before), Ok(()));
         model.acknowledged(&ticket, Some(ID));
-        // The question was older than the acknowledgement.
+        // The request started before the acknowledgement.
         assert_eq!(model.denied("a", during), Ok(()));
         let after = model.now();
         assert!(model.denied("a", after).is_err());

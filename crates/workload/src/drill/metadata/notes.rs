@@ -1,4 +1,4 @@
-//! What the tasks of a metadata drill know together: what may be true, what was promised, and what was found wrong.
+//! State shared by the metadata drill's tasks: the model, acknowledgements and findings.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,24 +10,24 @@ use super::model::{Model, Moment};
 use crate::latency::{Latencies, LatencySummary};
 use crate::ledger::Verdict;
 
-/// Findings that are told in words; the rest is only counted.
+/// Maximum number of findings described; further ones are only counted.
 pub(super) const FINDINGS_MAX: usize = 200;
 
-/// One partition under load: topic, turn of its place, number.
+/// A partition under load: topic, incarnation and partition number.
 pub(super) type Lane = (Arc<str>, u64, i32);
 
-/// What was wrong.
+/// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wrong {
-    /// An answer.
+    /// An incorrect response.
     Untrue,
-    /// Somebody got an error that should have ridden it out.
+    /// A client error that retries should have hidden.
     Error,
-    /// A record, and it is counted by its partition's books.
+    /// A record anomaly, counted by the partition's tracker.
     Record,
 }
 
-/// Counts of everything.
+/// The drill's counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counts {
     pub(super) topics: u64,
@@ -41,14 +41,14 @@ pub(super) struct Counts {
     pub(super) duplicated: u64,
 }
 
-/// How a partition under load does.
+/// Progress of a partition under load.
 #[derive(Clone, Copy, Debug)]
 struct Pulse {
-    /// The last acknowledgement, or when the load began.
+    /// Time of the last acknowledgement, or the start of the load.
     last: Instant,
-    /// When the youngest acknowledged record was due.
+    /// Scheduled send time of the newest acknowledged record.
     due: Option<Instant>,
-    /// Behind the last record that was acknowledged.
+    /// The last acknowledged offset plus one.
     end: i64,
 }
 
@@ -56,20 +56,20 @@ struct Pulse {
 struct Progress {
     model: Model,
     counts: Counts,
-    /// How long answers took.
+    /// Response latencies.
     answers: Latencies,
     findings: Vec<String>,
     lanes: BTreeMap<Lane, Pulse>,
     /// The longest gap between two acknowledgements of a partition that ended in this round.
     longest: (Duration, Option<Lane>),
-    /// What groups were told to have committed, by group and partition; each reads the topic that it is named after.
+    /// Acknowledged commits by group and partition. Each group is named after its topic.
     committed: BTreeMap<String, BTreeMap<i32, i64>>,
 }
 
 /// Shared by all tasks of a drill.
 pub(super) struct Notes {
     pub(super) seed: u64,
-    /// Clients' addresses, by broker.
+    /// The client address of each broker.
     addresses: Vec<String>,
     state: Mutex<Progress>,
 }
@@ -84,11 +84,11 @@ impl Notes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Progress> {
-        // Every step leaves it whole.
+        // The state is consistent after every step, so ignore poisoning.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Clients' addresses, beginning with that of this broker, by its place among them.
+    /// Bootstrap addresses, starting at index `first`.
     pub(super) fn addresses(&self, first: usize) -> Vec<String> {
         let mut addresses = self.addresses.clone();
         let count = addresses.len().max(1);
@@ -96,7 +96,7 @@ impl Notes {
         addresses
     }
 
-    /// A client of its own, as a program has that was started just now. It asks this broker first.
+    /// Creates a fresh client that contacts broker `first` first.
     pub(super) async fn client(&self, first: usize, patience: Duration) -> Option<Client> {
         let options = ClientOptions::default()
             .bootstrap(self.addresses(first))
@@ -105,7 +105,7 @@ impl Notes {
         loop {
             match Client::connect(options.clone()).await {
                 Ok(client) => return Some(client),
-                // Nobody is there: a program that is started then is started again.
+                // No broker is reachable; retry as a restarted application would.
                 Err(_) if begun.elapsed() < patience => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -117,7 +117,7 @@ impl Notes {
         }
     }
 
-    /// Works with the model.
+    /// Runs `work` with the model locked.
     pub(super) fn model<T>(&self, work: impl FnOnce(&mut Model) -> T) -> T {
         work(&mut self.lock().model)
     }
@@ -130,19 +130,19 @@ impl Notes {
         self.lock().counts
     }
 
-    /// A question got its answer, or an error.
+    /// Records a request's latency.
     pub(super) fn answered(&self, took: Duration) {
         let mut state = self.lock();
         state.counts.answers += 1;
         state.answers.add(took);
     }
 
-    /// How long answers took.
+    /// Summarizes the response latencies.
     pub(super) fn answers(&self) -> LatencySummary {
         self.lock().answers.summary()
     }
 
-    /// Something is wrong.
+    /// Records a finding.
     pub(super) fn found(&self, wrong: Wrong, what: impl Into<String>) {
         let mut state = self.lock();
         match wrong {
@@ -157,17 +157,17 @@ impl Notes {
         }
     }
 
-    /// Somebody got an error.
+    /// Records a client error.
     pub(super) fn failed(&self, doing: &str, error: &ClientError) {
         self.found(Wrong::Error, format!("{doing}: {error}"));
     }
 
-    /// What was found since the last `seen` findings.
+    /// Returns the findings after the first `seen`.
     pub(super) fn findings(&self, seen: usize) -> Vec<String> {
         self.lock().findings.iter().skip(seen).cloned().collect()
     }
 
-    /// Judges an error about a topic that was asked for at `asked`: it is untrue, or it is an error.
+    /// Classifies a topic error as an incorrect response or a client error.
     pub(super) fn refused(&self, doing: &str, topic: &str, asked: Moment, error: &ClientError) {
         let judged = match error.reason() {
             Some(Reason::UnknownTopic) => self.model(|model| model.denied(topic, asked)),
@@ -181,7 +181,7 @@ impl Notes {
         }
     }
 
-    /// A topic was read back.
+    /// Records the result of reading a topic back.
     pub(super) fn read_back(&self, what: &str, verdict: &Verdict) {
         let strange = verdict.altered + verdict.misplaced + verdict.unknown + verdict.out_of_order;
         self.count(|counts| {
@@ -211,7 +211,7 @@ impl Notes {
 
     // The load.
 
-    /// A partition gets a load from now on.
+    /// Starts tracking the load on a partition.
     pub(super) fn begin_lane(&self, lane: Lane) {
         let pulse = Pulse {
             last: Instant::now(),
@@ -221,7 +221,7 @@ impl Notes {
         self.lock().lanes.insert(lane, pulse);
     }
 
-    /// A record that was due at `due` is acknowledged at this offset.
+    /// Records that a record scheduled at `due` was acknowledged at `offset`.
     pub(super) fn acknowledged(&self, lane: &Lane, due: Instant, offset: i64) {
         let now = Instant::now();
         let mut state = self.lock();
@@ -237,12 +237,12 @@ impl Notes {
         }
     }
 
-    /// It gets no more.
+    /// Stops tracking a partition's load.
     pub(super) fn end_lane(&self, lane: &Lane) {
         self.lock().lanes.remove(lane);
     }
 
-    /// Partitions under load of which no record that was due after `since` is acknowledged.
+    /// Partitions under load that have not acknowledged any record scheduled after `since`.
     pub(super) fn silent_since(&self, since: Instant) -> Vec<Lane> {
         let state = self.lock();
         let silent = state
@@ -252,7 +252,7 @@ impl Notes {
         silent.map(|(lane, _)| lane.clone()).collect()
     }
 
-    /// The longest gap since the last call, and where it was; one that is open counts as long as it is.
+    /// Returns the longest gap since the last call, including ongoing gaps, and its partition.
     pub(super) fn take_longest(&self) -> (Duration, String) {
         let now = Instant::now();
         let mut state = self.lock();
@@ -269,7 +269,7 @@ impl Notes {
         (longest, at)
     }
 
-    /// The partitions of a topic under load, and behind which offset each must end.
+    /// A topic's partitions under load, with their minimum end offsets.
     pub(super) fn ends(&self, topic: &str) -> Vec<(Lane, i64)> {
         let state = self.lock();
         let lanes = state
@@ -281,14 +281,14 @@ impl Notes {
             .collect()
     }
 
-    /// Whether it still gets a load.
+    /// Whether the partition is still under load.
     pub(super) fn is_lane(&self, lane: &Lane) -> bool {
         self.lock().lanes.contains_key(lane)
     }
 
     // Groups.
 
-    /// A member was told that its group has committed this.
+    /// Records an acknowledged commit.
     pub(super) fn committed(&self, group: &str, partition: i32, offset: i64) {
         let mut state = self.lock();
         let group = state.committed.entry(group.to_owned()).or_default();
@@ -296,18 +296,18 @@ impl Notes {
         *known = offset.max(*known);
     }
 
-    /// What groups must have committed.
+    /// The expected committed offsets of each group.
     pub(super) fn groups(&self) -> BTreeMap<String, BTreeMap<i32, i64>> {
         self.lock().committed.clone()
     }
 
-    /// Its topic is about to go: nothing is known of it any more.
+    /// Stops tracking a group whose topic is about to be deleted.
     pub(super) fn forget_group(&self, group: &str) {
         self.lock().committed.remove(group);
     }
 }
 
-/// As the brokers' logs have it, to find the place there.
+/// The current time in the format of the broker logs.
 fn time_of_day() -> String {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)

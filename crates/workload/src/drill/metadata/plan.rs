@@ -1,5 +1,5 @@
-//! What happens in a metadata drill, chosen by its seed: the same seed strikes the same brokers in the same way and changes topics in
-//! the same order. When exactly what meets what is up to the machine.
+//! The seeded plan of a metadata drill. A seed determines the faults and topic changes, but not
+//! their exact timing.
 
 use std::time::Duration;
 
@@ -7,32 +7,32 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// A broker is struck within this time from a round's beginning.
+/// Faults are injected within this time of the start of a round.
 const STRIKE_WITHIN_MS: u64 = 1_500;
-/// It is back after this time, at most.
+/// Maximum duration of a fault.
 const AWAY_MS_MAX: u64 = 4_000;
-/// Partitions of a new topic, at most.
+/// Maximum number of partitions in a new topic.
 const PARTITIONS_MAX: i64 = 3;
-/// Changes of a topic between its creation and its deletion, at most.
+/// Maximum number of changes during a topic's lifetime.
 const STEPS_MAX: usize = 6;
-/// Between two of them, at most.
+/// Maximum delay between changes.
 const STEP_MS_MAX: u64 = 2_500;
-/// So many topics in a row have the same name.
+/// Number of consecutive topics that reuse one name.
 const LIVES: u64 = 3;
 
-/// What a broker has to bear.
+/// The kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Strike {
-    /// SIGKILL, and a start.
+    /// SIGKILL followed by a restart.
     Kill,
     /// SIGSTOP and SIGCONT.
     Pause,
-    /// Other brokers don't hear it, or it doesn't hear them, or both.
+    /// Blocks the broker's outbound traffic, inbound traffic, or both.
     Cut { from: bool, to: bool },
 }
 
 impl Strike {
-    /// For people.
+    /// A human-readable name.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Strike::Kill => "killed",
@@ -47,17 +47,17 @@ impl Strike {
     }
 }
 
-/// One broker of a round.
+/// A fault of one broker in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Blow {
     pub(super) broker: i32,
     pub(super) strike: Strike,
-    /// From the round's beginning.
+    /// Delay from the start of the round.
     pub(super) after: Duration,
     pub(super) lasts: Duration,
 }
 
-/// One, two or all brokers are struck, half of the time one.
+/// Plans faults for one, two or all brokers. Half of the rounds affect only one broker.
 pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<Blow> {
     let mut rng = stream(seed, 0, round);
     let mut struck = brokers.to_vec();
@@ -91,9 +91,9 @@ pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<B
 /// A change of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It gets so many partitions more.
+    /// Adds this many partitions.
     Grow(i64),
-    /// Its configuration changes.
+    /// Change the topic's configuration.
     Configure,
 }
 
@@ -102,13 +102,13 @@ pub(super) enum Step {
 pub(super) struct TopicPlan {
     pub(super) name: String,
     pub(super) partitions: i64,
-    /// Members of the group that reads it; 0: a consumer without a group does.
+    /// Number of group members reading the topic, or 0 for a standalone consumer.
     pub(super) members: usize,
-    /// What is done to it, and how long after what was done before.
+    /// The changes, each with its delay after the previous one.
     pub(super) steps: Vec<(Duration, Step)>,
 }
 
-/// The `turn`th topic in this place.
+/// Plans the topic for the given slot and iteration.
 pub(super) fn topic(seed: u64, place: u64, turn: u64) -> TopicPlan {
     let mut rng = stream(seed, place + 1, turn);
     let steps = rng.random_range(1..=STEPS_MAX);
@@ -129,12 +129,12 @@ pub(super) fn topic(seed: u64, place: u64, turn: u64) -> TopicPlan {
     }
 }
 
-/// The next turn whose topic has another name.
+/// The next iteration that uses a different topic name.
 pub(super) fn next_name(turn: u64) -> u64 {
     (turn / LIVES + 1) * LIVES
 }
 
-/// Choices of their own for every round and topic, so that none depends on how many others there were.
+/// An independent random stream for each round and topic.
 pub(super) fn stream(seed: u64, place: u64, turn: u64) -> SmallRng {
     let mixed = xxhash_rust::xxh3::xxh3_64_with_seed(&turn.to_be_bytes(), place);
     SmallRng::seed_from_u64(seed ^ mixed)

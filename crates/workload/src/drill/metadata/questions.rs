@@ -1,5 +1,5 @@
-//! What commands ask while brokers are struck, each by a client of its own, and whether the answers are true. Some are asked by the
-//! command line itself.
+//! Sends metadata requests from fresh clients and the CLI during faults, and validates the
+//! responses.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,12 +18,12 @@ use super::notes::{Notes, Wrong};
 use super::plan;
 use super::{ANSWER_PATIENCE, told as is_told};
 
-/// Between two questions of one task, at most.
+/// Maximum delay between a task's requests.
 const PAUSE_MS_MAX: u64 = 150;
-/// Streams of choices beyond those of the topics' places.
+/// Base ID of this module's random streams, above those used for topic slots.
 const STREAM: u64 = 1 << 32;
 
-/// Asks one question after the other, until it is told to stop.
+/// Sends requests until stopped.
 pub(super) async fn keep_asking(
     notes: Arc<Notes>,
     program: Arc<Path>,
@@ -57,7 +57,7 @@ struct Question<'a> {
     notes: &'a Notes,
     client: Client,
     program: &'a Path,
-    /// Place of the broker that is asked first.
+    /// Index of the broker to contact first.
     first: usize,
     asked: Moment,
     brokers: usize,
@@ -66,7 +66,7 @@ struct Question<'a> {
 impl Question<'_> {
     async fn ask(&self, rng: &mut SmallRng) {
         let kind = rng.random_range(0..10);
-        // Mostly of those that are there.
+        // Prefer existing topics.
         let names = self.notes.model(|model| match rng.random_bool(0.75) {
             true => model.living(),
             false => model.names(),
@@ -94,7 +94,7 @@ impl Question<'_> {
         self.judge_list("the list of topics", &listed.collect());
     }
 
-    /// The same by `timberline topic list`.
+    /// Checks the topic list printed by `timberline topic list`.
     async fn command(&self) {
         let doing = "`timberline topic list`";
         let output = tokio::process::Command::new(self.program)
@@ -175,7 +175,8 @@ impl Question<'_> {
         }
     }
 
-    /// Every log begins at 0, since its retention was raised before there were records, and ends behind what was acknowledged.
+    /// Checks that each log starts at 0 (retention was raised before writing) and includes all
+    /// acknowledged records.
     async fn ends(&self, topic: &str) {
         let doing = format!("listing the start and end offsets of {topic}");
         let lanes = self.notes.ends(topic);
@@ -197,7 +198,7 @@ impl Question<'_> {
         };
         for ((lane, acknowledged), told) in lanes.iter().zip(offsets.chunks(2)) {
             let [first, end] = told else { continue };
-            // A topic that went meanwhile may have another one under its name.
+            // The topic may have been deleted and recreated in the meantime.
             if !self.notes.is_lane(lane) {
                 return;
             }
@@ -226,7 +227,7 @@ impl Question<'_> {
     async fn groups(&self) {
         let committed = self.notes.groups();
         let listed = match self.client.admin().list_groups("").await {
-            // It says itself that it is a part.
+            // The response reports that it is incomplete.
             Ok(listed) if !listed.errors.is_empty() => return,
             Ok(listed) => listed,
             Err(error) => return self.notes.failed("listing groups", &error),
@@ -265,7 +266,7 @@ impl Question<'_> {
         }
     }
 
-    /// Its topic was not deleted meanwhile.
+    /// Whether the group is still tracked, meaning that its topic has not been deleted.
     fn is_kept(&self, group: &str) -> bool {
         self.notes.groups().contains_key(group)
     }
@@ -295,7 +296,7 @@ fn told(info: &TopicInfo) -> Told {
 
 fn retention_of(entries: &[ConfigEntry]) -> Option<i64> {
     let entry = entries.iter().find(|entry| entry.key == "retention.ms");
-    // One that is missing, or no number, is as wrong as an old one.
+    // A missing or non-numeric value is as incorrect as a stale one.
     Some(
         entry
             .and_then(|entry| entry.value.parse().ok())

@@ -1,4 +1,4 @@
-//! Who reads a topic along while it is written, grown and configured: a consumer by itself, or the members of a group.
+//! Standalone or group consumers that tail a topic while it is written and changed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,17 +18,18 @@ use crate::drill::books::{Seen, recognize};
 
 /// How long readers may take to get the last records.
 const REST_PATIENCE: Duration = Duration::from_secs(60);
-/// Between two commits of a member.
+/// Commit interval per member.
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
-/// After an error, before a new consumer begins.
+/// Delay before starting a new consumer after an error.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// What was read, by partition and offset: the record's number, or none for what is no record of this topic.
+/// The sequence number read at each partition and offset, or `None` if the record does not belong
+/// to this topic.
 type Sights = BTreeMap<(i32, i64), Option<u64>>;
-/// The numbers of the records that a partition has, by their offsets.
+/// The sequence numbers stored in a partition, keyed by offset.
 pub(super) type Stored = BTreeMap<i64, u64>;
 
-/// By partition: the first record that was not read, and how many there are.
+/// For each partition, the first unread offset and the number of unread records.
 type Gaps = BTreeMap<i32, (i64, usize)>;
 
 /// Readers of a topic.
@@ -36,7 +37,7 @@ pub(super) struct Readers {
     shared: Arc<Shared>,
     partitions: watch::Sender<i64>,
     close: watch::Sender<bool>,
-    /// The group that they are members of.
+    /// The readers' consumer group, if any.
     group: Option<String>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -45,7 +46,7 @@ struct Shared {
     notes: Arc<Notes>,
     topic: Arc<str>,
     run: u64,
-    /// The topic was there before.
+    /// A time at which the topic already existed.
     asked: Moment,
     sights: Mutex<Sights>,
 }
@@ -56,7 +57,7 @@ pub(super) fn group_of(topic: &str, turn: u64) -> String {
 }
 
 impl Readers {
-    /// So many members of a group; 0: a consumer without one.
+    /// Starts `members` group members, or a standalone consumer if `members` is 0.
     pub(super) fn start(
         notes: Arc<Notes>,
         topic: &str,
@@ -93,12 +94,12 @@ impl Readers {
         }
     }
 
-    /// The topic has so many partitions now.
+    /// Notifies the readers that the topic now has `total` partitions.
     pub(super) fn grown(&self, total: i64) {
         self.partitions.send_replace(total);
     }
 
-    /// Waits until they have read all that there is, and compares; without the latter where nobody knows what there is.
+    /// Waits for the readers to finish and compares their records with `stored`, if known.
     pub(super) async fn finish(self, stored: Option<&[Stored]>) {
         let begun = Instant::now();
         let missing = loop {
@@ -152,7 +153,7 @@ impl Shared {
         gaps.collect()
     }
 
-    /// Notes what did not come, and what its group says of who should have read it.
+    /// Reports missing records, with the group's assignment.
     async fn tell_missing(&self, missing: &Gaps, group: Option<&str>) {
         let mut what = format!("reading {} along, within {REST_PATIENCE:?}", self.topic);
         for (partition, (from, count)) in missing {
@@ -186,7 +187,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Calls a consumer's work again when it ended with an error, which is counted.
+    /// Runs a consumer, counting each error and restarting after it.
     async fn again<F>(&self, who: &str, close: watch::Receiver<bool>, work: impl Fn(Client) -> F)
     where
         F: Future<Output = Result<(), ClientError>>,
@@ -280,14 +281,14 @@ impl Shared {
                         self.notes
                             .committed(group, batch.partition(), batch.next_offset());
                     }
-                    // It was another member's by then.
+                    // The partition was reassigned.
                     Err(error) if has_moved(&error) => {}
                     Err(error) => return Err(error),
                 }
                 committed = Instant::now();
             }
         }
-        // Who can't say goodbye is missed after its session.
+        // A member that cannot leave is removed after its session timeout.
         let _ = consumer.close().await;
         Ok(())
     }

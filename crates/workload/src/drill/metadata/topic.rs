@@ -1,7 +1,7 @@
-//! A topic of a metadata drill, from its creation to its deletion.
+//! The lifecycle of one topic in the metadata drill.
 //!
-//! It is made with a retention of a second, which is raised before the first record is sent: a broker that acts on the old
-//! configuration deletes what others acknowledged.
+//! The topic is created with a one-second retention, which is raised before the first record is
+//! sent. A broker that uses the stale configuration therefore deletes acknowledged records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use crate::drill::books::{Books, Seen, recognize};
 use crate::drill::tail::read_all;
 use crate::error::Error;
 
-/// What a topic is made with, in milliseconds.
+/// Initial retention in milliseconds.
 const RETENTION_FIRST_MS: i64 = 1_000;
-/// What it has while there are records, and one more with every change.
+/// Retention while the topic has records; incremented by each change.
 const RETENTION_MS: i64 = 604_800_000;
-/// Segments are closed soon, so that there is something to delete.
+/// Roll segments quickly so that retention has segments to delete.
 const SEGMENT_MS: &str = "1000";
 
-/// Makes one topic after the other in this place, until it is told to stop.
+/// Creates successive topics in this slot until stopped.
 pub(super) async fn keep_making(
     notes: Arc<Notes>,
     place: u64,
@@ -49,7 +49,7 @@ pub(super) async fn keep_making(
         };
         turn = match topic.live((place + turn) as usize).await {
             Some(()) => turn + 1,
-            // What became of it nobody knows, so its name is not used again.
+            // The topic's state is unknown, so do not reuse its name.
             None => plan::next_name(turn),
         };
     }
@@ -65,7 +65,7 @@ struct Topic {
 }
 
 impl Topic {
-    /// `None` when a change has no outcome.
+    /// Runs the topic's lifecycle. Returns `None` if the outcome of a change is unknown.
     async fn live(mut self, first: usize) -> Option<()> {
         let client = self.notes.client(first, ANSWER_PATIENCE).await?;
         let admin = client.admin();
@@ -170,13 +170,14 @@ impl Topic {
         self.notes.count(|counts| counts.changes += 1);
     }
 
-    /// An error counts: all of this has time enough to ride out what happens to brokers.
+    /// Counts any error, because timeouts outlast the faults.
     fn known<T>(&self, doing: &str, outcome: Result<T, ClientError>) -> Option<T> {
         let failed = |error: &ClientError| self.notes.failed(doing, error);
         outcome.inspect_err(failed).ok()
     }
 
-    /// Ends the load, reads everything from the beginning, and compares with what was acknowledged and with what readers got.
+    /// Ends the load, reads everything from the beginning, and compares with what was acknowledged
+    /// and with what readers got.
     async fn read_back(&self, load: Load, readers: Readers, run: u64) {
         let name = &self.plan.name;
         let mut books = load.finish().await;

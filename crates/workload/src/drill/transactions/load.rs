@@ -1,4 +1,4 @@
-//! Who writes, and notes what: writers, a copier, and what they are compared with.
+//! The transaction drill's writers, copier and baseline producer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,14 +14,14 @@ use crate::error::Result;
 use crate::history::{Ending, WrittenTransaction};
 use crate::latency::Latencies;
 
-/// Between two records of the topic that is copied.
+/// Interval between records written to the source topic.
 const SOURCE_EVERY: Duration = Duration::from_millis(5);
-/// Records that are copied in one transaction.
+/// Maximum number of records copied per transaction.
 const COPIED_MAX: usize = 50;
-/// Of so many transactions, the last is aborted, and the one before it is dropped.
+/// In each run of this many transactions, the last is aborted and the previous one dropped.
 const ABORTED_EVERY: u64 = 8;
 
-/// What a task wrote.
+/// The transactions and measurements recorded by one task.
 #[derive(Default)]
 pub(super) struct Noted {
     pub(super) transactions: Vec<WrittenTransaction>,
@@ -38,7 +38,7 @@ pub(super) struct Writer {
     pub(super) noted: Noted,
 }
 
-/// The value of a record: a number that occurs once, and that of the record it was copied from.
+/// Encodes a record value: a unique number followed by the source record's number.
 pub(super) fn value(number: u64, source: u64) -> Vec<u8> {
     [number.to_be_bytes(), source.to_be_bytes()].concat()
 }
@@ -123,7 +123,7 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    /// Copies until the source has ended, and all of it was copied.
+    /// Copies records until the source producer has stopped and all its records are copied.
     pub(super) async fn run(mut self) -> Result<Noted> {
         loop {
             let next = tokio::time::timeout(Duration::from_secs(1), self.consumer.recv()).await;
@@ -184,7 +184,7 @@ impl Copier {
     }
 }
 
-/// Writes the records that are copied. How many.
+/// Produces the source records and returns their count.
 pub(super) async fn feed(producer: Producer, partitions: i32, shared: Arc<Shared>) -> Result<u64> {
     let mut count = 0;
     while !shared.is_stopped() {
@@ -198,7 +198,7 @@ pub(super) async fn feed(producer: Producer, partitions: i32, shared: Arc<Shared
     Ok(count)
 }
 
-/// Times one write after the other.
+/// Measures the latency of sequential writes.
 pub(super) async fn measure(producer: Producer, shared: Arc<Shared>) -> Latencies {
     let mut latencies = Latencies::default();
     while !shared.is_stopped() {

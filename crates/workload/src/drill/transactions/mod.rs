@@ -1,12 +1,12 @@
-//! `drill transactions`: transactions over many partitions while leaders and coordinators are killed.
+//! `drill transactions`: multi-partition transactions while leaders and coordinators are killed.
 //!
-//! - Writers write a record into each partition of a topic in every transaction, and commit most of them.
-//! - One program copies another topic, record by record: what it reads, what it writes and where it stands are committed together.
-//! - A reader of committed records reads along.
+//! - Writers send one record to each partition per transaction, and commit most transactions.
+//! - A copier transfers another topic, committing its output and offsets atomically.
+//! - A read-committed consumer tails the output.
 //!
-//! Each repetition kills the broker that leads most partitions, or the one that coordinates a writer, and waits until all writers have committed
-//! again. Last of all everything is read back, and the [`history`](crate::history) is checked. Before the first repetition nothing fails for a while:
-//! the time that a commit takes is measured then, beside that of one acknowledged write.
+//! An initial failure-free phase compares commit latency with a plain write. Each repetition then
+//! kills the busiest leader or a coordinator and waits until all writers commit again. Finally the
+//! [`history`](crate::history) is checked.
 
 mod load;
 mod reading;
@@ -37,86 +37,88 @@ use crate::observer::{Observer, most_leading};
 const WRITTEN: &str = "written";
 const SOURCE: &str = "source";
 const COPIES: &str = "copies";
-/// One write at a time goes here, to compare with.
+/// The topic for sequential writes that provide a latency baseline.
 const PROBE: &str = "probe";
 const GROUP: &str = "copier";
 const REPLICAS: usize = 3;
 /// How long a writer may be without a commit before the drill gives up.
 const SILENCE_PATIENCE: Duration = Duration::from_secs(60);
 const GLANCE_EVERY: Duration = Duration::from_millis(2);
-/// Anomalies that are told one by one.
+/// Maximum number of anomalies reported individually.
 const TOLD_MAX: usize = 20;
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct TransactionsOptions {
-    /// On which brokers.
+    /// The cluster to run the drill on.
     pub cluster: ClusterOptions,
-    /// Repetitions.
+    /// Number of repetitions.
     pub times: u64,
     /// Partitions that each transaction writes to.
     pub partitions: i32,
-    /// Programs that write.
+    /// Number of transactional producers.
     pub writers: u32,
     /// How long a transaction of a writer is kept open.
     pub open_for: Duration,
-    /// For how long nothing fails, and commits are timed.
+    /// Duration of the fault-free phase in which commit latency is measured.
     pub quiet: Duration,
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum TransactionsEvent {
-    /// The cluster is there and the load runs.
+    /// The cluster is ready and the load has started.
     Loaded {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
     },
-    /// A broker was killed, and all is well again.
+    /// The cluster has recovered after a broker was killed.
     Struck {
-        /// The repetition, from 1.
+        /// The 1-based repetition number.
         round: u64,
-        /// Its number.
+        /// The broker ID.
         broker: i32,
-        /// It coordinated a writer; otherwise it led most partitions.
+        /// True if the broker was chosen as a writer's coordinator, false if it led the most
+        /// partitions.
         coordinated: bool,
         /// The longest time between two commits of one writer.
         pause: Duration,
     },
 }
 
-/// What it came to; the fields of `-o json`.
+/// The result of the drill, as printed by `-o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TransactionsReport {
-    /// Repetitions that were gone through to their end.
+    /// Completed repetitions.
     pub times: u64,
-    /// Transactions that were committed, copies included.
+    /// Number of committed transactions, including those of the copier.
     pub committed: u64,
-    /// Given up on purpose.
+    /// Transactions aborted deliberately.
     pub aborted: u64,
-    /// Calls that failed although all had enough time.
+    /// Calls that failed despite sufficient timeouts.
     pub errors: u64,
-    /// Records of the source that were copied, and are there once and in order.
+    /// Source records copied exactly once and in order.
     pub copied: u64,
-    /// What must not be: aborted records that were read, torn transactions, lost and doubled records, and so on.
+    /// Violations such as aborted reads, partial transactions, and lost or duplicated records.
     pub anomalies: u64,
-    /// Over the repetitions, of the longest time between two commits of one writer.
+    /// Distribution of each repetition's longest gap between a writer's commits.
     pub pause_ms: GapSummary,
-    /// Time of a commit whose records are acknowledged, while nothing fails.
+    /// Commit latency in the fault-free phase, measured after the transaction's records are
+    /// acknowledged.
     pub commit_ms: LatencySummary,
-    /// Time of one acknowledged write meanwhile.
+    /// Latency of a single write in the fault-free phase.
     pub write_ms: LatencySummary,
-    /// How long it all took.
+    /// Total duration.
     pub seconds: f64,
-    /// The first anomalies, and why it was not gone through to its end.
+    /// The first anomalies, and the reason if the drill stopped early.
     pub findings: Vec<String>,
 }
 
 impl TransactionsReport {
-    /// Nothing is wrong.
+    /// Whether there were no anomalies or errors.
     pub fn is_clean(&self) -> bool {
         self.anomalies == 0 && self.errors == 0
     }
@@ -127,16 +129,16 @@ impl TransactionsReport {
     }
 }
 
-/// What all tasks share.
+/// State shared by all tasks.
 struct Shared {
     started: Instant,
     stopped: AtomicBool,
-    /// Commits are timed.
+    /// Whether commit latency is being measured.
     measures: AtomicBool,
     next_value: AtomicU64,
     /// When each writer committed last, µs since the start.
     committed_at: Vec<AtomicU64>,
-    /// The longest time between two commits of each since it was asked for last, µs.
+    /// Each writer's longest gap between commits since the last collection, in µs.
     pauses: Vec<AtomicU64>,
 }
 
@@ -155,7 +157,7 @@ impl Shared {
         self.pauses[at].fetch_max(now - before, Ordering::Relaxed);
     }
 
-    /// The longest pause of any writer since the last call; one that is still going on counts as long as it is.
+    /// Returns the longest pause of any writer since the last call, including ongoing pauses.
     fn take_pause(&self) -> Duration {
         let now = self.now();
         let both = self.pauses.iter().zip(&self.committed_at);
@@ -166,17 +168,18 @@ impl Shared {
         Duration::from_micros(pauses.max().unwrap_or(0))
     }
 
-    /// Whether all writers have committed since then.
+    /// Whether all writers have committed since `at`.
     fn have_committed_since(&self, at: u64) -> bool {
         let mut all = self.committed_at.iter();
         all.all(|last| last.load(Ordering::Relaxed) > at)
     }
 }
 
-/// Runs the drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// It could not even begin. All that goes wrong later is in the report.
+/// Fails if setup fails. Later failures are recorded in the report.
 pub fn run<'a>(
     options: &'a TransactionsOptions,
     tell: Tell<'a, TransactionsEvent>,
@@ -271,7 +274,7 @@ struct Stage {
 }
 
 impl Stage {
-    /// Waits until every writer has committed something that it has not yet.
+    /// Waits until every writer has committed another transaction.
     async fn wait_commits(&mut self) -> Result<()> {
         let since = self.shared.now();
         while !self.shared.have_committed_since(since) {
@@ -286,7 +289,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Kills a broker, and waits until all is well again.
+    /// Kills a broker and waits for the cluster to recover.
     async fn strike(&mut self, round: u64) -> Result<(i32, bool, Duration)> {
         let coordinated = round.is_multiple_of(2);
         let victim = match coordinated {
@@ -318,7 +321,7 @@ fn writer_id(writer: u32) -> String {
     format!("writer-{writer}")
 }
 
-/// Everybody who reads and writes.
+/// All producer and consumer tasks.
 struct Load {
     writers: Vec<JoinHandle<Noted>>,
     copier: JoinHandle<Result<Noted>>,
@@ -381,7 +384,7 @@ impl Load {
         })
     }
 
-    /// Waits for everybody, reads all back and checks it.
+    /// Waits for all tasks, then reads back and verifies all records.
     async fn finish(
         self,
         client: &Client,
@@ -440,12 +443,13 @@ impl Load {
     }
 }
 
-/// A partition's number in the history: of the topic that is written, of the copies, of the source.
+/// A partition's index in the history. Topics are ordered: the writers' topic, the copy
+/// destination, the copy source.
 fn place(topic: u32, partition: i32, partitions: i32) -> u32 {
     topic * partitions.unsigned_abs() + partition.unsigned_abs()
 }
 
-/// Each record of the source is to be there once, and behind those before it. How many are.
+/// Checks that each source record was copied once and in order. Returns the count.
 fn check_copies(
     read: &BTreeMap<i32, Vec<(u64, u64)>>,
     fed: u64,

@@ -1,4 +1,4 @@
-//! Who reads committed records: along, while others write, and back, when all is over.
+//! Read-committed consumers that run during and after the drill.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) async fn consumer(client: &Client, topic: &str, partitions: i32) -> R
     Ok(consumer)
 }
 
-/// Ends of all partitions, once no transaction is open in any of them.
+/// Returns the end offsets of all partitions once none has an open transaction.
 pub(super) async fn ends(client: &Client, topic: &str, partitions: i32) -> Result<Vec<i64>> {
     let until = Instant::now() + SILENCE_PATIENCE;
     loop {
@@ -50,7 +50,7 @@ fn is_read(consumer: &Consumer, topic: &str, ends: &[i64]) -> bool {
     ends.all(|(partition, end)| consumer.position(topic, partition) >= Some(*end))
 }
 
-/// Reads while others write, until it is told where the end is, and there.
+/// Tails the topic until the end offsets are supplied and reached.
 pub(super) async fn read_along(
     mut consumer: Consumer,
     mut ends: watch::Receiver<Option<Vec<i64>>>,

@@ -1,5 +1,6 @@
-//! One day of ordinary use. 365 of them are 8,000 topics that come and go, 6,000 groups and 24,000 producers that are there once, 250,000
-//! changes of settings, 1.2 million commits, 200,000 connections, 90 restarts, and 12 brokers that join and leave.
+//! One simulated day. A year has 8,000 topics, 6,000 groups and 24,000 producers (all short-lived),
+//! 250,000 configuration changes, 1.2 million commits, 200,000 connections, 90 restarts, and 12
+//! brokers that join and leave.
 
 use std::time::Instant;
 
@@ -18,54 +19,54 @@ use crate::drill::{CATCH_UP_PATIENCE, REPLICAS, START_PATIENCE, STOP_PATIENCE, w
 use crate::error::{Error, Result};
 use crate::observer::LOOK_EVERY;
 
-// Of each day.
+// Counts per day.
 const TOPICS: usize = 22;
 const GROUPS: usize = 17;
 const PRODUCERS: usize = 66;
 const SETTINGS: usize = 700;
-/// Calls, of an offset for each partition.
+/// Number of commit requests, each with one offset per partition.
 const COMMITS: usize = 550;
 const KAFKA_CONNECTIONS: usize = 500;
 const GRPC_CONNECTIONS: usize = 50;
-/// Streams that are open at a time.
+/// Number of concurrently open streams.
 const STREAMS: usize = 100;
 
-/// Days from one restart to the next one; every other one is a `kill -9`.
+/// Days between restarts. Every second restart uses `kill -9`.
 const RESTART_EVERY: u32 = 4;
-/// Days from one broker that joins and leaves to the next one, and the first of them.
+/// Interval in days at which a broker joins and leaves, and the first day on which this happens.
 const JOIN_EVERY: u32 = 30;
 const JOIN_FIRST: u32 = 2;
-/// Groups that commit all the time.
+/// Number of groups that commit continuously.
 const WORKERS: usize = 10;
-/// Things that are done at a time.
+/// Maximum concurrent operations.
 const AT_ONCE: usize = 16;
-/// Days whose batches are kept to be repeated.
+/// Number of days for which batches are kept for resending.
 const WRITTEN_MAX: usize = 16;
-/// What somebody may write a second.
+/// Produce quota in bytes per second.
 const LIMIT_BYTES: u64 = 10 << 20;
 
-/// What came and went.
+/// Counts of generated activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeeksCounts {
-    /// Topics.
+    /// Topics created.
     pub topics: u64,
-    /// Consumer groups of one member.
+    /// Single-member consumer groups created.
     pub groups: u64,
-    /// Producers of one batch.
+    /// Producers that each sent a single batch.
     pub producers: u64,
     /// Batches that were sent again.
     pub repeated: u64,
-    /// Those of them that were written again.
+    /// Resent batches that were not deduplicated.
     pub written_twice: u64,
     /// Changes of a topic's configuration.
     pub settings: u64,
     /// Offsets committed.
     pub commits: u64,
-    /// Connections of both protocols.
+    /// gRPC and Kafka connections opened.
     pub connections: u64,
-    /// Streams of records.
+    /// Record streams opened.
     pub streams: u64,
-    /// Users, with a rule and a limit.
+    /// Users, each with an ACL and a quota.
     pub users: u64,
     /// Restarts of brokers.
     pub restarts: u64,
@@ -80,13 +81,13 @@ pub(super) struct Written {
     offsets: Vec<i64>,
 }
 
-/// Does all of it, some at a time.
+/// Runs all futures with bounded concurrency.
 async fn all<F: Future<Output = Result<()>>>(work: impl IntoIterator<Item = F>) -> Result<()> {
     let work = futures::stream::iter(work).map(Ok);
     work.try_for_each_concurrent(AT_ONCE, |one| one).await
 }
 
-/// A consumer that looks into a topic once.
+/// Runs a short-lived group consumer that reads from a topic once.
 pub(super) async fn visit(client: &Client, group: &str) -> Result<()> {
     let options = GroupOptions::new(group).topics([STAYS]).auto_commit(None);
     let mut member = client.group_consumer(options).await?;
@@ -99,7 +100,7 @@ pub(super) async fn visit(client: &Client, group: &str) -> Result<()> {
     Ok(member.close().await?)
 }
 
-/// One more change of a topic that stays.
+/// Changes the configuration of a long-lived topic.
 pub(super) async fn change_setting(client: &Client, number: u64) -> Result<()> {
     const WEEK_MS: u64 = 7 * 86_400_000;
     let change = ConfigChange::set("retention.ms", (WEEK_MS + number).to_string());
@@ -108,7 +109,7 @@ pub(super) async fn change_setting(client: &Client, number: u64) -> Result<()> {
 }
 
 impl Stage<'_> {
-    /// What a day of this run has of what a whole one has.
+    /// Scales a daily count by `portion`.
     fn part(&self, of: usize) -> usize {
         (of * self.options.portion as usize / 100).max(1)
     }
@@ -130,7 +131,7 @@ impl Stage<'_> {
         self.cluster.check_alive()
     }
 
-    /// Topics that get a record, and groups that read one.
+    /// Creates short-lived topics that receive one record and groups that read one record.
     async fn come_and_go(&mut self) -> Result<()> {
         let (topics, groups) = (self.part(TOPICS), self.part(GROUPS));
         let topics: Vec<_> = (0..topics).map(|_| self.name("topic")).collect();
@@ -187,7 +188,8 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Producers of one batch, and batches of earlier ones that come again because their answer was lost.
+    /// Runs single-batch producers, and resends earlier batches as if their responses had been
+    /// lost.
     async fn produce_once(&mut self) -> Result<()> {
         let batches = self.new_producers(self.part(PRODUCERS)).await?;
         let offsets = self.write(&batches).await?;
@@ -221,7 +223,7 @@ impl Stage<'_> {
         self.leader_of_once().await?.new_producers(count).await
     }
 
-    /// Writes batches, to whoever leads; returns their offsets.
+    /// Writes batches to the current leader and returns their offsets.
     pub(super) async fn write(&self, batches: &[Bytes]) -> Result<Vec<i64>> {
         let until = Instant::now() + CATCH_UP_PATIENCE;
         loop {
@@ -253,7 +255,7 @@ impl Stage<'_> {
         })
     }
 
-    /// Clients that look and go.
+    /// Opens short-lived client connections.
     async fn connect(&mut self) -> Result<()> {
         let running = self.cluster.running();
         let addresses: Vec<_> = running
@@ -281,7 +283,7 @@ impl Stage<'_> {
         self.cluster.client_options().tls(Some(tls))
     }
 
-    /// Streams that are all open before the first one ends.
+    /// Opens all streams before closing any of them.
     async fn stream(&mut self) -> Result<()> {
         let client = &self.client;
         let open = futures::stream::iter(0..self.part(STREAMS)).map(|at| async move {
@@ -298,13 +300,14 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Whoever has a token may write to the topic that stays.
+    /// Allows the token's user to write to the permanent topic.
     pub(super) async fn let_in(&self) -> Result<()> {
         let rule = may_write(&self.options.token.1);
         Ok(self.client.admin().alter_acls(&[rule], &[]).await?)
     }
 
-    /// A user who comes with a password, a rule and a limit, writes and is removed; and one with a token.
+    /// Creates, uses and deletes a password user with an ACL and a quota, and also writes with a
+    /// token.
     async fn let_somebody_in(&mut self, day: u32) -> Result<()> {
         let (admin, name) = (self.client.admin(), format!("guest-{day}"));
         let password = format!("{:016x}", rand::random::<u64>());
@@ -354,7 +357,7 @@ impl Stage<'_> {
         self.wait_whole().await
     }
 
-    /// A broker joins, takes replicas over, gives them back and leaves, and its disk is used for something else.
+    /// Adds a broker, moves replicas to it and back, then removes the broker and discards its data.
     async fn change_brokers(&mut self) -> Result<()> {
         let rack = self.cluster.racks().into_iter().next();
         let id = self.cluster.join(rack.as_deref())?;

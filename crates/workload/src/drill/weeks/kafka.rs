@@ -1,4 +1,5 @@
-//! A client of Kafka's protocol that does what the usual ones do when an answer is lost: it sends the very same batch again.
+//! A Kafka protocol client that can resend identical batches, as real clients do after a lost
+//! response.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,17 +16,17 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 
-/// How long a broker may take for what is asked at a time.
+/// Timeout for the responses to one set of pipelined requests.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// Questions that are asked at a time.
+/// Maximum pipelined requests.
 const QUESTIONS_MAX: usize = 100;
-/// Largest answer.
+/// Maximum response size.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 const CLIENT: &str = "timberline-drill";
-/// By all replicas that are in sync.
+/// The `acks=all` setting.
 const BY_ALL: i16 = -1;
 
-/// A connection that is plain or not.
+/// A plaintext or TLS connection.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
@@ -34,12 +35,12 @@ pub(super) struct Kafka {
     stream: Box<dyn Duplex>,
 }
 
-/// What became of batches that were sent.
+/// The outcome of sending batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Sent {
-    /// They are written, each from this offset on.
+    /// The batches were written at these base offsets.
     At(Vec<i64>),
-    /// Another broker leads, or nobody: they may be sent again.
+    /// The broker is not the leader; the batches can be retried.
     Again(Code),
 }
 
@@ -57,14 +58,14 @@ impl Kafka {
         })
     }
 
-    /// What every client asks first, so many times.
+    /// Sends ApiVersions the given number of times.
     pub(super) async fn ask_versions(&mut self, times: usize) -> Result<()> {
         let requests = vec![api_versions::Request::default(); times];
         self.ask(&requests, 0).await?;
         Ok(())
     }
 
-    /// The first batch of so many new producers, of one record each; nothing is sent yet.
+    /// Initializes `count` producers and builds a single-record batch for each, without sending it.
     pub(super) async fn new_producers(&mut self, count: usize) -> Result<Vec<Bytes>> {
         let request = init_producer_id::Request {
             transaction_timeout_ms: 60_000,
@@ -78,7 +79,8 @@ impl Kafka {
         ids.into_iter().map(batch).collect()
     }
 
-    /// Sends batches to the first partition of a topic, all of them before the first answer.
+    /// Sends batches to a topic's first partition, pipelining all requests before reading any
+    /// response.
     pub(super) async fn send(&mut self, topic: &str, batches: &[Bytes]) -> Result<Sent> {
         let request = |batch: &Bytes| produce::Request {
             acks: BY_ALL,
@@ -119,7 +121,7 @@ impl Kafka {
         Ok(Sent::At(offsets))
     }
 
-    /// The answers, in the order of the questions.
+    /// Returns the responses in request order.
     async fn ask<R: Request>(&mut self, requests: &[R], version: i16) -> Result<Vec<R::Response>> {
         let mut answers = Vec::with_capacity(requests.len());
         for some in requests.chunks(QUESTIONS_MAX) {

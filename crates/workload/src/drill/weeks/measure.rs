@@ -1,7 +1,7 @@
-//! What a cluster keeps while nobody uses it, and what a start and a few ordinary things cost.
+//! Measures an idle cluster's resource use and the cost of startup and common operations.
 //!
-//! Costs are processor time of the brokers, of which the least of some tries counts: others use the machine, too. Clusters that are compared
-//! take turns, in the order a b b a.
+//! Cost is broker CPU time, taking the minimum of several attempts to reduce noise. Compared
+//! clusters alternate in ABBA order.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::usage::{OnDisk, ProcessorTime, memory_bytes, on_disk, open_files};
 
 /// The directory of the metadata log (docs/storage-format.md).
 const METADATA_LOG: &str = "logs/00000000000000000000000000000000";
-/// Where deleted segments wait.
+/// The directory that holds deleted segments for reuse.
 const POOL: &str = "pool";
 
-/// How exactly costs are measured.
+/// Sample counts, which determine measurement precision.
 struct Effort {
     tries: u32,
     questions: usize,
@@ -44,7 +44,7 @@ const BRIEF: Effort = Effort {
     starts: 1,
 };
 
-/// What is done to learn its cost.
+/// An operation whose cost is measured.
 #[derive(Clone, Copy)]
 enum Probe {
     Question,
@@ -61,7 +61,7 @@ fn ms(time: Duration) -> f64 {
     (time.as_secs_f64() * 1e7).round() / 1e4
 }
 
-/// Which of so many clusters is next, for so many tries of each.
+/// The order in which clusters are measured.
 fn turns(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
     (0..tries).flat_map(move |round| {
         (0..clusters).map(move |at| match round % 2 {
@@ -71,7 +71,7 @@ fn turns(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Keeps the lesser one; 0 stands for none yet.
+/// Updates a running minimum, where 0 means unset.
 fn lower(least: &mut f64, value: f64) {
     *least = if *least > 0.0 {
         least.min(value)
@@ -80,7 +80,7 @@ fn lower(least: &mut f64, value: f64) {
     };
 }
 
-/// The figures of each cluster.
+/// Measures each cluster.
 pub(super) async fn measure<const N: usize>(
     mut stages: [&mut Stage<'_>; N],
     exactly: bool,
@@ -110,7 +110,7 @@ pub(super) async fn measure<const N: usize>(
     for at in turns(N, effort.starts) {
         let (time, memory) = stages[at].start_again().await?;
         lower(&mut all[at].start_ms, time);
-        // What the allocator keeps differs by a tenth between two starts.
+        // Memory retained by the allocator varies by about 10% between starts.
         lower(&mut all[at].restarted_memory_mb, memory);
     }
     for stage in stages {
@@ -153,7 +153,7 @@ impl Stage<'_> {
         })
     }
 
-    /// Processor time of all brokers for one of so many, ms.
+    /// CPU time of all brokers per operation, in milliseconds.
     async fn cost(&mut self, probe: Probe, count: usize) -> Result<f64> {
         let names: Vec<_> = (0..count).map(|_| self.name("probe")).collect();
         let batches = match probe {
@@ -185,7 +185,7 @@ impl Stage<'_> {
         Ok(ms(spent.sum::<Duration>() / count as u32))
     }
 
-    /// Of all brokers, in their order.
+    /// CPU time of each broker, in broker order.
     fn processor_time(&self) -> Result<Vec<ProcessorTime>> {
         let running = self.cluster.running();
         running
@@ -193,7 +193,7 @@ impl Stage<'_> {
             .collect()
     }
 
-    /// Processor time of a start until the broker serves, ms, and its memory once it is at rest, 10⁶ bytes.
+    /// Restarts a broker. Returns its startup CPU time in milliseconds and its idle memory in MB.
     async fn start_again(&mut self) -> Result<(f64, f64)> {
         let others = self.others();
         let id = *others

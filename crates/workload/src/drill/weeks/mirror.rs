@@ -1,4 +1,4 @@
-//! Somebody who copies the topics that stay to a cluster of one broker, for as long as the drill lasts.
+//! Mirrors the permanent topics to a single-broker cluster throughout the soak test.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -15,7 +15,7 @@ use crate::observer::LOOK_EVERY;
 use crate::process::{open_log, tail_of};
 use crate::usage::memory_bytes;
 
-/// `timberline mirror`, and where it copies to. Dropped, both are killed.
+/// A `timberline mirror` process and its target cluster. Both are killed on drop.
 pub(super) struct Mirror {
     _target: Cluster,
     copies: Client,
@@ -32,7 +32,7 @@ impl Drop for Mirror {
 }
 
 impl Mirror {
-    /// Begins to copy from a cluster that takes who has the administrator's certificate.
+    /// Starts mirroring, authenticated with the administrator's certificate.
     pub(super) async fn start(options: &WeeksOptions, from: &Cluster) -> Result<Mirror> {
         let dir = options.cluster.dir.join("mirror");
         let program = &options.cluster.program;
@@ -69,7 +69,7 @@ impl Mirror {
         })
     }
 
-    /// Its memory, once it has copied all that there is.
+    /// Returns the mirror's memory usage once it has caught up.
     pub(super) async fn memory_bytes(&mut self, client: &Client) -> Result<u64> {
         let until = Instant::now() + CATCH_UP_PATIENCE;
         while ends(&self.copies).await.ok() != Some(ends(client).await?) {
@@ -85,7 +85,7 @@ impl Mirror {
         memory_bytes(self.identity.pid)
     }
 
-    /// Holds it: what it asks of brokers is not to be taken for the cost of something else.
+    /// Pauses the mirror so that its requests do not distort measurements.
     pub(super) fn pause(&self) -> Result<()> {
         self.identity.pause()
     }
@@ -95,7 +95,7 @@ impl Mirror {
     }
 }
 
-/// Where the topics that are copied end.
+/// Returns the end offsets of the mirrored topics.
 async fn ends(client: &Client) -> Result<Vec<i64>> {
     let mut ends = Vec::new();
     for (topic, partitions) in [(STAYS, PARTITIONS), (ONCE, 1)] {

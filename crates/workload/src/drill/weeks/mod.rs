@@ -1,12 +1,13 @@
-//! `timberline drill weeks`: what a year of ordinary use leaves behind in a cluster.
+//! `timberline drill soak`: checks for resource growth over simulated long-term use.
 //!
-//! Each *day* brings its share of topics that come and go, groups and producers that are there once, changes of settings, commits,
-//! connections, users, restarts and brokers (`churn`). After the first week, half-way and at the end the cluster is left alone until all
-//! that expires has expired, and is measured (`measure`): what it keeps, and what a start and a few ordinary things cost. In the end that
-//! is held against the first week (`verdict`). A machine's speed changes within an hour, so the last times are taken in turns with those of
-//! a second cluster, which has lived through its first week just before. Somebody copies the topics that stay, all the time (`mirror`).
+//! Each simulated day generates ordinary activity (`churn`), while a mirror copies the permanent
+//! topics (`mirror`). After the first week, half-way and at the end, the cluster idles until
+//! temporary state expires. Its resource use and operation costs are then measured (`measure`) and
+//! compared with the first week (`verdict`). Because host speed varies, the final timings alternate
+//! with those of a second, week-old cluster.
 //!
-//! The first broker is never restarted: its memory is that of all days. The others take turns.
+//! The first broker is never restarted, so that memory leaks accumulate. The others restart in
+//! rotation.
 
 mod churn;
 mod kafka;
@@ -36,40 +37,44 @@ use self::mirror::Mirror;
 pub use churn::WeeksCounts;
 pub use verdict::{WeeksFigures, WeeksRow};
 
-/// Topics that stay: one that is read and changed, and one that gets the batches of producers that come once.
+/// Permanent topics: one is read and reconfigured, the other receives batches from short-lived
+/// producers.
 const STAYS: &str = "stays";
 const ONCE: &str = "once";
 const PARTITIONS: i32 = 6;
-/// From so many days on, times are told from chance.
+/// Minimum number of days for timings to be distinguishable from noise.
 pub const TIMES_FROM_DAYS: u32 = 28;
-/// A first, a middle and a last one.
+/// The three measurements need at least three days.
 pub const DAYS_MIN: u32 = 3;
-/// The day after which a cluster has what it keeps a bounded number of, such as ids of requests. Short runs begin with their first day.
+/// The baseline day, by which bounded caches such as request IDs are full. Short runs use the first
+/// day.
 const FIRST_WEEK: u32 = 7;
-/// What expires is gone after so many times as long: offsets first, then groups, which are looked at once a minute.
+/// Idle time as a multiple of the expiry time: offsets expire first, then groups, which are checked
+/// once a minute.
 const REST: u32 = 3;
-/// How long a cluster is left alone before anything is measured: leaders are back where they belong, and free memory is returned.
+/// Idle time before a measurement, so that preferred leaders are restored and free memory is
+/// released.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// How it is rehearsed.
+/// Options of the drill.
 #[derive(Clone, Debug)]
 pub struct WeeksOptions {
-    /// On which brokers; they are started for it, and ended with it. Their flags make them take TLS, and whom `login` names.
+    /// The cluster to start. Its flags must enable TLS and authentication.
     pub cluster: ClusterOptions,
-    /// Where `ca.pem`, `admin.pem` and `admin.key` lie: who looks after the cluster.
+    /// Directory containing `ca.pem`, `admin.pem` and `admin.key`.
     pub certificates: PathBuf,
-    /// A token by which brokers let somebody in, and whom.
+    /// An authentication token and its user name.
     pub token: (String, String),
-    /// Days, the first one included.
+    /// Number of simulated days, including the first.
     pub days: u32,
-    /// Percent of a day's use that each day brings.
+    /// Workload per simulated day, as a percentage of a full day's activity.
     pub portion: u32,
-    /// After which time producers and offsets are forgotten.
+    /// Expiry time for producer state and committed offsets.
     pub expiry: Duration,
 }
 
 impl WeeksOptions {
-    /// The same in a directory and on ports of its own.
+    /// Returns these options with a separate directory and ports.
     fn for_second_cluster(&self) -> WeeksOptions {
         let mut options = self.clone();
         options.cluster.dir.push("young");
@@ -78,78 +83,79 @@ impl WeeksOptions {
     }
 }
 
-/// What happens, as it happens.
+/// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum WeeksEvent {
-    /// The cluster is there.
+    /// The cluster is ready.
     Started {
-        /// Clients' addresses.
+        /// Bootstrap addresses.
         bootstrap: String,
-        /// Where logs and data are.
+        /// Directory for logs and data.
         dir: PathBuf,
     },
-    /// A day is over.
+    /// A simulated day has finished.
     Day {
-        /// Which, from 1.
+        /// The 1-based day number.
         day: u32,
-        /// How long it took.
+        /// Elapsed time.
         took: Duration,
     },
-    /// The cluster is left alone.
+    /// The cluster is idling.
     Resting {
-        /// For so long.
+        /// The idle duration.
         time: Duration,
     },
     /// The cluster was measured.
     Measured(WeeksFigures),
 }
 
-/// What it came to; the fields of `drill weeks -o json`.
+/// The result of the drill, as printed by `drill soak -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WeeksReport {
-    /// Days.
+    /// Number of simulated days.
     pub days: u32,
-    /// How long all took.
+    /// Total elapsed time.
     pub seconds: f64,
-    /// What came and went.
+    /// Counts of generated activity.
     pub counts: WeeksCounts,
-    /// After the first week, half-way, and at the end.
+    /// Measurements taken after the first week, halfway through and at the end.
     pub figures: Vec<WeeksFigures>,
-    /// Of a cluster that was a week old, and was measured in turns with the end. Short runs have none.
+    /// Measurements of the week-old reference cluster; absent in short runs.
     #[serde(default)]
     pub young: Option<WeeksFigures>,
-    /// What had to hold.
+    /// The checks and their results.
     pub rows: Vec<WeeksRow>,
 }
 
 impl WeeksReport {
-    /// What does not hold.
+    /// The failed checks.
     pub fn broken(&self) -> impl Iterator<Item = &WeeksRow> {
         self.rows.iter().filter(|row| !row.holds)
     }
 }
 
-/// The cluster, and who uses it.
+/// The cluster and its clients.
 struct Stage<'a> {
     options: &'a WeeksOptions,
     cluster: Cluster,
-    /// Who looks after it.
+    /// The administrator's client.
     client: Client,
     tls: ClientTls,
     observer: Observer,
     mirror: Mirror,
     counts: WeeksCounts,
-    /// Groups and topics that were named so far.
+    /// Counter for generating unique group and topic names.
     named: u64,
-    /// Batches that may still be repeated, and where they were written.
+    /// Batches that may be resent, with their original offsets.
     written: VecDeque<churn::Written>,
 }
 
-/// Runs the drill. The brokers are killed when it ends or is dropped; their directory is left to the caller.
+/// Runs the drill. The brokers are killed when the future completes or is dropped; the caller
+/// cleans up their directory.
 ///
 /// # Errors
-/// The options make no sense, or the cluster did not do what it was asked to.
+/// Fails if the options are invalid or a cluster operation fails.
 pub fn run<'a>(
     options: &'a WeeksOptions,
     tell: Tell<'a, WeeksEvent>,
@@ -265,7 +271,7 @@ impl Stage<'_> {
         Ok(stage)
     }
 
-    /// A cluster that has lived through its first week, and is at rest.
+    /// Returns an idle cluster that has completed one simulated week.
     async fn a_week_old(options: &WeeksOptions) -> Result<Stage<'_>> {
         let mut stage = Stage::start(options).await?;
         for day in 1..=FIRST_WEEK {
@@ -275,7 +281,7 @@ impl Stage<'_> {
         Ok(stage)
     }
 
-    /// Waits until all replicas of the topics that stay are in sync.
+    /// Waits until all replicas of the long-lived topics are in sync.
     async fn wait_whole(&self) -> Result<()> {
         let until = Instant::now() + CATCH_UP_PATIENCE;
         while Instant::now() < until {
@@ -293,7 +299,7 @@ impl Stage<'_> {
         })
     }
 
-    /// A name that nobody had before.
+    /// Returns a unique name.
     fn name(&mut self, kind: &str) -> String {
         self.named += 1;
         format!("{kind}-{}", self.named)

@@ -1,55 +1,56 @@
-//! A cluster after long use, held against its first week.
+//! Compares the final soak test measurements with those of the first week.
 
 use serde::{Deserialize, Serialize};
 
-/// What was measured at one time. Where brokers differ, it is that of the one with most.
+/// One set of measurements, using the maximum across brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WeeksFigures {
-    /// Memory, 10⁶ bytes, of a broker that was never restarted, while nobody does anything.
+    /// Idle memory of a broker that was never restarted, in MB (10⁶ bytes).
     pub memory_mb: f64,
-    /// The same of one that was restarted just before.
+    /// Idle memory of a freshly restarted broker, in MB.
     pub restarted_memory_mb: f64,
-    /// Files and sockets that the first one has open.
+    /// Open files and sockets of the broker that was never restarted.
     pub open_files: f64,
-    /// 10⁶ bytes on disk that are not records of topics.
+    /// Disk usage excluding topic records, in MB.
     pub disk_mb: f64,
-    /// Files that they are in.
+    /// Number of files counted in `disk_mb`.
     pub disk_files: f64,
-    /// 10⁶ bytes of the metadata log, which are among them.
+    /// Size of the metadata log in MB; included in `disk_mb`.
     pub metadata_log_mb: f64,
-    /// 10⁶ bytes of deleted segments in the pool, which are not among them.
+    /// Size of the pool of deleted segments in MB; not included in `disk_mb`.
     #[serde(default)]
     pub pool_mb: f64,
-    /// Memory, 10⁶ bytes, of the `timberline mirror` that copies the topics that stay.
+    /// Memory of the `timberline mirror` process that copies the long-lived topics, in MB.
     pub mirror_memory_mb: f64,
-    /// Processor time of a start, until the broker serves, ms.
+    /// CPU time from broker start to readiness, in milliseconds.
     pub start_ms: f64,
-    /// Processor time of all brokers for a change of a topic's configuration, ms.
+    /// CPU time across all brokers for one topic configuration change, in milliseconds.
     pub topic_change_ms: f64,
-    /// For the first batch of a new producer.
+    /// CPU time for a new producer's first batch, in milliseconds.
     pub first_batch_ms: f64,
-    /// For a consumer that joins a new group, reads, commits and leaves.
+    /// CPU time for a consumer to join a new group, read, commit and leave, in milliseconds.
     pub join_ms: f64,
-    /// For a question that has nothing to do with what the cluster keeps: it takes longer only when others use the machine.
+    /// Cost of a request that is independent of cluster state; indicates host noise.
     pub question_ms: f64,
 }
 
-/// One thing that has to hold.
+/// One check and its result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WeeksRow {
-    /// What it is about, with its unit.
+    /// The measurement's name and unit.
     pub what: String,
-    /// After the first week. A time that counts is that of the second cluster.
+    /// The value after the first week. For enforced CPU time limits, it is measured on the second
+    /// cluster.
     pub first: f64,
-    /// Half-way.
+    /// The value halfway through the test.
     pub middle: f64,
-    /// At the end.
+    /// The value at the end of the test.
     pub last: f64,
-    /// What it may be at the end.
+    /// The maximum allowed final value.
     pub limit: f64,
-    /// Whether it counts. Times of a short run are not told from chance.
+    /// Whether the check is enforced. Timings of short runs are too noisy.
     pub judged: bool,
-    /// It does not count, or is within its limit.
+    /// Whether the value is within its limit, or no limit is enforced.
     pub holds: bool,
 }
 
@@ -69,7 +70,7 @@ impl WeeksRow {
 
 #[derive(Clone, Copy)]
 enum Limit {
-    /// So many times what it was; in a short run chance may add so much.
+    /// A multiple of the baseline, and a noise allowance for short runs.
     Times(f64, f64),
     AtMost(f64),
 }
@@ -99,7 +100,7 @@ const fn time(what: &'static str, of: fn(&WeeksFigures) -> f64) -> Rule {
     }
 }
 
-/// The metadata log may be 32 MiB long. Four images are less: a cluster of a few topics has a small one.
+/// The metadata log may reach 32 MiB, which exceeds four snapshots of this small cluster.
 const METADATA_LOG_MB: f64 = 33.6;
 
 /// The default of `storage.pool_bytes`.
@@ -143,7 +144,8 @@ const RULES: [Rule; 11] = [
     time("a join, ms", |all| all.join_ms),
 ];
 
-/// Holds what was measured at three times against what must be. Times count where a `young` cluster was measured beside the end.
+/// Checks the three measurements against their limits. Timings are enforced only with a `young`
+/// reference cluster.
 pub(super) fn judge(
     figures: [&WeeksFigures; 3],
     young: Option<&WeeksFigures>,
