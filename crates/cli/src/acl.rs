@@ -1,4 +1,4 @@
-//! `timberline acl`: what users may do.
+//! `timberline acl`: manages ACLs.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, print};
 
-/// What users may do. Where `access.mode` is `enforce`, nothing is allowed that no rule allows.
+/// Manage ACLs. When `access.mode` is `enforce`, operations are denied unless an ACL allows them.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline acl add alice read topic:orders group:billing\n  timberline acl add alice read,write 'topic:logs-*'      every topic that begins with logs-\n  timberline acl add '*' describe 'topic:*'               all users, all topics\n  timberline acl add bob write topic:audit --deny         overrides any allow ACL\n  timberline acl explain alice write topic:orders\n  timberline acl remove alice read topic:orders\n\nA resource is topic:NAME, group:NAME, transactional-id:NAME or cluster. Operations: read, write, create, delete, alter,\ndescribe, describe-configs, alter-configs, idempotent-write, all. Read, write, delete and alter each imply describe."
@@ -20,31 +20,31 @@ pub(crate) struct AclArgs {
 
 #[derive(Debug, Subcommand)]
 enum AclCommand {
-    /// Allow a user something, or deny it.
+    /// Add ACLs that allow or deny operations.
     Add(ChangeArgs),
-    /// Remove rules, as they were added.
+    /// Remove ACLs. Use the arguments with which they were added.
     Remove(ChangeArgs),
-    /// List the rules.
+    /// List ACLs.
     List(ListArgs),
-    /// Say whether a user may do something, and which rule decides (exit code 3: it may not).
+    /// Show whether a user may perform an operation and which ACL applies (exit code 3 if denied).
     Explain(ExplainArgs),
 }
 
 #[derive(Debug, Args)]
 struct ChangeArgs {
-    /// The user; `*` is everybody.
+    /// The user, or `*` for all users.
     #[arg(value_name = "USER", value_parser = parse_user)]
     name: String,
-    /// What it does, separated by commas.
+    /// Comma-separated operations.
     #[arg(value_name = "OPERATIONS", value_parser = parse_operations)]
     operations: Operations,
-    /// What it does that to.
+    /// The resources that the ACLs apply to.
     #[arg(value_name = "RESOURCE", required = true, value_parser = parse_resource)]
     resources: Vec<Named>,
-    /// Deny it instead.
+    /// Deny the operations instead of allowing them.
     #[arg(long)]
     deny: bool,
-    /// Only for calls from this IP address.
+    /// Apply only to requests from this IP address.
     #[arg(long, default_value = "*", value_name = "ADDRESS")]
     host: String,
     #[command(flatten)]
@@ -53,7 +53,7 @@ struct ChangeArgs {
 
 #[derive(Debug, Args)]
 struct ListArgs {
-    /// Only those that name this user.
+    /// List only this user's ACLs.
     #[arg(value_name = "USER")]
     name: Option<String>,
     #[command(flatten)]
@@ -65,13 +65,13 @@ struct ExplainArgs {
     /// The user.
     #[arg(value_name = "USER", value_parser = parse_user)]
     name: String,
-    /// What it would do.
+    /// The operation to check.
     #[arg(value_name = "OPERATION", value_parser = parse_operation)]
     operation: AclOperation,
-    /// What it would do that to.
+    /// The resource to check.
     #[arg(value_name = "RESOURCE", value_parser = parse_resource)]
     resource: Named,
-    /// The IP address that it would call from.
+    /// The client IP address to check.
     #[arg(
         long,
         default_value = "",
@@ -88,7 +88,7 @@ fn parse_user(text: &str) -> Result<String, String> {
     Ok(text.strip_prefix("User:").unwrap_or(text).to_owned())
 }
 
-/// A resource as it is written.
+/// A resource as specified on the command line.
 #[derive(Clone, Debug)]
 struct Named {
     kind: AclResource,
@@ -103,7 +103,7 @@ fn parse_operation(text: &str) -> Result<AclOperation, String> {
     })
 }
 
-/// Several, as one argument.
+/// Several operations in one argument.
 #[derive(Clone, Debug)]
 struct Operations(Vec<AclOperation>);
 

@@ -21,9 +21,9 @@ use crate::signals::Signals;
 use crate::values::{parse_codec, parse_duration, parse_size};
 use tokio::sync::Notify;
 
-/// Measure producing and consuming, with exact definitions.
+/// Measure produce and consume throughput and latency.
 ///
-/// MB are 10^6 bytes of record values. Values are random, and nothing is compressed unless asked for.
+/// One MB is 10^6 bytes of record values. Values are random and uncompressed by default.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
@@ -37,35 +37,35 @@ enum BenchCommand {
     EndToEnd(EndToEndArgs),
 }
 
-/// What every one of them takes.
+/// Arguments shared by all benchmarks.
 #[derive(Debug, Args)]
 struct Common {
     /// The topic; it must exist.
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
-    /// How the result is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
     #[command(flatten)]
     client: ClientArgs,
 }
 
-/// How a producer batches.
+/// Producer batching options.
 #[derive(Debug, Args)]
 struct Batching {
-    /// Longest wait of a record for company.
+    /// Maximum time to wait for more records before sending a batch.
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     linger: Option<Duration>,
     /// A batch is sent when it has this many bytes.
     #[arg(long, value_parser = parse_size, value_name = "SIZE")]
     batch: Option<usize>,
-    /// Bytes of records without an acknowledgement, at most.
+    /// Maximum bytes of unacknowledged records.
     #[arg(long, value_parser = parse_size, value_name = "SIZE")]
     buffer: Option<usize>,
-    /// Compress batches: none, gzip, snappy, lz4, zstd. The values are random all the same.
+    /// Compression codec: none, gzip, snappy, lz4, zstd. Values remain random.
     #[arg(long, value_parser = parse_codec, value_name = "CODEC")]
     compression: Option<Codec>,
-    /// How long a record may wait for its acknowledgement. The first that fails ends the run (exit code 4 for this cause).
+    /// Delivery timeout per record. The first failed record ends the run (exit code 4 on timeout).
     #[arg(long, default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 }
@@ -88,11 +88,11 @@ impl Batching {
     }
 }
 
-/// Produce records and time their acknowledgements.
+/// Produce records and measure acknowledgement latency.
 ///
-/// With --rate the load is open: records are due at fixed times, and a latency runs from when its record was due, not
-/// from when the sender got to it. A run that is to include the journal's whole life writes more than three times its size
-/// (storage.journal_bytes, 128 MiB unless configured).
+/// With --rate the load is open-loop: latency is measured from each record's scheduled send time.
+/// To cover the journal's full life cycle, write more than three times its size
+/// (storage.journal_bytes, 128 MiB by default).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -101,31 +101,31 @@ Examples:
 struct ProduceArgs {
     #[command(flatten)]
     common: Common,
-    /// Records in total.
+    /// Total number of records.
     #[arg(short = 'n', long, default_value_t = 1_000_000)]
     records: u64,
-    /// Bytes of each value.
+    /// Size of each value.
     #[arg(short, long, default_value = "1KiB", value_parser = parse_size)]
     size: usize,
-    /// Records a second in total [default: as fast as it goes].
+    /// Total records per second [default: unlimited].
     #[arg(short, long)]
     rate: Option<f64>,
-    /// Producers, each with a thread and a connection of its own.
+    /// Number of producers, each with its own thread and connection.
     #[arg(long, default_value_t = 1)]
     producers: usize,
-    /// All into one partition [default: spread].
+    /// Send all records to this partition [default: all partitions].
     #[arg(long)]
     partition: Option<i32>,
-    /// Different keys to give records; 0: none.
+    /// Number of distinct keys; 0 sends records without keys.
     #[arg(long, default_value_t = 0)]
     keys: u64,
     #[command(flatten)]
     batching: Batching,
 }
 
-/// Read records from the beginning, verify every checksum, hand over every record.
+/// Consume from the beginning, verifying every checksum and delivering every record.
 ///
-/// The latency is how long each batch was waited for.
+/// Latency is the time spent waiting for each batch.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline bench consume load --records 4000000\n  timberline bench consume load -o json           all existing records\n  timberline bench consume load --group readers   from the group's committed offsets"
@@ -133,29 +133,29 @@ struct ProduceArgs {
 struct ConsumeArgs {
     #[command(flatten)]
     common: Common,
-    /// Records in total [default: those there are at the start].
+    /// Total number of records [default: all existing records].
     #[arg(short = 'n', long)]
     records: Option<u64>,
-    /// Consumers, among which partitions are dealt out [default: one for each core].
+    /// Number of consumers that share the partitions [default: one per core].
     #[arg(long)]
     consumers: Option<usize>,
     /// Read as members of this group.
     #[arg(short, long)]
     group: Option<String>,
-    /// Take records one by one, and not in batches.
+    /// Receive records individually instead of in batches.
     #[arg(long)]
     one_by_one: bool,
-    /// Bytes fetched ahead by each.
+    /// Bytes to prefetch per consumer.
     #[arg(long, value_parser = parse_size, value_name = "SIZE")]
     prefetch: Option<usize>,
-    /// Give up when no record comes for this long (exit code 4).
+    /// Fail if no record arrives for this long (exit code 4).
     #[arg(long, default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
     #[command(flatten)]
     rack: RackArgs,
 }
 
-/// Produce at a rate and read along: the latency runs from when a record was due to when the reader has it.
+/// Measure latency from a record's scheduled send time until a consumer receives it.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline bench end-to-end load --records 100000 --rate 10000 -o json"
@@ -163,13 +163,13 @@ struct ConsumeArgs {
 struct EndToEndArgs {
     #[command(flatten)]
     common: Common,
-    /// Records in total.
+    /// Total number of records.
     #[arg(short = 'n', long, default_value_t = 100_000)]
     records: u64,
-    /// Bytes of each value, at least 24.
+    /// Size of each value; at least 24 bytes.
     #[arg(short, long, default_value = "1KiB", value_parser = parse_size)]
     size: usize,
-    /// Records a second.
+    /// Records per second.
     #[arg(short, long, default_value_t = 1000.0)]
     rate: f64,
     #[command(flatten)]
@@ -233,7 +233,8 @@ async fn run_consume(args: ConsumeArgs) -> Result<(), Failure> {
     show(args.common.output, "batch waited for", &report?)
 }
 
-/// Reads as members of a group until that is done or somebody ends it: then they leave first. Told twice, nothing is waited for.
+/// Runs group consumers to completion. The first signal makes them leave the group; a second exits
+/// immediately.
 async fn until_left(
     stop: &Notify,
     work: impl Future<Output = Result<BenchReport, WorkloadError>>,

@@ -1,4 +1,4 @@
-//! `timberline broker`, and operations, which it and others begin.
+//! `timberline broker`, and shared handling of long-running operations.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +12,10 @@ use crate::failure::Failure;
 use crate::output::{Format, columns, facts, print};
 use crate::values::{count, parse_duration};
 
-/// Between two looks at an operation.
+/// Interval between polls of an operation's status.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Take brokers out of service and back.
+/// Drain, reactivate and decommission brokers.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Planned restart:\n  timberline broker can-stop 2 && timberline broker drain 2 --wait\n  …restart the broker…\n  timberline broker undrain 2\n\nPermanent removal:\n  timberline broker decommission 2 --wait          move its replicas to other brokers\n  timberline broker decommission 2 --remove        remove the broker; then stop it"
@@ -29,37 +29,38 @@ pub(crate) struct BrokerArgs {
 enum BrokerCommand {
     /// List the brokers, as `timberline cluster brokers` does.
     List(BrokersArgs),
-    /// Hand a broker's leaderships over; its replicas stay and nothing new comes.
+    /// Transfer leadership away from a broker. It keeps its replicas but receives no new ones.
     Drain(OperationArgs),
-    /// Make a drained broker, or one that is being decommissioned, an active one again.
+    /// Reactivate a drained or decommissioning broker.
     Undrain(OneArgs),
     CanStop(CanStopArgs),
     Decommission(DecommissionArgs),
-    /// Show operations, also the last that ended.
+    /// List running and recently finished operations.
     Operations(ListArgs),
-    /// End an operation; what it has done stays.
+    /// Cancel an operation. Completed steps are not undone.
     Cancel(CancelArgs),
 }
 
 #[derive(Debug, Args)]
 struct OneArgs {
-    /// The broker's number.
+    /// The broker ID.
     #[arg(value_name = "BROKER")]
     broker: i32,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Whether every partition and the cluster's metadata would keep a majority if this broker stopped; exit code 3 if not.
+/// Check that all partitions and the metadata keep a majority if a broker stops (exit code 3 if
+/// not).
 #[derive(Debug, Args)]
 struct CanStopArgs {
-    /// The broker's number; where a broker runs, its own.
+    /// The broker ID; defaults to the local broker's ID if set in the environment.
     #[arg(value_name = "BROKER", env = "TIMBERLINE_BROKER__ID")]
     broker: i32,
-    /// Wait until it can stop.
+    /// Wait until the broker can be stopped safely.
     #[arg(long)]
     wait: bool,
-    /// Wait no longer than this (exit code 3 as without waiting).
+    /// Maximum time to wait (exit code 3 if stopping is still unsafe).
     #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
     wait_timeout: Duration,
     #[command(flatten)]
@@ -68,7 +69,7 @@ struct CanStopArgs {
 
 #[derive(Debug, Args)]
 struct OperationArgs {
-    /// The broker's number.
+    /// The broker ID.
     #[arg(value_name = "BROKER")]
     broker: i32,
     #[command(flatten)]
@@ -77,16 +78,16 @@ struct OperationArgs {
     common: AdminArgs,
 }
 
-/// Move all replicas of a broker to others, and take it out of the cluster.
+/// Move all replicas off a broker and remove it from the cluster.
 #[derive(Debug, Args)]
 struct DecommissionArgs {
-    /// The broker's number.
+    /// The broker ID.
     #[arg(value_name = "BROKER")]
     broker: i32,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Take the broker out of the cluster; it has no replicas any more.
+    /// Remove the broker from the cluster. It must have no replicas left.
     #[arg(long, conflicts_with = "dry_run")]
     remove: bool,
     #[command(flatten)]
@@ -97,7 +98,7 @@ struct DecommissionArgs {
 
 #[derive(Debug, Args)]
 struct ListArgs {
-    /// Only those that run.
+    /// List only running operations.
     #[arg(long)]
     running: bool,
     #[command(flatten)]
@@ -106,25 +107,25 @@ struct ListArgs {
 
 #[derive(Debug, Args)]
 struct CancelArgs {
-    /// The operation's id.
+    /// The operation ID.
     operation: String,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Whether the end of an operation is waited for.
+/// Options for waiting until an operation finishes.
 #[derive(Debug, Args)]
 pub(crate) struct Waiting {
-    /// Wait until it is done.
+    /// Wait until the operation finishes.
     #[arg(long)]
     wait: bool,
-    /// Wait no longer than this (exit code 4).
+    /// Maximum time to wait (exit code 4 on timeout).
     #[arg(long, default_value = "1h", value_parser = parse_duration, value_name = "TIME")]
     wait_timeout: Duration,
 }
 
 impl Waiting {
-    /// The operation as it is in the end, or as it is now if nobody waits.
+    /// Returns the operation's final state, or its current state without `--wait`.
     pub(crate) async fn wait(
         &self,
         admin: &Admin,
@@ -194,7 +195,7 @@ fn text(operation: &Operation) -> String {
     ])
 }
 
-/// Waits for an operation if that is wanted, and prints it; `None`: it was only checked.
+/// Prints an operation, after waiting for it if requested. `None` indicates a dry run.
 pub(crate) async fn show_operation(
     admin: &Admin,
     begun: Option<Operation>,
@@ -237,7 +238,7 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         let waits = args.wait && begun.elapsed() < args.wait_timeout;
         match told {
             Ok(told) if told.can_stop || !waits => break told,
-            // While the metadata has no leader nobody knows.
+            // The check cannot succeed while the metadata group has no leader.
             Err(error) if !waits || !error.is_retriable() => return Err(error.into()),
             _ => tokio::time::sleep(LOOK_EVERY).await,
         }
@@ -277,7 +278,7 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
     if told.can_stop {
         return Ok(());
     }
-    // They have no number that a topic's partition could have been meant by.
+    // Report the metadata group separately from topic partitions.
     let metadata = told
         .at_risk
         .iter()

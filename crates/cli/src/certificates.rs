@@ -1,4 +1,4 @@
-//! `timberline generate certificates`: a CA of one's own, a certificate for the brokers and one for a client.
+//! `timberline generate certificates`: creates a private CA, and broker and client certificates.
 
 use std::fs;
 use std::io::Write;
@@ -12,26 +12,26 @@ use rcgen::{
 
 use crate::failure::Failure;
 
-/// Years for which certificates are valid: the CA's, and those that it signs.
+/// Validity in years of the CA certificate and of the certificates that it signs.
 const CA_YEARS: i32 = 10;
 const YEARS: i32 = 2;
 const SECONDS_OF_YEAR: u64 = 31_556_952;
 
 const CA: &str = "ca";
 const BROKER: &str = "broker";
-/// Where brokers are reached, if nobody says otherwise.
+/// Default broker host names and addresses.
 const HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// A client that nobody has named.
+/// Default client name.
 const CLIENT: &str = "client";
 
-/// What is done with certificates that are there.
+/// How to handle existing certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Existing {
-    /// Nothing is written.
+    /// Fail without writing anything.
     Refused,
-    /// Only others are made.
+    /// Create only missing certificates.
     Left,
-    /// They are made anew.
+    /// Regenerate existing certificates.
     Replaced,
 }
 
@@ -51,7 +51,8 @@ fn params(name: &str, years: i32) -> CertificateParams {
     params
 }
 
-/// Of a new CA. Its name is its own: where one takes the place of another, clients that know both tell them apart by it.
+/// Parameters for a new CA. A unique name lets clients distinguish the old and new CA during
+/// rotation.
 fn ca_params() -> CertificateParams {
     let name = format!("Timberline CA {:08x}", rand::random::<u32>());
     let mut params = params(&name, CA_YEARS);
@@ -85,7 +86,7 @@ fn write(
     Ok(())
 }
 
-/// A name, also one that begins with `*.`, or an address.
+/// Whether `host` is a DNS name (optionally starting with `*.`) or an IP address.
 fn is_host(host: &str) -> bool {
     let name = host.strip_prefix("*.").unwrap_or(host);
     let is_label = |label: &str| {
@@ -96,13 +97,13 @@ fn is_host(host: &str) -> bool {
     host.parse::<std::net::IpAddr>().is_ok() || name.split('.').all(is_label)
 }
 
-/// What is to be made.
+/// The certificates to generate.
 pub(crate) struct Wanted<'a> {
-    /// Where certificates go.
+    /// Output directory.
     pub(crate) dir: &'a Path,
-    /// Where the CA and its key lie, if they are kept apart.
+    /// Directory of the CA certificate and key, if stored separately.
     pub(crate) ca: Option<&'a Path>,
-    /// Where brokers are reached.
+    /// Broker host names and addresses.
     pub(crate) hosts: &'a [String],
     pub(crate) clients: &'a [String],
     pub(crate) existing: Existing,
@@ -113,8 +114,8 @@ impl Wanted<'_> {
         self.dir.join(format!("{name}.key")).exists()
     }
 
-    /// Certificates that are to be made. Where clients are named and no hosts, the one of the brokers stays, and is not made beside a CA that is
-    /// kept apart.
+    /// Lists the certificates to generate. If only clients are specified, an existing broker
+    /// certificate is kept, and none is created when the CA is stored separately.
     fn names(&self) -> Result<Vec<&str>, Failure> {
         let mut names: Vec<&str> = self.clients.iter().map(String::as_str).collect();
         for name in &names {
@@ -141,7 +142,7 @@ impl Wanted<'_> {
         Ok(names)
     }
 
-    /// The CA: the one that is there, or a new one. What it signed stays valid.
+    /// Loads or creates the CA. Previously signed certificates remain valid.
     fn issuer(&self, said: &mut String) -> Result<Issuer<'static, KeyPair>, Failure> {
         let dir = self.ca.unwrap_or(self.dir);
         let file = |ending: &str| dir.join(format!("{CA}.{ending}"));
@@ -158,7 +159,8 @@ impl Wanted<'_> {
         Issuer::from_ca_cert_pem(&read("pem")?, key).map_err(unusable)
     }
 
-    /// Takes the key of a CA out of the directory that brokers see, to where it is kept apart; and shows them the CA there.
+    /// Moves the CA key to its separate directory and copies the CA certificate to the output
+    /// directory.
     fn part(&self, said: &mut String) -> Result<(), Failure> {
         let Some(apart) = self.ca else { return Ok(()) };
         let (mine, theirs) = (apart.join("ca.pem"), self.dir.join("ca.pem"));
@@ -190,7 +192,7 @@ fn read(file: &Path) -> Result<String, Failure> {
     fs::read_to_string(file).map_err(|error| failed(format!("{}: {error}", file.display())))
 }
 
-/// Makes what is wanted, or nothing. Says which files.
+/// Generates all requested certificates or none, and returns the paths written.
 pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
     let dir = wanted.dir;
     for dir in [Some(dir), wanted.ca].into_iter().flatten() {
@@ -240,7 +242,7 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
         params.subject_alt_names = names.subject_alt_names;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Brokers call each other with the same certificate.
+        // Brokers also use this certificate as a client certificate when connecting to each other.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if name == BROKER {
             params
@@ -254,7 +256,7 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
     Ok(said)
 }
 
-/// What a broker is told that takes TLS only and asks for a login. Who shows the certificate of `admin` may do everything.
+/// Broker settings that require TLS and authentication, with `admin` as super user.
 pub(crate) fn settings(certificates: &Path) -> Vec<String> {
     let file =
         |key: &str, name: &str| format!("tls.{key}_file={}", certificates.join(name).display());
@@ -299,7 +301,7 @@ mod tests {
             clients,
             existing,
         };
-        // As it was made without `--ca`: the key moves, and the CA stays.
+        // If the CA was created without `--ca`, its key is moved and the CA is kept.
         generate(&wanted(&out, None, &hosts, &admin, Existing::Refused)).unwrap();
         let before = read(&out.join("ca.pem")).unwrap();
         let again = wanted(&out, Some(&ca), &hosts, &admin, Existing::Left);
@@ -315,16 +317,16 @@ mod tests {
         assert_eq!(made(&out), files);
         assert_eq!(read(&ca.join("ca.pem")).unwrap(), before);
         assert_eq!(generate(&again).unwrap(), "");
-        // A client alone gets nothing that would make it a broker.
+        // A client-only request produces no broker credentials.
         let other = dir.path().join("other");
         let clients = ["prometheus".to_owned()];
         generate(&wanted(&other, Some(&ca), &[], &clients, Existing::Refused)).unwrap();
         assert_eq!(made(&other), ["ca.pem", "prometheus.key", "prometheus.pem"]);
         assert_eq!(read(&other.join("ca.pem")).unwrap(), before);
-        // Without the key nothing is signed, and nothing made up.
+        // Generation fails without the CA key.
         let alone = generate(&wanted(&other, None, &[], &admin, Existing::Refused));
         assert!(alone.unwrap_err().cause().contains("the key of the CA"));
-        // A new one, all of it apart.
+        // A new CA in a separate directory.
         let (new, new_ca) = (dir.path().join("new"), dir.path().join("new-ca"));
         generate(&wanted(
             &new,

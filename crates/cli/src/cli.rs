@@ -31,7 +31,7 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Reads the command line. What is wrong with it is told, and ends the program.
+    /// Parses the command line, or prints a usage error and exits.
     pub(crate) fn read() -> Cli {
         let command = without_empty_variables(Cli::command());
         let read = Cli::from_arg_matches(&command.get_matches());
@@ -39,7 +39,8 @@ impl Cli {
     }
 }
 
-/// A variable that is set to nothing counts as not set: files for containers name some that may have no value.
+/// Treats empty environment variables as unset, because container manifests may declare them
+/// without a value.
 pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
     let heed = |argument: Arg| {
         let value = argument.get_env().and_then(std::env::var_os);
@@ -80,7 +81,7 @@ pub(crate) enum Command {
     Completions(complete::CompletionsArgs),
 }
 
-/// Commands that have their place in the tree and are not built yet.
+/// Reserved commands that are not implemented.
 const NOT_BUILT: &[&[&str]] = &[
     &["profile"],
     &["man"],
@@ -89,7 +90,7 @@ const NOT_BUILT: &[&[&str]] = &[
     &["cluster", "config"],
 ];
 
-/// Tells a command that is not built yet from one that is misspelt.
+/// Rejects unimplemented commands with a different error than misspelt ones.
 pub(crate) fn refuse_what_is_not_built(
     arguments: impl IntoIterator<Item = String>,
 ) -> Result<(), Failure> {
@@ -126,7 +127,7 @@ mod tests {
         assert!(!check("timberline produce group"));
     }
 
-    /// Whether there is such a command with such flags. Words that stand for something are let pass.
+    /// Checks that the command and its flags exist, ignoring placeholders.
     fn check_advised(line: &str) -> Result<(), String> {
         let tree = Cli::command();
         let mut command = &tree;

@@ -1,4 +1,4 @@
-//! `timberline cluster`: who is in it, and whether all is well.
+//! `timberline cluster`: membership and health.
 
 pub(crate) mod health;
 mod level;
@@ -15,7 +15,7 @@ use crate::last_resort;
 use crate::output::{Format, columns, facts, print};
 use crate::values::show_size;
 
-/// Look at the cluster.
+/// Inspect and manage the cluster.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
@@ -32,27 +32,27 @@ enum ClusterCommand {
     ForceRecover(last_resort::ClusterArgs),
 }
 
-/// The brokers, what they are for, and what they hold.
+/// List brokers with their state and their leader and replica counts.
 #[derive(Debug, Args)]
 pub(crate) struct BrokersArgs {
     #[command(flatten)]
     pub(crate) common: AdminArgs,
 }
 
-/// The racks, their brokers, and whether the loss of one would leave every partition a majority.
+/// List racks and show whether every partition keeps a majority if one rack fails.
 #[derive(Debug, Args)]
 struct RacksArgs {
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Who is in the cluster and how its brokers are; exit code 3 when one can't write.
+/// Show cluster and broker status (exit code 3 if a broker cannot write).
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline cluster info\n  timberline cluster info -o json --bootstrap broker1:7071"
 )]
 struct InfoArgs {
-    /// How it is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
     #[command(flatten)]
@@ -93,7 +93,7 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
 pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
     let client = common.client.connect().await?;
     let cluster = client.cluster().await?;
-    // Without a controller nobody can say for certain who leads; who is missing is known all the same.
+    // Without a controller, leadership cannot be confirmed, but offline brokers are still known.
     let topics = match cluster.controller_id {
         Some(_) => Some(client.admin().list_topics(true).await?),
         None => None,
@@ -139,7 +139,8 @@ pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
     })
 }
 
-/// A rack, its brokers, and how many partitions would have no majority without it. Of brokers without a rack each is one.
+/// A rack, its brokers, and the number of partitions that lose their majority if it fails. A broker
+/// without a rack counts as its own rack.
 struct Rack<'a> {
     name: Option<&'a str>,
     brokers: Vec<i32>,
@@ -164,7 +165,7 @@ fn racks_of(status: &ClusterStatus) -> Vec<Rack<'_>> {
     racks.into_iter().map(rack).collect()
 }
 
-/// `cluster racks`.
+/// The JSON output of `cluster racks`.
 pub(crate) fn racks_value(status: &ClusterStatus) -> Value {
     let racks = racks_of(status).into_iter().map(|rack| {
         json!({"rack": rack.name, "brokers": rack.brokers, "partitions_at_risk": rack.at_risk})
@@ -192,7 +193,7 @@ async fn racks(common: &AdminArgs) -> Result<(), Failure> {
     })
 }
 
-/// Every broker of the cluster, with what it says of itself if it answered.
+/// Every broker, with its status if it responded.
 fn states(status: &ClusterStatus) -> impl Iterator<Item = (&BrokerInfo, Option<&BrokerStatus>)> {
     status.cluster.brokers.iter().map(|broker| {
         let mut states = status.brokers.iter();
@@ -201,7 +202,7 @@ fn states(status: &ClusterStatus) -> impl Iterator<Item = (&BrokerInfo, Option<&
     })
 }
 
-/// `cluster info`.
+/// The JSON output of `cluster info`.
 pub(crate) fn info_value(status: &ClusterStatus) -> Value {
     let uptime_ms =
         |state: &BrokerStatus| u64::try_from(state.uptime.as_millis()).unwrap_or(u64::MAX);
@@ -239,7 +240,7 @@ pub(crate) fn info_value(status: &ClusterStatus) -> Value {
     })
 }
 
-/// What the brokers speak with each other.
+/// Formats the inter-broker protocol version.
 fn protocol(status: &ClusterStatus) -> String {
     match (status.protocol, status.protocol_newest) {
         (0, _) => "-".to_owned(),

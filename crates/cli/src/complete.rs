@@ -1,6 +1,6 @@
-//! `timberline completions`, and what they ask a live cluster.
+//! `timberline completions`, including candidates fetched from a running cluster.
 //!
-//! The shell calls this program back with [`VARIABLE`] set, so that completions know the topics of the moment.
+//! The shell invokes this binary with [`VARIABLE`] set to obtain current candidates.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use crate::failure::Failure;
 use crate::output::print_text;
 use crate::values::count;
 
-/// Set by the shell's script when it wants candidates.
+/// Set by the completion script to request candidates.
 pub(crate) const VARIABLE: &str = "TIMBERLINE_COMPLETE";
-/// A shell does not wait longer for topics.
+/// Timeout for fetching candidates.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Print a shell's completion script.
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &CompletionsArgs) -> Result<(), Failure> {
     print_text(&String::from_utf8_lossy(&script))
 }
 
-/// The topics of the cluster that the environment names. None when it can't be reached at once.
+/// Topics of the cluster configured in the environment; empty if it does not respond promptly.
 pub(crate) fn topics() -> Vec<CompletionCandidate> {
     let topics = ask(async |admin| admin.list_topics(false).await.ok());
     topics
@@ -73,7 +73,7 @@ pub(crate) fn topics() -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// The groups of that cluster, likewise.
+/// Completion candidates for consumer groups.
 pub(crate) fn groups() -> Vec<CompletionCandidate> {
     let listed = ask(async |admin| admin.list_groups("").await.ok());
     let groups = listed.map(|listed| listed.groups).unwrap_or_default();
@@ -86,7 +86,7 @@ pub(crate) fn groups() -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// Its transactional ids.
+/// Completion candidates for transactional IDs.
 pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
     let listed = ask(async |admin| admin.list_transactions("", None).await.ok());
     let all = listed.map(|listed| listed.transactions).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! What destroys something is confirmed by typing its name.
+//! Confirmation prompt for destructive commands.
 
 use std::io::{self, IsTerminal, Write};
 
 use crate::failure::Failure;
 
-/// Asks for a name on standard error, and reads it from standard input, terminal or not. `noun` says what is named, e.g.
-/// `topic's name`.
+/// Prompts for a name on standard error and reads it from standard input, which need not be a
+/// terminal. `noun` describes the expected input, e.g. `topic's name`.
 pub(crate) fn confirm(noun: &str, name: &str, what: &str) -> Result<(), Failure> {
     let mut errors = io::stderr();
     let _ = write!(errors, "Type the {noun} to {what} ({name}): ");

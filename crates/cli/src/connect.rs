@@ -16,16 +16,16 @@ use crate::output::Format;
 use crate::values::{first_line, parse_duration};
 use crate::waiting::PATIENCE;
 
-/// Who is asked when no broker is named.
+/// The default bootstrap address.
 const UNNAMED: &str = "127.0.0.1:7071";
-/// There, one may be starting; more likely there is none.
+/// Kept short, because a broker at the default address is more likely absent than starting.
 const UNNAMED_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Flags of every client command.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ClientArgs {
-    /// Brokers to ask first, HOST:PORT, separated by commas.
+    /// Comma-separated bootstrap brokers.
     #[arg(
         long,
         env = "TIMBERLINE_BOOTSTRAP",
@@ -34,7 +34,7 @@ pub(crate) struct ClientArgs {
     )]
     pub(crate) bootstrap: String,
 
-    /// How long a call may take, its retries included; so long a broker that was named is waited for, too.
+    /// Request timeout, including retries. Also limits the wait for a bootstrap broker.
     #[arg(long = "request-timeout", default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     pub(crate) request_timeout: Duration,
 
@@ -45,14 +45,15 @@ pub(crate) struct ClientArgs {
     login: LoginArgs,
 }
 
-/// As whom to log in.
+/// Authentication options.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// Log in as this user, with the password in the variable TIMBERLINE_PASSWORD.
+    /// Authenticate as this user, with the password in the TIMBERLINE_PASSWORD environment
+    /// variable.
     #[arg(long, env = "TIMBERLINE_USER", value_name = "USER")]
     user: Option<String>,
 
-    /// Take the password from the first line of this file instead.
+    /// Read the password from the first line of this file instead of TIMBERLINE_PASSWORD.
     #[arg(
         long,
         env = "TIMBERLINE_PASSWORD_FILE",
@@ -62,12 +63,12 @@ pub(crate) struct LoginArgs {
     password_file: Option<PathBuf>,
 }
 
-/// Not a flag: those are in the list of processes.
+/// Not a flag, because flags are visible in the process list.
 const PASSWORD: &str = "TIMBERLINE_PASSWORD";
-/// Without a user, a token may say who it is.
+/// The token to authenticate with if no user is specified.
 const TOKEN: &str = "TIMBERLINE_TOKEN";
 
-/// A variable that has a value.
+/// Returns an environment variable unless it is unset or empty.
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
@@ -101,18 +102,18 @@ impl LoginArgs {
     }
 }
 
-/// Whom to trust, and as whom to come.
+/// Trusted CAs and the client certificate.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TlsArgs {
-    /// Connect by TLS and trust the CAs of this file.
+    /// Connect with TLS and trust the CAs in this file.
     #[arg(long, env = "TIMBERLINE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
 
-    /// Connect by TLS; without --tls-ca the CAs of this system are trusted.
+    /// Connect with TLS. Trusts the system CAs unless --tls-ca is set.
     #[arg(long, env = "TIMBERLINE_TLS", value_parser = clap::builder::FalseyValueParser::new())]
     tls: bool,
 
-    /// Certificate to show to brokers that ask for one.
+    /// Client certificate for mutual TLS.
     #[arg(
         long,
         env = "TIMBERLINE_TLS_CERTIFICATE",
@@ -121,7 +122,7 @@ pub(crate) struct TlsArgs {
     )]
     tls_certificate: Option<PathBuf>,
 
-    /// The certificate's key.
+    /// Private key of the client certificate.
     #[arg(
         long,
         env = "TIMBERLINE_TLS_KEY",
@@ -132,10 +133,10 @@ pub(crate) struct TlsArgs {
 }
 
 impl TlsArgs {
-    /// `None`: connections are plain.
+    /// Returns the TLS configuration, or `None` for plaintext connections.
     ///
     /// # Errors
-    /// Certificates that can't be used.
+    /// Fails if the certificates cannot be loaded.
     pub(crate) fn load(&self) -> Result<Option<ClientTls>, Failure> {
         let certificate = self.tls_certificate.as_deref().zip(self.tls_key.as_deref());
         match self.tls || self.tls_ca.is_some() {
@@ -152,7 +153,7 @@ impl TlsArgs {
         }
     }
 
-    /// For commands without these flags.
+    /// Reads TLS settings from the environment, for commands without TLS flags.
     pub(crate) fn of_environment() -> Option<ClientTls> {
         #[derive(Parser)]
         struct Alone {
@@ -166,19 +167,19 @@ impl TlsArgs {
     }
 }
 
-/// What commands take that read records.
+/// Options shared by commands that consume records.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RackArgs {
-    /// The rack this runs in: each partition is read from a replica there that is in sync, where there is one; otherwise from the
-    /// leader, as without this.
+    /// This client's rack. Fetches from an in-sync replica in that rack if there is one, otherwise
+    /// from the leader.
     #[arg(long, value_name = "RACK")]
     rack: Option<String>,
 }
 
-/// What every command takes that looks after the cluster, its topics, partitions, brokers and groups.
+/// Options shared by administrative commands.
 #[derive(Debug, Args)]
 pub(crate) struct AdminArgs {
-    /// How the result is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     pub(crate) output: Format,
     #[command(flatten)]
@@ -192,20 +193,20 @@ impl AdminArgs {
 }
 
 impl ClientArgs {
-    /// Reaches a broker. While those that were named don't answer, they are asked on for as long as a call may take: they may be
-    /// starting again.
+    /// Connects to a bootstrap broker. Retries until the request timeout, since brokers may be
+    /// restarting.
     pub(crate) async fn connect(&self) -> Result<Client, Failure> {
         self.connect_with(self.options()?).await
     }
 
-    /// As [`connect`](Self::connect), to read from what is near.
+    /// Like [`connect`](Self::connect), with rack-aware fetching.
     pub(crate) async fn connect_in(&self, rack: &RackArgs) -> Result<Client, Failure> {
         let options = self.options()?.rack(rack.rack.clone());
         self.connect_with(options).await
     }
 
     /// # Errors
-    /// Certificates that can't be used.
+    /// Fails if the certificates cannot be loaded.
     pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
         Ok(ClientOptions::default()
             .bootstrap([&self.bootstrap])
@@ -220,7 +221,7 @@ impl ClientArgs {
             true => UNNAMED_PATIENCE.min(self.request_timeout),
             false => self.request_timeout,
         };
-        // Brokers that wait for others may do so for ever, and say for whom.
+        // Brokers may wait for their peers indefinitely, and their error names the missing peers.
         let options = options.awaits_cluster(false);
         let connecting = Client::connect(options.connect_patience(patience));
         tokio::pin!(connecting);
@@ -237,7 +238,7 @@ impl ClientArgs {
     }
 }
 
-/// A topic and its partitions. One that is not there may be misspelt.
+/// Fetches a topic's metadata, suggesting a similar name if the topic does not exist.
 pub(crate) async fn topic_of(client: &Client, name: &str) -> Result<TopicInfo, Failure> {
     let error = match client.metadata(name).await {
         Err(error) if error.reason() == Some(Reason::UnknownTopic) => error,

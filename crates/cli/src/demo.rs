@@ -11,12 +11,13 @@ use crate::output::{Format, print, print_text};
 use crate::signals::until_told;
 use crate::values::{parse_size, show_size};
 
-/// The most of a file that the demo takes: it is held in memory.
+/// Maximum bytes read from the file, which is held in memory.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Kill brokers of a cluster in the middle of a real file, and count what is lost: 0.
+/// Kill brokers while sending a file, then verify that no data was lost.
 ///
-/// Three brokers in three racks, in a temporary directory and on free ports; nothing is left behind.
+/// Runs three brokers in three racks on free ports, in a temporary directory that is removed
+/// afterwards.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,11 +25,11 @@ Examples:
   timberline demo --file /usr/share/dict/words --chunk 4KiB
   timberline demo -o json")]
 pub(crate) struct DemoArgs {
-    /// The file to send, at most its first 64 MiB [default: this program].
+    /// The file to send; only the first 64 MiB are used [default: the timberline binary].
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
 
-    /// The file goes in pieces of this size.
+    /// Split the file into records of this size.
     #[arg(long, default_value = "64KiB", value_parser = parse_size, value_name = "SIZE")]
     chunk: usize,
 
@@ -41,7 +42,7 @@ pub(crate) struct DemoArgs {
     )]
     racks: Vec<String>,
 
-    /// How the result is printed; the story goes to standard error unless it is a table.
+    /// Output format. Progress goes to standard error unless the format is table.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -59,7 +60,7 @@ pub(crate) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let quiet = !args.output.is_table();
     tell(quiet, INTRODUCTION)?;
     let story = |event: DemoEvent| {
-        // A closed output is noticed at the end; the demo goes on.
+        // Continue if standard output is closed; the error is detected at the end.
         let _ = tell(quiet, &told(&event));
     };
     let report = until_told(Box::pin(demo::run(&options, Box::new(story)))).await??;

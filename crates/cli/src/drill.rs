@@ -27,11 +27,11 @@ use crate::output::{Format, facts, print};
 use crate::signals::until_told;
 use crate::values::{parse_duration, parse_size};
 
-/// Rehearse a failure under load on a cluster of its own, and report what it cost.
+/// Inject failures into a temporary cluster under load and report their impact.
 ///
-/// Brokers are started on free ports in a temporary directory, a topic of three replicas gets a steady load, and the
-/// failure is repeated. Then all is read back and compared with what was acknowledged. Exit code 1 when anything is lost,
-/// duplicated or failed.
+/// Starts brokers on free ports, produces steadily to a topic with three replicas, and injects the
+/// failure repeatedly. All records are then read back and compared with the acknowledgements. Exit
+/// code 1 if any record is lost, duplicated or failed.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline drill leader-kill --times 20\n  timberline drill leader-kill --times 200 --partitions 30 --rate 3000 -o json\n  timberline drill leader-kill --times 20 --client 'python3 client.py'\n  timberline drill handoff --times 6\n  timberline drill transfer --times 6 --kill\n  timberline drill roll --times 3 --gap-max 300ms\n  timberline drill roll --times 1 --from ./timberline-old\n  timberline drill rack-loss --times 3 --brokers 6 --racks a,b,c\n  timberline drill disk-loss --times 20\n  timberline drill resize --times 4 --partitions 12\n  timberline drill rebuild --size 2GiB --rate 10MB\n  timberline drill force-recover --of cluster\n  timberline drill metadata --times 20\n  timberline drill damage --times 20\n  timberline drill slow-link --mbit 300 --round-trip 30ms\n  timberline drill soak --days 365\n  timberline drill transactions --times 20\n  timberline drill group-join --consumers 10 --partitions 900\n\nA gap is the longest time between two acknowledgements for one partition within a repetition. With R records per second\nover P partitions, gaps shorter than P/R seconds cannot be detected."
@@ -43,23 +43,24 @@ pub(crate) struct DrillArgs {
 
 #[derive(Debug, Subcommand)]
 enum DrillCommand {
-    /// kill -9 of the broker that leads most partitions, every third time of the metadata's leader.
+    /// Kill the broker that leads the most partitions; every third time, kill the controller.
     LeaderKill(LoadArgs),
     /// Stop brokers gracefully, one after another, as a rolling restart does.
     Handoff(LoadArgs),
-    /// Hand leaderships over thirty times a second, for ten seconds each time.
+    /// Transfer leadership 30 times per second, for 10 seconds per repetition.
     Transfer(TransferArgs),
     Roll(RollArgs),
-    /// kill -9 of all brokers of a rack, rack after rack.
+    /// Kill all brokers in a rack, one rack at a time.
     RackLoss(LoadArgs),
-    /// kill -9 of a broker that stays away for some seconds.
+    /// Kill a broker and keep it down for several seconds.
     BrokerLoss(LoadArgs),
     #[command(
         mut_arg("brokers", |arg| arg.default_value("5")),
         mut_arg("racks", |arg| arg.default_value("a,b,c,d,e"))
     )]
     DiskLoss(DiskArgs),
-    /// Two brokers join, replicas move onto them, and two leave for good: old ones, then young ones.
+    /// Add two brokers, move replicas to them and remove two, alternating between old and new
+    /// brokers.
     Resize(LoadArgs),
     Rebuild(RebuildArgs),
     ForceRecover(last_resort::ForceRecoverArgs),
@@ -73,33 +74,33 @@ enum DrillCommand {
     CoordinatorKill(group::CoordinatorArgs),
 }
 
-/// A replica is built anew under load: how fast, and what producers feel of it.
+/// Rebuild a replica under load and measure the speed and the effect on producers.
 ///
-/// A log is written, and its beginning is trimmed. Then a load runs, by itself and while a replica of that log is built on
-/// a broker that lost its disk, or on a new one. The new replica is made the leader, and everything is read from it. The
-/// latencies are those of the load, from when a record was due.
+/// Writes a log and trims its beginning. Measures a load before and while a replica is rebuilt on
+/// an empty disk or a new broker. The new replica then becomes leader and all records are read from
+/// it. Latency is measured from each record's scheduled send time.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   timberline drill rebuild --size 2GiB --rate 10MB
   timberline drill rebuild --size 2GiB --rate 10MB --by new-broker --trimmed 0")]
 struct RebuildArgs {
-    /// Bytes of the log that is to be rebuilt.
+    /// Size of the log to rebuild.
     #[arg(short, long, default_value = "256MiB", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// Bytes that are written before it, and trimmed.
+    /// Additional bytes to write first and then trim.
     #[arg(long, default_value = "64MiB", value_parser = parse_size, value_name = "SIZE")]
     trimmed: usize,
-    /// Bytes a second of the load.
+    /// Load in bytes per second.
     #[arg(short, long, default_value = "10MB", value_parser = parse_size, value_name = "SIZE")]
     rate: usize,
-    /// Bytes of a value.
+    /// Size of each value.
     #[arg(long, default_value = "1KiB", value_parser = parse_size, value_name = "SIZE")]
     record_size: usize,
-    /// How long the load is measured by itself.
+    /// Duration of the baseline measurement.
     #[arg(long, default_value = "20s", value_parser = parse_duration, value_name = "TIME")]
     before: Duration,
-    /// What makes it necessary.
+    /// The cause of the rebuild.
     #[arg(long, value_enum, default_value_t)]
     by: By,
     #[command(flatten)]
@@ -108,7 +109,7 @@ struct RebuildArgs {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum By {
-    /// A broker comes back with an empty disk.
+    /// A broker restarts with an empty disk.
     #[default]
     LostDisk,
     /// A broker joins and takes the replica over.
@@ -119,68 +120,73 @@ enum By {
 struct TransferArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Kill a broker meanwhile, each time another one.
+    /// Also kill a different broker in each repetition.
     #[arg(long)]
     kill: bool,
 }
 
-/// A rolling restart: each broker is stopped when `can-stop` says yes, started, and waited for until all is in sync.
+/// Perform a rolling restart: wait for `can-stop`, restart the broker, and wait until it is in
+/// sync.
 ///
-/// A repetition restarts every broker once. What each restart cost is told one by one, and in `brokers` of `-o json`.
+/// Each repetition restarts every broker once. The impact of each restart is printed, and included
+/// in `brokers` with `-o json`.
 #[derive(Debug, Args)]
 struct RollArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Exit code 3 if a partition was without an acknowledgement for longer.
+    /// Exit with code 3 if a partition's acknowledgement gap exceeds this time.
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     gap_max: Option<Duration>,
-    /// Begin with brokers of this program, for instance the version before: the first round upgrades them.
+    /// Start from this binary, such as the previous version. The first repetition upgrades the
+    /// brokers.
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
 }
 
-/// One broker comes back with an empty disk, while any others are killed, held and started in any order.
+/// Restart a broker with an empty disk while other brokers are randomly killed, paused and
+/// restarted.
 ///
-/// The next repetition begins when `timberline cluster health` finds nothing wrong.
+/// The next repetition begins when `timberline cluster health` reports no problems.
 #[derive(Debug, Args)]
 struct DiskArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Repeats the choices of an earlier run [default: another one each time].
+    /// Random seed, to reproduce an earlier run [default: random].
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 struct LoadArgs {
-    /// Repetitions.
+    /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 30, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Records a second in total; at least 20 for each partition.
+    /// Total records per second; at least 20 per partition.
     #[arg(short, long, default_value_t = 1500.0)]
     rate: f64,
-    /// Bytes of each value.
+    /// Size of each value.
     #[arg(short, long, default_value = "100", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// A shell command that starts the client which sends the records, for instance one of Kafka's [default: Timberline's
-    /// own client]. It reads lines of partition, number and value (hexadecimal), writes them to $TOPIC of $KAFKA, and prints
-    /// partition, number and offset of each.
+    /// Shell command that starts an external producer, such as a Kafka client [default:
+    /// Timberline's client]. It must read lines of partition, sequence number and hexadecimal
+    /// value, produce them to $TOPIC at $KAFKA, and print each record's partition, sequence number
+    /// and offset.
     #[arg(long, value_name = "COMMAND")]
     client: Option<String>,
     #[command(flatten)]
     place: PlaceArgs,
 }
 
-/// What every one of them takes.
+/// Arguments shared by all drills.
 #[derive(Debug, Args)]
 struct PlaceArgs {
     /// Number of brokers.
     #[arg(long, default_value_t = 3)]
     brokers: usize,
-    /// Racks, dealt out to the brokers in turn.
+    /// Racks, assigned to brokers round-robin.
     #[arg(
         long,
         default_value = "a,b,c",
@@ -188,13 +194,13 @@ struct PlaceArgs {
         value_delimiter = ','
     )]
     racks: Vec<String>,
-    /// Where logs and data go, and stay; it must be empty [default: a temporary directory].
+    /// An empty directory in which to keep logs and data [default: a temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// The program that brokers are started from, for instance another version [default: this one].
+    /// The broker binary, for example another version [default: this binary].
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
-    /// How the result is printed; the story goes to standard error.
+    /// Output format. Progress goes to standard error.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -255,7 +261,7 @@ pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
     }
 }
 
-/// What only some drills are told.
+/// Options that apply to only some drills.
 struct How {
     gap_max: Option<Duration>,
     from: Option<PathBuf>,
@@ -344,7 +350,7 @@ async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
 }
 
 fn tell(story: &str) {
-    // With standard error closed there is nobody to tell.
+    // Ignore a closed standard error.
     let _ = io::stderr().write_all(story.as_bytes());
 }
 
@@ -362,7 +368,7 @@ fn wrong(lost: u64, duplicated: u64, errors: u64) -> String {
     format!("{lost} lost, {duplicated} duplicated, {errors} errors")
 }
 
-/// Where the brokers of a drill have their logs and data.
+/// The directory for the logs and data of a drill's brokers.
 enum DrillDir {
     Temporary(TempDir),
     Given(PathBuf),
@@ -395,7 +401,7 @@ impl DrillDir {
         }
     }
 
-    /// Keeps what may tell why, and says where it is.
+    /// Keeps the logs and data for diagnosis and adds their location to the error.
     fn blame(self, failure: Failure) -> Failure {
         let dir = match self {
             DrillDir::Temporary(dir) => dir.keep(),
@@ -610,7 +616,7 @@ mod tests {
     fn a_directory_with_something_in_it_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         assert!(DrillDir::new(Some(dir.path().join("new"))).is_ok());
-        // It was made just now.
+        // The previous call created a subdirectory.
         assert!(DrillDir::new(Some(dir.path().to_owned())).is_err());
     }
 }

@@ -19,7 +19,8 @@ Examples:
   timberline explain TimberlineLeaderless       what to do about the alert
   timberline explain                            lists all")]
 pub(crate) struct ExplainArgs {
-    /// A reason such as NOT_LEADER, a key such as log.segment_bytes, or an alert such as Leaderless.
+    /// A reason such as NOT_LEADER, a key such as log.segment_bytes, or an alert such as
+    /// Leaderless.
     #[arg(value_name = "REASON|CONFIG-KEY|ALERT")]
     name: Option<String>,
 }
@@ -41,7 +42,7 @@ pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
     }
 }
 
-/// What may have been meant.
+/// Returns the most similar known name.
 fn near(name: &str) -> Option<String> {
     let of_brokers = Reason::ALL.iter().map(|reason| reason.as_str());
     let reasons = of_brokers.chain(LOCAL_REASONS.iter().map(|(name, ..)| *name));
@@ -77,7 +78,7 @@ fn explain(name: &str) -> Option<String> {
         .or_else(|| runbook::page(name).map(str::to_owned))
 }
 
-/// A topic's key, and the broker's key that gives its default, if one does.
+/// Describes a topic configuration key and the broker key that provides its default, if any.
 fn topic_key(name: &str) -> Option<String> {
     let (name, what) = config::topic_keys().find(|(key, _)| *key == name)?;
     let prefix = format!("Default of {name}:");

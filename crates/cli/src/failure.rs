@@ -1,4 +1,4 @@
-//! Why a command did not do what it was told, and the exit code that says so.
+//! Command errors and their exit codes.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -6,22 +6,22 @@ use std::process::ExitCode;
 use timberline_client::{Error as ClientError, Reason, TLS_FAILED, TLS_ONLY};
 use timberline_workload::Error as WorkloadError;
 
-/// Exit code: it was tried and did not work.
+/// Exit code: the command failed.
 pub(crate) const FAILED: u8 = 1;
-/// Exit code: it was not tried, the command line is wrong.
+/// Exit code: the command line is invalid.
 pub(crate) const USAGE: u8 = 2;
-/// Exit code: it worked, and what it looked at is not well.
+/// Exit code: the check ran and found a problem.
 pub(crate) const UNHEALTHY: u8 = 3;
-/// Exit code: no outcome in the time given.
+/// Exit code: the command timed out.
 pub(crate) const TIMED_OUT: u8 = 4;
 
-/// Exit code of a broker that was removed from its cluster: starting it again as it is leads nowhere.
+/// Exit code: the broker was removed from its cluster, so restarting it will not help.
 pub(crate) const REMOVED: u8 = timberline_workload::REMOVED_EXIT_CODE;
 
-/// What to do where only TLS is taken.
+/// Advice for a listener that requires TLS.
 pub(crate) const USE_TLS: &str = "Specify the brokers' CA with --tls-ca FILE (TIMBERLINE_TLS_CA), or trust the system CAs with --tls.";
 
-/// Reasons that the client side gives, beside those of brokers ([`Reason`]), for `explain`.
+/// Client-side error reasons that `explain` lists in addition to the broker's ([`Reason`]).
 pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
     (
         UNREACHABLE,
@@ -107,14 +107,14 @@ pub(crate) fn cause_of(error: &ClientError) -> String {
     }
 }
 
-/// A failure as it is reported.
+/// A command failure as reported to the user.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
     cause: String,
     reason: Option<&'static str>,
     next: Option<String>,
-    /// Nobody wants to hear of it: standard output was closed.
+    /// Suppresses the report because standard output was closed.
     quiet: bool,
 }
 
@@ -160,7 +160,7 @@ impl Failure {
         Failure::usage(cause).reason(NOT_BUILT)
     }
 
-    /// Adds the reason code, and the advice that goes with it if there is none yet.
+    /// Sets the reason code, and its default advice unless advice is already set.
     pub(crate) fn reason(mut self, reason: &'static str) -> Failure {
         self.reason = Some(reason);
         if self.next.is_none() {
@@ -170,13 +170,13 @@ impl Failure {
         self
     }
 
-    /// Says what to try next.
+    /// Sets the suggested next step.
     pub(crate) fn next(mut self, next: impl Into<String>) -> Failure {
         self.next = Some(next.into());
         self
     }
 
-    /// Says one thing more to try next.
+    /// Appends a further suggestion.
     pub(crate) fn also(mut self, more: &str) -> Failure {
         self.next = Some(match self.next {
             Some(next) => format!("{next} {more}"),
@@ -185,13 +185,13 @@ impl Failure {
         self
     }
 
-    /// Puts what was being done before the cause.
+    /// Prefixes the cause with the operation that failed.
     pub(crate) fn while_doing(mut self, what: &str) -> Failure {
         self.cause = format!("{what}: {}", self.cause);
         self
     }
 
-    /// Prints it to standard error.
+    /// Prints the failure to standard error.
     pub(crate) fn report(&self) -> ExitCode {
         if self.quiet {
             return ExitCode::SUCCESS;
@@ -203,7 +203,7 @@ impl Failure {
         if let Some(next) = &self.next {
             text.push_str(&format!("\n  next: {next}"));
         }
-        // With standard error closed there is nobody to tell.
+        // Ignore a closed standard error.
         let _ = writeln!(io::stderr(), "{text}");
         ExitCode::from(self.code)
     }
@@ -292,7 +292,7 @@ impl From<WorkloadError> for Failure {
     }
 }
 
-/// Errors of standard output. Whoever closed it has seen enough.
+/// Converts standard output errors. A broken pipe ends the command silently.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         let mut failure = Failure::failed(format!("writing to standard output: {error}"));

@@ -1,7 +1,7 @@
-//! `timberline generate`: the files of `deploy/`, for whoever has the binary and not the repository.
+//! `timberline generate`: writes the files of `deploy/` for users without the repository.
 //!
-//! They are carried as they are, and a test compares them with the folder. What it is not: a template engine. Values
-//! belong into the files' own variables (Compose) or values (Helm).
+//! The files are embedded verbatim, and a test compares them with the folder. They are not
+//! templates: use Compose variables or Helm values to customize them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::cli::Cli;
 use crate::failure::Failure;
 use crate::output::print_text;
 
-/// Where alerts say that their pages lie, unless somebody says otherwise.
+/// Default runbook location in the alert rules.
 const RUNBOOK: &str = "runbook_url: docs/runbook/";
 
 /// Write dashboards, alerts, a Compose file, a Helm chart, certificates or manual pages.
@@ -29,57 +29,61 @@ Examples:
   timberline generate certificates --output ./certificates --ca ./ca --client alice
   timberline generate manual --output ~/.local/share/man/man1")]
 pub(crate) struct GenerateArgs {
-    /// What is written.
+    /// The files to generate.
     #[arg(value_enum)]
     what: What,
 
-    /// The directory it is written to; made if it is not there. What is a single file goes to standard output without it.
+    /// Output directory, created if missing. If omitted, a single file is printed to standard
+    /// output.
     #[arg(short, long, value_name = "DIR")]
     output: Option<PathBuf>,
 
-    /// For certificates: leave those that are there, and make the others.
+    /// Generate only the certificates that do not exist yet.
     #[arg(long, requires = "output", conflicts_with = "force")]
     missing: bool,
 
-    /// Write over files that are there and differ.
+    /// Overwrite existing files that differ.
     #[arg(long, requires = "output")]
     force: bool,
 
-    /// Where the alerts' pages are published; `NAME.md` is put behind it [default: docs/runbook/, a path in the repository].
+    /// Base URL of the runbook; `NAME.md` is appended [default: docs/runbook/, a path in the
+    /// repository].
     #[arg(long, value_name = "URL")]
     runbook_url: Option<String>,
 
-    /// Names and addresses by which brokers are reached, for their certificate [default: localhost,127.0.0.1,::1].
+    /// Host names and addresses for the broker certificate [default: localhost,127.0.0.1,::1].
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
     host: Vec<String>,
 
-    /// Clients that get a certificate; brokers call them by these names. Certificates that are there already stay [default: client].
+    /// User names to generate client certificates for. Existing certificates are kept [default:
+    /// client].
     #[arg(long, value_name = "USER,…", value_delimiter = ',')]
     client: Vec<String>,
 
-    /// For certificates: where the CA and its key lie, to keep the key off the brokers; made if it is not there, and moved there if it lies in
-    /// --output.
+    /// Separate directory for the CA, to keep its key off the brokers. The CA is moved from
+    /// --output, or created if missing.
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum What {
-    /// Grafana's dashboards and their provisioning.
+    /// Grafana dashboards and their provisioning files.
     Dashboards,
-    /// Prometheus' alerts.
+    /// Prometheus alerting rules.
     Alerts,
-    /// Three brokers, Prometheus and Grafana for Docker Compose, with all that they mount.
+    /// A Docker Compose setup with three brokers, Prometheus and Grafana, including all mounted
+    /// files.
     Compose,
     /// A Helm chart, and examples of consumers scaled by lag.
     Kubernetes,
-    /// A CA, and certificates that it signed: for all brokers, and for a client.
+    /// A CA, a certificate shared by all brokers, and a client certificate.
     Certificates,
     /// Manual pages, one for each command.
     Manual,
 }
 
-/// A file: its path below `deploy/`, and what is in it.
+/// An embedded file's path relative to `deploy/`, and its contents.
 type Carried = (&'static str, &'static str);
 
 macro_rules! files {
@@ -148,7 +152,7 @@ impl What {
     }
 }
 
-/// Writes all manual pages over those that are there.
+/// Writes all manual pages, overwriting existing ones.
 fn manual(dir: &Path) -> Result<String, Failure> {
     let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", dir.display()));
     fs::create_dir_all(dir).map_err(failed)?;
@@ -204,7 +208,7 @@ fn with_runbook(text: &str, url: Option<&str>) -> String {
     }
 }
 
-/// Writes all of them or, if one is there that differs, none. Says which.
+/// Writes all files, or none if an existing file differs and `force` is unset. Returns their paths.
 fn write(dir: &Path, files: &[(&str, String)], force: bool) -> Result<String, Failure> {
     let failed = |path: &Path, error: std::io::Error| {
         Failure::failed(format!("{}: {error}", path.display()))
@@ -242,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    /// Parts of `deploy/` that are read where they lie: not generated.
+    /// Files in `deploy/` that are not embedded.
     const ELSEWHERE: [&str; 6] = [
         "README.md",
         "timberline.service",
@@ -251,7 +255,7 @@ mod tests {
         "alertmanager/alertmanager.yml",
         "docker/Dockerfile",
     ];
-    /// What packages are made with: all of it read where it lies.
+    /// Packaging files, which are not embedded.
     const PACKAGE: &str = "package/";
 
     fn below(dir: &Path, at: &str, found: &mut BTreeMap<String, String>) {

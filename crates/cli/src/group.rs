@@ -1,4 +1,4 @@
-//! `timberline group`: consumer groups, their members, where they stand, and how far they are behind.
+//! `timberline group`: consumer groups, their members, offsets and lag.
 
 mod repair;
 
@@ -21,7 +21,7 @@ use crate::output::{columns, facts, print};
 use crate::signals::Signals;
 use crate::values::{From, count, parse_duration, parse_from, show_time};
 
-/// Consumer groups: look at them, move them, delete them, repair them.
+/// Inspect, reset, delete and repair consumer groups.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -50,14 +50,14 @@ enum GroupCommand {
     after_help = "Examples:\n  timberline group list\n  timberline group list --prefix team-a. -o json | jq -r '.[].group'"
 )]
 struct ListArgs {
-    /// Only groups whose id begins with this.
+    /// List only groups whose ID has this prefix.
     #[arg(long, default_value = "")]
     prefix: String,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Show a group: state, members, what each holds; with -o wide also where it stands.
+/// Show a group's state, members and assignments; -o wide adds committed offsets.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline group describe billing\n  timberline group describe billing -o wide"
@@ -69,9 +69,10 @@ struct DescribeArgs {
     common: AdminArgs,
 }
 
-/// Show how far a group is behind, partition by partition.
+/// Show a group's lag per partition.
 ///
-/// LAG counts records from the committed offset to the end; AGE is how old the first of them is.
+/// LAG is the number of records from the committed offset to the end; AGE is the age of the first
+/// of those records.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -81,23 +82,23 @@ Examples:
 struct LagArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
     group: String,
-    /// Only this topic.
+    /// Show only this topic.
     #[arg(long, add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
-    /// Only partitions that are behind.
+    /// Show only lagging partitions.
     #[arg(long)]
     behind: bool,
-    /// Show it again and again, until Ctrl-C.
+    /// Refresh until interrupted with Ctrl-C.
     #[arg(short, long)]
     watch: bool,
-    /// With --watch: how often.
+    /// Refresh interval for --watch.
     #[arg(long, default_value = "2s", value_parser = parse_duration, value_name = "TIME", requires = "watch")]
     every: Duration,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Move where a group goes on. It must have no members; one that is not there yet begins so.
+/// Reset a group's offsets. The group must have no members, and is created if it does not exist.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("where").required(true).args(["to", "by"]))]
 #[command(
@@ -106,16 +107,16 @@ struct LagArgs {
 struct SeekArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
     group: String,
-    /// Where to: beginning, end, OFFSET or TIME.
+    /// The new position: beginning, end, OFFSET or TIME.
     #[arg(long, value_name = "TO", value_parser = parse_from, allow_hyphen_values = true)]
     to: Option<From>,
-    /// So many records further, or back, from where it stands.
+    /// Shift the committed offsets by N; negative values move backwards.
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     by: Option<i64>,
-    /// Only this topic; may be given again [default: all in which it has committed].
+    /// Reset only this topic; repeatable [default: all topics with committed offsets].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
-    /// Only these partitions, separated by commas.
+    /// Reset only these partitions, separated by commas.
     #[arg(
         long = "partition",
         value_name = "N,…",
@@ -123,14 +124,14 @@ struct SeekArgs {
         requires = "topics"
     )]
     partitions: Vec<i32>,
-    /// Only say what would change.
+    /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Delete a group without members, or what it has committed in a topic.
+/// Delete an empty group, or a group's committed offsets for one topic.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -139,13 +140,13 @@ Examples:
 struct DeleteArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
     group: String,
-    /// Only forget what is committed in this topic; no member may be subscribed to it.
+    /// Delete only the offsets for this topic. No member may be subscribed to it.
     #[arg(long, add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for the group's id.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -241,7 +242,7 @@ fn member_value(member: &GroupMember) -> Value {
     })
 }
 
-/// `group describe`.
+/// The JSON output of `group describe`.
 pub(crate) fn group_value(group: &GroupDescription) -> Value {
     json!({
         "group": group.group,
@@ -254,7 +255,7 @@ pub(crate) fn group_value(group: &GroupDescription) -> Value {
     })
 }
 
-/// `orders 0-3,7`.
+/// Formats partitions as ranges, such as `orders 0-3,7`.
 fn ranges(parts: &[TopicPartition]) -> String {
     let topics = by_topic(parts).into_iter().map(|(topic, mut numbers)| {
         numbers.sort_unstable();
@@ -334,7 +335,7 @@ fn lag_table(partitions: &[&GroupPartition]) -> String {
     let number = |number: Option<i64>| number.map_or("-".to_owned(), |number| number.to_string());
     let row = |one: &&GroupPartition| {
         let age = one.lag_time.map(|time| {
-            // What is younger than a second is not told apart from one look to the next.
+            // Show milliseconds only for ages below one second.
             let shown = match time.as_secs() {
                 0 => Duration::from_millis(time.as_millis() as u64),
                 seconds => Duration::from_secs(seconds),
@@ -460,7 +461,7 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
     };
     let values = outcomes.iter().map(value).collect();
     print(args.common.output, &values, || {
-        // When it is one error for all, the one below says it.
+        // If all partitions failed with the same error, report it only once, below.
         let error = |one: &ResetOutcome| one.result.as_ref().err().map(|e| e.message.clone());
         let first = outcomes.first().and_then(error);
         if first.is_some() && outcomes.iter().all(|one| error(one) == first) {
@@ -493,7 +494,7 @@ fn failure_of(error: ApiError) -> Failure {
     timberline_client::Error::from(error).into()
 }
 
-/// Which partitions are moved: those named, or all in which the group has committed.
+/// The partitions to reset: those specified, or all with committed offsets.
 async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<ResetTarget>, Failure> {
     if !args.topics.is_empty() {
         let target = |topic: &String| ResetTarget {
@@ -528,7 +529,7 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    // What can't be done is told before anybody is asked to type.
+    // Validate before prompting for confirmation.
     let group = admin.describe_group(&args.group, false).await?;
     if let Some(topic) = &args.topic {
         return delete_offsets(&admin, &args, &group, topic).await;

@@ -1,7 +1,7 @@
-//! A record in JSON, the same for reading and writing.
+//! The JSON representation of a record.
 //!
-//! Bytes that are not UTF-8 stand in a field of their own, `…_base64`; null is null. What `consume -o jsonl` writes,
-//! `produce --format json` takes.
+//! Bytes that are not UTF-8 use a separate `…_base64` field. `produce --format json` accepts the
+//! output of `consume -o jsonl`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -44,14 +44,14 @@ pub(crate) struct RecordJson {
     headers: Vec<HeaderJson>,
 }
 
-/// Why there is no record.
+/// An error from parsing a record.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unread {
-    /// The text ends in its middle.
+    /// The input ends in the middle of the record.
     Unfinished,
-    /// It is none.
+    /// The input is not a valid record.
     Wrong {
-        /// The line of the text, from 1.
+        /// The 1-based line number.
         line: usize,
         why: String,
     },
@@ -81,7 +81,7 @@ impl Unread {
     }
 }
 
-/// A text, null, or no field at all: told apart when writing.
+/// A string field that distinguishes null from absent when serialized.
 #[derive(Debug, Default)]
 enum Field {
     #[default]
@@ -114,7 +114,7 @@ impl<'de> Deserialize<'de> for Field {
     }
 }
 
-/// The text field and the base64 field of these bytes.
+/// Encodes bytes as a pair of text and base64 fields.
 fn written(bytes: Option<&[u8]>) -> (Field, Option<String>) {
     match bytes {
         None => (Field::Null, None),
@@ -125,7 +125,7 @@ fn written(bytes: Option<&[u8]>) -> (Field, Option<String>) {
     }
 }
 
-/// The bytes of a pair of fields.
+/// Decodes a pair of text and base64 fields.
 fn read(name: &str, text: Field, base64: Option<String>) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (Field::Text(_), Some(_)) => Err(format!("both `{name}` and `{name}_base64` are given")),
@@ -139,9 +139,10 @@ fn read(name: &str, text: Field, base64: Option<String>) -> Result<Option<Bytes>
 }
 
 impl RecordJson {
-    /// The record at the beginning of a text, and its length there. It must be an object.
+    /// Parses the JSON object at the start of `text`. Returns the record and the number of bytes
+    /// consumed.
     pub(crate) fn parse(text: &[u8]) -> Result<(RecordJson, usize), Unread> {
-        // A list of fields without names would be taken too.
+        // Serde would also accept an array of unnamed fields.
         if !text.starts_with(b"{") {
             let why = "a record must be a JSON object, {\"value\": …}".to_owned();
             return Err(Unread::Wrong { line: 1, why });
@@ -154,7 +155,7 @@ impl RecordJson {
         }
     }
 
-    /// A record as it was read.
+    /// Converts a consumed record.
     pub(crate) fn of(topic: &str, partition: i32, record: &BatchRecord) -> RecordJson {
         let (key, key_base64) = written(record.key.as_deref());
         let (value, value_base64) = written(record.value.as_deref());
@@ -179,13 +180,14 @@ impl RecordJson {
         }
     }
 
-    /// The topic that it was read from, empty if that is not said; `None`: it was written to be sent, and not read.
+    /// The source topic (empty if unspecified), or `None` if the record was not consumed from a
+    /// topic.
     pub(crate) fn source(&self) -> Option<&str> {
         self.offset?;
         Some(self.topic.as_deref().unwrap_or_default())
     }
 
-    /// A record to be sent to `topic`. Topic and offset in the JSON are where it came from and do not count.
+    /// Converts to a record for `topic`, ignoring the source topic and offset.
     pub(crate) fn into_record(self, topic: std::sync::Arc<str>) -> Result<ProducerRecord, String> {
         let mut record = ProducerRecord::new(topic);
         record.partition = self.partition;

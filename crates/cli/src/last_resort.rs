@@ -1,6 +1,6 @@
-//! `timberline partition force-recover` and `timberline cluster force-recover`: when a majority is lost for good.
+//! Unclean recovery: `timberline partition force-recover` and `timberline cluster force-recover`.
 //!
-//! Both say first what is left and what may be lost, and want a name typed before they change anything.
+//! Both show the surviving data and the possible loss, and require confirmation.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use crate::failure::{DATA_DIR_DAMAGED, DATA_DIR_IN_USE, Failure};
 use crate::output::{Format, columns, facts, print};
 use crate::values::{count, show_size};
 
-/// The last resort: go on with what one replica has, when a partition's majority is lost for good.
+/// Recover a partition from one replica after its majority is permanently lost. May lose data.
 ///
-/// Asks every broker that is alive for what it has, says which replica would be taken and what may be lost, and wants a name
-/// typed. Records that were acknowledged and that the replica does not have are lost then. See docs/last-resort.md.
+/// Queries all live brokers, shows the selected replica and the possible loss, and asks for
+/// confirmation. Acknowledged records missing from that replica are lost. See
+/// docs/unclean-recovery.md.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition force-recover orders 3 --dry-run            show the recovery plan\n  timberline partition force-recover orders 3 --lost 2,3           brokers 2 and 3 are lost\n  timberline partition force-recover --all --lost 2,3              every partition without a leader"
@@ -32,30 +33,31 @@ pub(crate) struct PartitionArgs {
     topic: Option<String>,
     #[arg(required_unless_present = "all")]
     partition: Option<i32>,
-    /// Every partition that has no leader, internal ones included.
+    /// Recover every partition that has no leader, including internal partitions.
     #[arg(long, conflicts_with_all = ["topic", "partition", "take"])]
     all: bool,
-    /// Brokers that are gone for good: each one that has a replica and does not answer must be named.
+    /// Permanently lost brokers. Must include every unresponsive broker that has a replica.
     #[arg(long, value_name = "BROKER,…", value_delimiter = ',')]
     lost: Vec<i32>,
-    /// Take this broker's replica, not the one that has most.
+    /// Use this broker's replica instead of the most up-to-date one.
     #[arg(long, value_name = "BROKER")]
     take: Option<i32>,
-    /// Say what is left and what would be done, change nothing.
+    /// Show the surviving replicas and the plan without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for the name.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// The last resort: make one broker's metadata the cluster's, when their majority is lost for good.
+/// Recover the cluster metadata from one broker after its majority is permanently lost. May lose
+/// data.
 ///
-/// Works on the data directory of a broker that does not run. With --list it only says what directories have, so that the one
-/// that has most can be found. What is given with --lost takes no part in the cluster ever again, not even when it comes
-/// back. See docs/last-resort.md.
+/// Operates on a stopped broker's data directory. Use --list to find the most up-to-date directory.
+/// Brokers listed in --lost are permanently excluded, even if they restart. See
+/// docs/unclean-recovery.md.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -63,13 +65,13 @@ Examples:
   timberline cluster force-recover --data-dir /var/lib/timberline --lost 2,3 --dry-run
   timberline cluster force-recover --data-dir /var/lib/timberline --lost 2,3")]
 pub(crate) struct ClusterArgs {
-    /// The data directory of a broker that does not run; with --list as many as there are.
+    /// A stopped broker's data directory; repeatable with --list.
     #[arg(long, required = true, value_name = "DIR")]
     data_dir: Vec<PathBuf>,
-    /// Say what each directory has of the metadata, change nothing.
+    /// Show each directory's metadata state without making changes.
     #[arg(long, conflicts_with_all = ["lost", "dry_run", "yes"])]
     list: bool,
-    /// Brokers that are gone for good.
+    /// Permanently lost brokers.
     #[arg(
         long,
         value_name = "BROKER,…",
@@ -77,18 +79,18 @@ pub(crate) struct ClusterArgs {
         required_unless_present = "list"
     )]
     lost: Vec<i32>,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for the cluster's id.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
-    /// How the result is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
 
-/// One partition, and what would be or was done with it.
+/// The planned or completed recovery of one partition.
 struct Outcome {
     topic: String,
     partition: i32,
@@ -140,7 +142,7 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
         let recover =
             admin.force_recover_partition(&one.topic, one.partition, &args.lost, args.take, false);
         one.result = match recover.await {
-            // A retry of what was done can't tell any more what there was.
+            // A retry of a completed recovery no longer lists the survivors.
             Ok(done) if done.survivors.is_empty() => Ok(plan.clone()),
             other => other,
         };
@@ -161,7 +163,7 @@ async fn targets(admin: &Admin, args: &PartitionArgs) -> Result<Vec<(String, i32
     Ok(all.collect())
 }
 
-/// Prints what was done, or would be; an error of one of many is told and makes the command fail.
+/// Prints the results or the plan. Fails if any partition has an error.
 fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure> {
     let value: Vec<Value> = outcomes
         .iter()

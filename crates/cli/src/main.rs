@@ -1,11 +1,14 @@
-//! The one binary: server, dev cluster, admin, produce, consume, bench, drill, verify.
+//! The `timberline` binary: server, development cluster, administration, clients and test tools.
 //!
-//! A file for each group of commands; `cli` lists them. Rules that hold for all (scripts rely on them, and
-//! `tests/` checks them): results go to standard output, everything else to standard error; exit codes 0 done, 1 failed,
-//! 2 usage, 3 unhealthy, 4 timed out; an error says its cause, its reason code and what to try next; nothing is coloured
-//! off a terminal; a closed standard output ends a command quietly.
+//! Each command group has a module, listed in `cli`. Scripts rely on these conventions, which
+//! `tests/` checks:
 //!
-//! What it is not: there is no logic of the log, of the protocol or of a load here; see `broker`, `client`, `workload`.
+//! - Results go to standard output, everything else to standard error.
+//! - Exit codes are 0 success, 1 failure, 2 usage error, 3 unhealthy and 4 timeout.
+//! - An error includes its cause, its reason code and a next step.
+//! - Colour is used only on a terminal, and a closed standard output ends a command silently.
+//!
+//! Log, protocol and load logic belong in `broker`, `client` and `workload`.
 #![forbid(unsafe_code)]
 
 mod acl;

@@ -16,10 +16,11 @@ use crate::output::print;
 use crate::signals::Signals;
 use crate::values::count;
 
-/// Copy a Kafka cluster: its topics, records and groups' positions, until Ctrl-C.
+/// Continuously copy topics, records and group offsets from a Kafka cluster.
 ///
-/// A line says how far it is whenever that changes. Started again, it goes on where it was, and copies nothing twice. To move over: stop
-/// the producers there, wait for "0 behind", stop the consumers, press Ctrl-C, and start both here.
+/// Prints progress whenever it changes. After a restart, the mirror resumes without duplicating
+/// records. To migrate: stop the source's producers, wait for "0 behind", stop its consumers, press
+/// Ctrl-C, and restart the clients against Timberline.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline mirror --from kafka1:9092,kafka2:9092 --dry-run         show how the copy will differ\n  timberline mirror --from kafka1:9092,kafka2:9092\n  timberline mirror --from kafka1:9092 --topic orders --topic 'payments-*' --until-end\n  timberline mirror --from kafka1:9093 --from-tls-ca ca.pem --from-user alice --exclude 'tmp-*'"
@@ -27,19 +28,19 @@ use crate::values::count;
 pub(crate) struct MirrorArgs {
     #[command(flatten)]
     from: from::FromArgs,
-    /// Only this topic, or those that fit a pattern with `*`; may be given again [default: all but those of the cluster itself].
+    /// Copy only this topic or `*` pattern; repeatable [default: all non-internal topics].
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Not this topic, or not those that fit a pattern with `*`; may be given again.
+    /// Exclude this topic or `*` pattern; repeatable.
     #[arg(long, value_name = "TOPIC")]
     exclude: Vec<String>,
-    /// End as soon as nothing is behind.
+    /// Exit once the mirror has caught up.
     #[arg(short = 'e', long)]
     until_end: bool,
-    /// Copy users' names, rules of access and limits, too, and say who needs a new password.
+    /// Also copy user names, ACLs and quotas, and list the users that need a new password.
     #[arg(long)]
     with_users: bool,
-    /// Say what would be copied and what would be different here, and write nothing.
+    /// Show what would be copied and how the target would differ, without writing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -1,6 +1,6 @@
-//! Results on standard output: a table for people; JSON, JSON lines and YAML for programs.
+//! Output formats: tables, JSON, JSON lines and YAML.
 //!
-//! The fields of the latter are the contract; a table's columns are not.
+//! Fields of the machine-readable formats are stable; table columns are not.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -11,24 +11,24 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// `-o`.
+/// The output format selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Columns for people.
+    /// A human-readable table.
     #[default]
     Table,
-    /// The same with more columns.
+    /// A table with additional columns.
     Wide,
     /// One JSON document.
     Json,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Jsonl,
     /// One YAML document.
     Yaml,
 }
 
 impl Format {
-    /// Whether it is for people.
+    /// Whether the format is human-readable.
     pub(crate) fn is_table(self) -> bool {
         matches!(self, Format::Table | Format::Wide)
     }
@@ -39,7 +39,7 @@ impl Format {
     }
 }
 
-/// Prints a value that a program can read, or the text for people.
+/// Prints machine-readable output or human-readable text, depending on the format.
 pub(crate) fn print(
     format: Format,
     value: &Value,
@@ -72,7 +72,7 @@ fn pretty(value: &Value) -> String {
     format!("{value:#}\n")
 }
 
-/// Columns without lines; those named in `right` are aligned to the right.
+/// Formats a borderless table. The columns named in `right` are right-aligned.
 pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING);
@@ -95,7 +95,7 @@ pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) 
     text
 }
 
-/// Names and values, one a line.
+/// Formats name-value pairs, one per line.
 pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     pairs.iter().fold(String::new(), |mut text, (name, value)| {
@@ -104,7 +104,7 @@ pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
     })
 }
 
-/// Block style; every string is quoted as in JSON, which YAML reads.
+/// Formats block-style YAML. Strings use JSON quoting, which is valid YAML.
 fn yaml(value: &Value) -> String {
     let mut text = String::new();
     write_yaml(&mut text, value, 0);
@@ -118,7 +118,7 @@ fn write_yaml(text: &mut String, value: &Value, depth: usize) {
             for item in items {
                 let mut inner = String::new();
                 write_yaml(&mut inner, item, depth + 1);
-                // The first line goes behind the dash, which is as wide as one level.
+                // The first line follows the dash, which is one indentation level wide.
                 let _ = write!(text, "{indent}- {}", inner.trim_start());
             }
         }

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::last_resort;
 use crate::output::{columns, print};
 
-/// Where partitions are, and moving them and their leaders.
+/// List partitions, move replicas and transfer leadership.
 #[derive(Debug, Args)]
 pub(crate) struct PartitionArgs {
     #[command(subcommand)]
@@ -28,7 +28,7 @@ enum PartitionCommand {
     ForceRecover(last_resort::PartitionArgs),
 }
 
-/// Show leaders and replicas, of one topic or of all.
+/// Show partition leaders and replicas for one topic or all topics.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition list\n  timberline partition list orders -o json"
@@ -36,16 +36,17 @@ enum PartitionCommand {
 struct ListArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
-    /// Only those without a leader, with replicas behind, or on the move.
+    /// Show only partitions that are leaderless, under-replicated or being reassigned.
     #[arg(long)]
     troubled: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Hand a partition's leadership to another replica that is in sync.
+/// Transfer a partition's leadership to another in-sync replica.
 ///
-/// The preferred leader, which is the first replica, takes it back after a few seconds. `partition move` changes which one that is.
+/// The preferred leader (the first replica) regains leadership after a few seconds. Use
+/// `partition move` to change the preferred leader.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition transfer-leader orders 3 --to 2\n  timberline partition transfer-leader orders 3              to the preferred leader"
@@ -54,24 +55,24 @@ struct TransferArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
     partition: i32,
-    /// The broker that is to lead [default: the preferred one].
+    /// The new leader [default: the preferred leader].
     #[arg(long, value_name = "BROKER")]
     to: Option<i32>,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Move a partition's replicas to other brokers, or add some: as many as are named.
+/// Reassign a partition's replicas. Listing more brokers adds replicas.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  timberline partition move orders 3 --to 2,4,5 --wait")]
 struct MoveArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
     partition: i32,
-    /// Where the replicas are to be, the preferred leader first; as many as there are.
+    /// The complete list of replica brokers, with the preferred leader first.
     #[arg(long, required = true, value_name = "BROKER,…", value_delimiter = ',')]
     to: Vec<i32>,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -80,16 +81,16 @@ struct MoveArgs {
     common: AdminArgs,
 }
 
-/// Level replicas over brokers, or only leaders, with as few moves as that needs.
+/// Balance replicas or leaders across brokers with as few moves as possible.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline partition balance --dry-run\n  timberline partition balance --wait\n  timberline partition balance --leaders          only transfer leadership to preferred leaders"
 )]
 struct BalanceArgs {
-    /// Move no replicas: hand leaderships back to preferred leaders.
+    /// Only transfer leadership to preferred leaders; do not move replicas.
     #[arg(long)]
     leaders: bool,
-    /// Say what would move, change nothing.
+    /// Show the moves without applying them.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -139,7 +140,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     if let Some(name) = &args.topic {
         topics.retain(|topic| topic.name == *name);
         if topics.is_empty() {
-            // The error of a topic that is not there.
+            // Return the broker's unknown-topic error.
             admin.describe_topic(name).await?;
         }
     } else {

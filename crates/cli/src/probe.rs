@@ -1,6 +1,6 @@
-//! `timberline probe`: a broker's probes, for health checks where there is no other program to ask them with.
+//! `timberline probe`: health checks for environments without an HTTP client.
 //!
-//! One HTTP/1.1 request; no runtime is started for it.
+//! Sends one HTTP/1.1 request without starting a runtime.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -15,10 +15,10 @@ use crate::failure::{Failure, TLS_REFUSED, UNREACHABLE, USE_TLS};
 use crate::output::print_text;
 use crate::values::parse_duration;
 
-/// An answer is a line; what is longer is not from a broker.
+/// Response size limit. A broker responds with a single line.
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 
-/// Ask a broker whether it lives, serves, or has started; exit code 3 if it says no, 1 if nobody answers.
+/// Check a broker's liveness, readiness or startup (exit code 3 on failure, 1 if unreachable).
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -27,7 +27,7 @@ Examples:
 
 In a container: HEALTHCHECK CMD [\"/timberline\", \"probe\"]")]
 pub(crate) struct ProbeArgs {
-    /// What is asked.
+    /// The probe to run.
     #[arg(value_enum, default_value_t)]
     probe: Probe,
 
@@ -40,7 +40,7 @@ pub(crate) struct ProbeArgs {
     )]
     http: String,
 
-    /// How long the answer may take.
+    /// Response timeout.
     #[arg(long, default_value = "2s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
 
@@ -50,12 +50,12 @@ pub(crate) struct ProbeArgs {
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 enum Probe {
-    /// It serves: recovered, writable, not draining, and the metadata has a leader.
+    /// The broker is ready: recovered, writable, not draining, and the metadata has a leader.
     #[default]
     Readyz,
-    /// The process answers.
+    /// The broker process responds.
     Livez,
-    /// It has started.
+    /// The broker has finished starting.
     Startupz,
 }
 
@@ -101,14 +101,14 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
     Err(unreachable(&why))
 }
 
-/// The status and the text of the answer.
+/// Returns the response status and body.
 fn ask(
     address: SocketAddr,
     (host, tls): (&str, Option<&ClientTls>),
     path: &str,
     until: Instant,
 ) -> std::io::Result<(u16, String)> {
-    // A timeout of zero is an error of its own kind.
+    // Sockets reject a zero timeout.
     let left = || {
         until
             .saturating_duration_since(Instant::now())

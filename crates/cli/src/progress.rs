@@ -1,4 +1,4 @@
-//! Progress of long work: on a terminal only, on standard error only.
+//! Progress bars for long-running commands, shown on standard error if it is a terminal.
 
 use std::io::{IsTerminal, stderr};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
 
-/// How often it is drawn anew.
+/// The redraw interval.
 const EVERY: Duration = Duration::from_millis(100);
 
 /// A line that is redrawn until this is dropped.
@@ -15,7 +15,7 @@ pub(crate) struct Progress {
     task: Option<JoinHandle<()>>,
 }
 
-/// What is counted.
+/// The unit in which progress is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
     Bytes,

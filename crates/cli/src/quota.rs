@@ -1,4 +1,4 @@
-//! `timberline quota`: how much users and clients may take of each broker.
+//! `timberline quota`: per-broker quotas for users and clients.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::output::{columns, print};
 use crate::values::{parse_duration, parse_size};
 
-/// How much users and clients may take of each broker in a second. Who takes more is made to wait.
+/// Manage per-broker quotas for users and clients. Clients over quota are throttled.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline quota set --of-user alice --produce 10MiB --consume 50MiB     bytes per second\n  timberline quota set --of-user '*' --produce 1MiB                        default for each user\n  timberline quota set --of-client batch --consume 20MiB                   a Kafka client ID\n  timberline quota set --of-user bob --requests 200ms                      thread time per second\n  timberline quota remove --of-user alice"
@@ -23,21 +23,21 @@ pub(crate) struct QuotaArgs {
 
 #[derive(Debug, Subcommand)]
 enum QuotaCommand {
-    /// Set the limits of a user, a client, or a user with a client. One that is not named stays.
+    /// Set quotas for a user, a client ID or both. Unspecified quotas are unchanged.
     Set(SetArgs),
-    /// Remove them.
+    /// Remove the quotas of a user, a client ID or both.
     Remove(RemoveArgs),
-    /// List all limits.
+    /// List all quotas.
     List(ListArgs),
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 struct OfArgs {
-    /// The user; `*` is each that has no limit of its own.
+    /// The user, or `*` for the per-user default.
     #[arg(long, value_name = "USER")]
     of_user: Option<String>,
-    /// What a client of Kafka's protocol calls itself; `*` likewise.
+    /// The Kafka client ID, or `*` for the per-client default.
     #[arg(long, value_name = "CLIENT")]
     of_client: Option<String>,
 }
@@ -47,13 +47,13 @@ struct OfArgs {
 struct SetArgs {
     #[command(flatten)]
     of: OfArgs,
-    /// Records that are written, in bytes a second.
+    /// Produce quota in bytes per second.
     #[arg(long, value_parser = parse_size, value_name = "SIZE", group = "limit")]
     produce: Option<usize>,
-    /// Records that are read, in bytes a second.
+    /// Consume quota in bytes per second.
     #[arg(long, value_parser = parse_size, value_name = "SIZE", group = "limit")]
     consume: Option<usize>,
-    /// For how long requests may keep a thread busy in each second; more than 1s is more than one thread.
+    /// Request processing time allowed per second; values above 1s allow more than one thread.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", group = "limit")]
     requests: Option<Duration>,
     #[command(flatten)]
@@ -138,7 +138,7 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
     };
     let admin = common.admin().await?;
     if keeps {
-        // A limit that is not named stays.
+        // Keep quotas that were not specified.
         let quota = &mut limits.quota;
         let mut known = admin.list_usage_limits().await?.into_iter();
         if let Some(known) = known.find(|one| one.is_of(quota)) {

@@ -1,4 +1,4 @@
-//! The pages of `docs/runbook`, one for each alert, carried along for whoever is woken by one.
+//! The pages of `docs/runbook`, one per alert, embedded for `timberline explain`.
 
 macro_rules! page {
     ($name:literal) => {
@@ -9,7 +9,7 @@ macro_rules! page {
     };
 }
 
-/// Alert without its prefix, page.
+/// Runbook pages, keyed by alert name without the prefix.
 const PAGES: &[(&str, &str)] = &[
     page!("Leaderless"),
     page!("NoController"),
@@ -36,10 +36,10 @@ const PAGES: &[(&str, &str)] = &[
     page!("LongTransaction"),
 ];
 
-/// What alerts are called in Prometheus, before their own name.
+/// Prefix of alert names in Prometheus.
 const PREFIX: &str = "Timberline";
 
-/// The page of an alert, with or without the prefix, in any case.
+/// Returns an alert's runbook page. The name is case-insensitive and its prefix is optional.
 pub(crate) fn page(alert: &str) -> Option<&'static str> {
     let same = |name: &str| name.eq_ignore_ascii_case(alert);
     PAGES

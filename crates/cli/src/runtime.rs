@@ -1,4 +1,4 @@
-//! What commands run on: the allocator, and threads that give its free memory back to the system.
+//! The allocator and async runtime, configured to return free memory to the system.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -9,25 +9,26 @@ use timberline_storage::free_memory::{self, SplitAllocator, Trimmer};
 
 use crate::failure::Failure;
 
-/// mimalloc is faster than the system's allocator with many short-lived blocks, but keeps more memory around those of medium size.
+/// mimalloc is faster than the system allocator for many short-lived allocations, but retains more
+/// memory for medium-sized ones.
 #[global_allocator]
 static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 
-/// How long a thread of the blocking pool waits for more work. It returns its memory only by ending, and the threads take turns: with a
-/// longer time, an idle broker's jobs of each second keep a dozen of them alive.
+/// Idle timeout of blocking threads, which release memory only on exit. Jobs rotate among threads,
+/// so with a longer timeout an idle broker's periodic jobs keep a dozen alive.
 const BLOCKING_THREAD_KEPT: Duration = Duration::from_millis(500);
 
-/// Does `work` on a runtime whose threads return free memory, also while the program is idle. What still runs at its end is not waited
-/// for: a load that was interrupted, and its brokers with it, would try on for minutes.
+/// Runs `work` on a runtime that returns free memory even when idle. Remaining tasks are not
+/// awaited, because an interrupted load would retry against stopped brokers for minutes.
 pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
-    // Not forced: that would also return what a busy program is about to use again.
+    // A forced collection would also release memory that a busy process is about to reuse.
     free_memory::return_by(|| mimalloc::collect(false));
     let mut trimmer = Trimmer::before_threads();
     let no_thread = |error| {
         Failure::failed(format!("cannot start a thread: {error}"))
             .next("Raise the process limits (`ulimit -u`, or the container's pids limit) or the memory limit.")
     };
-    // Tokio panics when it gets none.
+    // Tokio panics if it cannot start a thread, so check first.
     let _ = std::thread::Builder::new()
         .spawn(|| ())
         .map_err(no_thread)?
@@ -45,7 +46,7 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
             }
             free_memory::return_if_due();
             trimmer.trim_if_due();
-            // A task wakes threads of the runtime that sleep.
+            // Spawning a task wakes parked runtime threads.
             tokio::spawn(async {});
         }
     });
@@ -53,8 +54,9 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     outcome
 }
 
-/// Has the blocking pool outlast a shortage of threads (a limit of pids), until the result is dropped. Tokio panics in the caller when it
-/// can start no thread and the pool has none, which would end a task such as retention for good. With one that is held, the work waits instead.
+/// Keeps one blocking thread alive until the result is dropped. If the pool is empty and a PID
+/// limit prevents new threads, Tokio panics in the caller, permanently ending tasks such as
+/// retention. With one thread held, work is queued instead.
 pub(crate) fn hold_blocking_thread() -> mpsc::Sender<()> {
     let (holds, held) = mpsc::channel();
     tokio::task::spawn_blocking(move || held.recv());

@@ -20,18 +20,18 @@ use crate::signals::{Signals, outlive_hangup};
 use crate::telemetry::{self, Spans};
 use crate::values::parse_pair;
 
-/// What to do when a start finds no space.
+/// Advice for a full disk at startup.
 const NO_SPACE: &str =
     "Free a few MiB on the data disk and restart the broker; you can then delete topics.";
 
-/// What to do when a start gets no thread.
+/// Advice for a failure to create threads at startup.
 const NO_THREADS: &str = "Raise the process limit (TasksMax=, ulimit -u, or the container's pids limit); the data directory is intact.";
 
 /// Run a broker in the foreground.
 ///
-/// Without a configuration it is a cluster of one on loopback. SIGTERM or Ctrl-C stop it cleanly: clients are told to
-/// go, pending answers are given, everything is synced. A second signal ends it at once; nothing acknowledged is lost then
-/// either, the next start recovers.
+/// By default, runs a single-broker cluster on loopback. SIGTERM or Ctrl-C shuts down cleanly: the
+/// broker notifies clients, completes pending responses and syncs all data. A second signal exits
+/// immediately; the next start then recovers without losing acknowledged records.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -42,67 +42,70 @@ Examples:
 
 Probes and metrics: http://127.0.0.1:7073/livez, /readyz, /metrics. Every key: `timberline explain`.")]
 pub(crate) struct ServerArgs {
-    /// Where everything is kept [default: ./timberline-data].
+    /// Data directory [default: ./timberline-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
-    /// Configuration in TOML; the environment (TIMBERLINE_SECTION__KEY) and flags go over it.
+    /// TOML configuration file. Environment variables (TIMBERLINE_SECTION__KEY) and flags override
+    /// it.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Number of this broker in the cluster [default: 1].
+    /// Broker ID [default: 1].
     #[arg(long, value_name = "N")]
     broker_id: Option<i32>,
 
-    /// Failure domain this broker stands in.
+    /// This broker's rack (failure domain).
     #[arg(long, value_name = "RACK", value_parser = parse_rack)]
     rack: Option<String>,
 
-    /// Where clients' gRPC is listened for [default: 127.0.0.1:7071]; port 0 takes a free one.
+    /// gRPC listen address [default: 127.0.0.1:7071]; port 0 selects a free port.
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     grpc_listen: Option<SocketAddr>,
 
-    /// What clients are told to connect to [default: the address listened on].
+    /// gRPC address advertised to clients [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     grpc_advertise: Option<String>,
 
-    /// Peer listeners of the brokers that found the cluster, or of some of the cluster to join [default: found one of its own].
+    /// Peer addresses of a new cluster's initial brokers, or of brokers in the cluster to join
+    /// [default: bootstrap a single-broker cluster].
     #[arg(long, value_name = "HOST:PORT,…")]
     seeds: Option<String>,
 
-    /// Where other brokers are listened for [default: 127.0.0.1:7072]; port 0 takes a free one.
+    /// Inter-broker listen address [default: 127.0.0.1:7072]; port 0 selects a free port.
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     peer_listen: Option<SocketAddr>,
 
-    /// What other brokers are told to connect to [default: the address listened on].
+    /// Address advertised to other brokers [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     peer_advertise: Option<String>,
 
-    /// Where probes and metrics are listened for [default: 127.0.0.1:7073].
+    /// HTTP listen address for probes and metrics [default: 127.0.0.1:7073].
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     http_listen: Option<SocketAddr>,
 
-    /// What clients are told to connect to for HTTP [default: the address listened on].
+    /// HTTP address advertised to clients [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     http_advertise: Option<String>,
 
-    /// Where Kafka's clients are listened for [default: 127.0.0.1:9092]; port 0 takes a free one, `none`: nowhere.
+    /// Kafka listen address [default: 127.0.0.1:9092]; port 0 selects a free port, `none` disables
+    /// the listener.
     #[arg(long, value_name = "IP:PORT")]
     kafka_listen: Option<String>,
 
-    /// What Kafka's clients are told to connect to [default: the address listened on].
+    /// Address advertised to Kafka clients [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     kafka_advertise: Option<String>,
 
-    /// Any other configuration key; may be given again.
+    /// Set any configuration key; repeatable.
     #[arg(long, value_name = "SECTION.KEY=VALUE", value_parser = parse_pair)]
     set: Vec<(String, String)>,
 
-    /// How log lines look [default: human].
+    /// Log format [default: human].
     #[arg(long, value_name = "FORMAT")]
     log_format: Option<LogFormatArg>,
 
-    /// What is logged, e.g. `info,timberline=debug` [default: info; RUST_LOG is read too].
+    /// Log filter, such as `info,timberline=debug` [default: RUST_LOG, or info].
     #[arg(long, value_name = "FILTER")]
     log_filter: Option<String>,
 }
@@ -113,7 +116,7 @@ enum LogFormatArg {
     Json,
 }
 
-/// An empty rack is not meant: a variable that should have named it was not set.
+/// Rejects an empty rack, which usually comes from an unset shell variable.
 fn parse_rack(text: &str) -> Result<String, String> {
     match text {
         "" => Err("the rack is empty; omit the flag if the broker has no rack".to_owned()),
@@ -130,7 +133,8 @@ fn parse_address(text: &str) -> Result<SocketAddr, String> {
         .map_err(|_| "expected IP:PORT such as 127.0.0.1:7071".to_owned())
 }
 
-/// The variables that are text. Others are left out, unless they are a key's.
+/// Returns the UTF-8 environment variables. Others are ignored, or rejected if they set a
+/// configuration key.
 fn environment() -> Result<Vec<(String, String)>, Failure> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
@@ -198,10 +202,10 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Why a broker has stopped cleanly.
+/// The reason for a clean broker shutdown.
 enum Stopped {
     ForGood,
-    /// Its host has another address, which only a start tells the others.
+    /// The host address changed, and the broker must restart to advertise it.
     ForNewAddress,
 }
 
@@ -209,7 +213,7 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
     let broker = tokio::select! {
         started = Box::pin(Broker::start(config.clone())) => started.map_err(start_failure)?,
         name = signals.next() => {
-            // What recovery did is found again by the next start.
+            // Recovery can be interrupted safely; the next start continues it.
             return Err(Failure::failed(format!("received {name} before the broker was ready")));
         }
     };
@@ -244,7 +248,7 @@ async fn shut_down(broker: &RunningBroker) -> Result<(), Failure> {
         .map_or(Ok(()), |why| Err(Failure::removed(why)))
 }
 
-/// Says on standard output where it listens and where the data lies. Nobody has to be listening.
+/// Prints the listener addresses and data directory, ignoring output errors.
 fn announce(config: &BrokerConfig, broker: &RunningBroker) {
     let dir = &config.storage.data_dir;
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());

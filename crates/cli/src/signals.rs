@@ -1,7 +1,7 @@
-//! Signals that ask this program to end.
+//! Termination signals.
 //!
-//! Once anybody has listened for a signal it does nothing by itself any more. So whoever works for long listens once, from the
-//! beginning: one that comes between two waits is there at the next.
+//! Installing a handler disables a signal's default action. Long-running commands therefore create
+//! one listener at startup, which also retains signals that arrive between waits.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{FAILED, Failure};
 
-/// Whoever was told to end and writes to somebody who does not read is given so long, a group's members to leave included.
+/// Shutdown deadline when output is blocked, including the time to leave a consumer group.
 const END_WITHIN: Duration = Duration::from_secs(10);
-/// Signals that come within this time are one request.
+/// Signals received within this interval count as one shutdown request.
 const AT_ONCE: Duration = Duration::from_millis(500);
 
-/// SIGTERM, with which `timeout`, systemd and containers end a program, and SIGINT.
+/// Listens for SIGINT and for SIGTERM, which `timeout`, systemd and container runtimes send.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -29,7 +29,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the next one, and names it. Cancel-safe.
+    /// Waits for the next signal and returns its name. Cancel-safe.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -37,8 +37,8 @@ impl Signals {
         }
     }
 
-    /// Waits, after a first one, for somebody to insist, and names that signal. What comes with the first is part of it: `timeout` sends
-    /// its signal to the program and to its group.
+    /// Waits for a second signal and returns its name. Ignores immediate duplicates, because
+    /// `timeout` signals both the process and its group.
     pub(crate) async fn again(&mut self) -> &'static str {
         let first = tokio::time::sleep(AT_ONCE);
         tokio::pin!(first);
@@ -52,8 +52,8 @@ impl Signals {
     }
 }
 
-/// As [`Signals::listen`], for whoever writes as much as it likes to standard output. A write may wait for ever, and nobody looks
-/// for signals meanwhile: then the program ends as it stands.
+/// Like [`Signals::listen`], for commands that may block on standard output. Exits the process if
+/// shutdown does not finish in time.
 pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
     let mut beside = Signals::listen()?;
     tokio::spawn(async move {
@@ -68,8 +68,8 @@ pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
     Signals::listen()
 }
 
-/// Keeps SIGHUP from ending a service: operators and their tools send it to have files read again. On a terminal it still means that the
-/// terminal is gone.
+/// Ignores SIGHUP, which operators send to request a reload. On a terminal, SIGHUP still ends the
+/// process.
 pub(crate) fn outlive_hangup() -> Result<(), Failure> {
     if !io::stderr().is_terminal() {
         let mut hangup = listen(SignalKind::hangup())?;
@@ -88,7 +88,8 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::failed(format!("listening for signals: {error}")))
 }
 
-/// Does what has brokers of its own, until its end or until somebody ends it. Dropped in the middle, it takes them with it.
+/// Runs `work` until it completes or a signal arrives. Dropping `work` stops any brokers that it
+/// started.
 pub(crate) async fn until_told<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let mut signals = Signals::listen()?;
     tokio::select! {

@@ -1,7 +1,7 @@
-//! What a broker's process tells while it runs: log lines on standard error, and spans to an OTLP receiver.
+//! Broker logging to standard error, and span export over OTLP.
 //!
-//! Log lines are for people or one JSON object each, by `logging.format`; the last ones are kept for `/debug/log`. Spans need
-//! the feature `otlp`; a configuration that asks for them is refused without it.
+//! `logging.format` selects text or JSON. Recent lines are kept for `/debug/log`. Span export
+//! requires the `otlp` feature; without it, configuring an endpoint is an error.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
@@ -14,10 +14,10 @@ use tracing_subscriber::fmt::writer::MakeWriterExt;
 
 use crate::failure::Failure;
 
-/// Lines that wait for whoever reads the log. Their places are allocated at once.
+/// Capacity of the preallocated log queue.
 const LINES_MAX: usize = 4096;
 
-/// Writes log lines from a thread of its own. Dropped, it writes what is left, unless nobody reads.
+/// Guard of the log writer thread. Dropping it flushes queued lines unless the output is blocked.
 static WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
@@ -30,7 +30,7 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
         let what = format!("log filter: `{directive}` is not a log level; did you mean `{level}`?");
         let _ = writeln!(io::stderr(), "warning: {what}");
     }
-    // Whoever reads the log may stall or go away: the broker does neither. Lines that nobody takes are dropped.
+    // Drop log lines instead of blocking the broker on a stalled or closed reader.
     let (stderr, writer) = NonBlockingBuilder::default()
         .buffered_lines_limit(LINES_MAX)
         .finish(io::stderr());
@@ -48,14 +48,14 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes the last lines.
+/// Flushes buffered log lines.
 pub(crate) fn finish_logging() {
     if let Ok(mut kept) = WRITER.lock() {
         kept.take();
     }
 }
 
-/// Directives that name no level, though they are almost one: they would silence all others.
+/// Finds misspelt levels, which would be treated as targets and silence all other logs.
 fn misspelt_levels(filter: &str) -> Vec<(&str, &'static str)> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let directives = filter.split(',').map(str::trim);
@@ -66,8 +66,8 @@ fn misspelt_levels(filter: &str) -> Vec<(&str, &'static str)> {
         .collect()
 }
 
-/// `filter`, where a directive for `timberline_broker` holds for `timberline_node` too: most of the code that logs stood in the
-/// crate of the first name when users wrote their filters. What a filter says of the second name itself comes later, and wins.
+/// Applies `timberline_broker` directives to `timberline_node` too, for filters written before the
+/// crates were split. Explicit `timberline_node` directives take precedence.
 fn with_todays_targets(filter: &str) -> String {
     filter
         .split(',')
@@ -78,7 +78,7 @@ fn with_todays_targets(filter: &str) -> String {
         .join(",")
 }
 
-/// Sends spans while it lives.
+/// Exports trace spans until stopped or dropped.
 pub(crate) struct Spans {
     #[cfg(feature = "otlp")]
     provider: Option<opentelemetry_sdk::trace::SdkTracerProvider>,
@@ -101,8 +101,8 @@ impl Spans {
 
 #[cfg(feature = "otlp")]
 impl Spans {
-    /// Sets the process's tracer provider, on the runtime that will carry the spans away. The receiver need not be there:
-    /// spans that can't be sent are dropped, and the log says so.
+    /// Installs the global tracer provider on the current runtime. Spans that cannot be exported
+    /// are dropped, which is logged.
     pub(crate) fn start(config: &BrokerConfig) -> Result<Spans, Failure> {
         use opentelemetry::KeyValue;
         use opentelemetry_otlp::WithExportConfig;
@@ -129,7 +129,7 @@ impl Spans {
             .build();
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
-            // The broker makes spans only of batches that are traced.
+            // The broker creates spans only for batches that were already sampled.
             .with_sampler(Sampler::AlwaysOn)
             .with_resource(resource)
             .build();
@@ -144,7 +144,7 @@ impl Spans {
         })
     }
 
-    /// Sends what is left, within a bound.
+    /// Exports the remaining spans, with a timeout.
     pub(crate) async fn stop(self) {
         let Some(provider) = self.provider else {
             return;
@@ -157,7 +157,7 @@ impl Spans {
     }
 }
 
-/// How long one export may take, and the last one.
+/// Timeout for each export, including the final flush.
 #[cfg(feature = "otlp")]
 const SEND_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
 

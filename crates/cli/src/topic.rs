@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::output::{columns, facts, print};
 use crate::values::{count, parse_pair, show_size};
 
-/// Create, look at, change and delete topics.
+/// Create, inspect, configure and delete topics.
 #[derive(Debug, Args)]
 pub(crate) struct TopicArgs {
     #[command(subcommand)]
@@ -42,18 +42,18 @@ Examples:
   timberline topic create orders --partitions 12
   timberline topic create audit --partitions 3 --config retention.ms=-1 --config max.message.bytes=4194304")]
 struct CreateArgs {
-    /// 1 to 249 of a-z A-Z 0-9 . _ -
+    /// Topic name: 1 to 249 characters from a-z A-Z 0-9 . _ -
     topic: String,
-    /// Partitions: the unit of order and of parallel reading.
+    /// Number of partitions.
     #[arg(short, long, default_value_t = 1, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Copies of each partition [default: the cluster's].
+    /// Replicas per partition [default: the cluster default].
     #[arg(short, long, value_parser = clap::value_parser!(i32).range(1..))]
     replication_factor: Option<i32>,
-    /// A key of the topic, as Kafka names it; may be given again.
+    /// Set a topic configuration key, using its Kafka name; repeatable.
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     config: Vec<(String, String)>,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -66,7 +66,7 @@ struct CreateArgs {
     after_help = "Examples:\n  timberline topic list\n  timberline topic list -o json | jq -r '.[].name'"
 )]
 struct ListArgs {
-    /// Also those that the cluster keeps for itself.
+    /// Include internal topics.
     #[arg(long)]
     internal: bool,
     #[command(flatten)]
@@ -85,7 +85,7 @@ struct DescribeArgs {
     common: AdminArgs,
 }
 
-/// Show a topic's configuration, or change it: all changes or none.
+/// Show or atomically change a topic's configuration.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -94,36 +94,36 @@ Examples:
 struct ConfigArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
-    /// Set a key; may be given again.
+    /// Set a key; repeatable.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     set: Vec<(String, String)>,
-    /// Take a key back to its default; may be given again.
+    /// Reset a key to its default; repeatable.
     #[arg(long, value_name = "KEY")]
     reset: Vec<String>,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Raise the number of partitions. Keys go to other partitions from then on.
+/// Increase the partition count. This changes the mapping of keys to partitions.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  timberline topic add-partitions orders --total 24")]
 struct AddPartitionsArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
-    /// Partitions there are to be in all.
+    /// The new total number of partitions.
     #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
     total: i32,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Delete the oldest records for good: those below an offset, or all.
+/// Permanently delete the records before an offset, or all records.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -133,19 +133,19 @@ Examples:
 struct TrimArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
-    /// Only these partitions; separated by commas [default: every one].
+    /// Trim only these partitions, separated by commas [default: all].
     #[arg(long = "partition", value_name = "N,…", value_delimiter = ',')]
     partitions: Vec<i32>,
-    /// The first offset that stays.
+    /// The first offset to keep.
     #[arg(long, value_name = "OFFSET", value_parser = clap::value_parser!(i64).range(0..))]
     before: Option<i64>,
-    /// Every record that is there now.
+    /// Delete all existing records.
     #[arg(long)]
     all: bool,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for the topic's name.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -160,10 +160,10 @@ struct TrimArgs {
 struct DeleteArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
-    /// Check everything, change nothing.
+    /// Validate without making changes.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for the topic's name.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -252,7 +252,7 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     )
 }
 
-/// All partitions with their states; there is none of a partition whose leader told nothing.
+/// All partitions, with their state if the leader reported it.
 fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &PartitionInfo)> {
     let state = |number| {
         let mut states = topic.partitions.iter();
@@ -548,7 +548,7 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
 
 async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    // A name that does not exist is told before anybody is asked to type it.
+    // Check that the topic exists before prompting.
     admin.delete_topic(&args.topic, true).await?;
     if !args.dry_run {
         if !args.yes {

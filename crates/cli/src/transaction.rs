@@ -1,4 +1,4 @@
-//! `timberline transaction`: transactions of all producers, and an end for those that nobody ends.
+//! `timberline transaction`: lists, describes and aborts transactions.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::output::{columns, facts, print};
 use crate::values::{count, parse_duration};
 
-/// Transactions: who has one open, and since when. Readers of committed records wait for the oldest.
+/// Inspect and abort transactions. Read-committed consumers wait for the oldest open transaction.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,23 +34,24 @@ enum TransactionCommand {
     Abort(AbortArgs),
 }
 
-/// List transactional ids, those with an open transaction first, and the oldest of these before the others.
+/// List transactional IDs, starting with the oldest open transactions.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline transaction list\n  timberline transaction list --older-than 1m -o json | jq -r '.[].transactional_id'"
 )]
 struct ListArgs {
-    /// Only ids that begin with this.
+    /// List only IDs with this prefix.
     #[arg(long, default_value = "")]
     prefix: String,
-    /// Only transactions that have been open for so long.
+    /// List only transactions open for at least this long.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     older_than: Option<Duration>,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// Show a transactional id: its producer, and the partitions where readers of committed records wait for it.
+/// Show a transactional ID's producer and the partitions in which it blocks read-committed
+/// consumers.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  timberline transaction describe billing-1")]
 struct DescribeArgs {
@@ -60,13 +61,13 @@ struct DescribeArgs {
     common: AdminArgs,
 }
 
-/// Abort the transaction that a producer has left open. The producer is refused when it goes on with it.
+/// Abort an open transaction. The producer gets an error if it tries to continue that transaction.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  timberline transaction abort billing-1 --yes")]
 struct AbortArgs {
     #[arg(value_name = "ID", add = ArgValueCandidates::new(transactional_ids))]
     id: String,
-    /// Do not ask for the id.
+    /// Skip the confirmation prompt.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -100,7 +101,7 @@ fn value(one: &TransactionSummary) -> Value {
     })
 }
 
-/// To the second, or finer below ten.
+/// Formats an age in whole seconds, or in tenths below ten seconds.
 fn age(age: Duration) -> String {
     let unit = match age.as_secs() {
         0..=9 => Duration::from_millis(100),

@@ -1,4 +1,4 @@
-//! `timberline user`: who may log in with a password.
+//! `timberline user`: manages password users.
 
 use std::io::{self, BufRead};
 
@@ -12,10 +12,10 @@ use crate::failure::Failure;
 use crate::output::{columns, facts, print};
 use crate::values::first_line;
 
-/// Characters of a password that is made up: as many possibilities as a key of 140 bits.
+/// Length of a generated password (about 140 bits of entropy).
 const PASSWORD_CHARS: usize = 24;
 
-/// Users who log in with a password.
+/// Manage users that authenticate with a password.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline user create alice                    generates and prints a password\n  pass show alice | timberline user create alice --password-stdin\n  timberline user list\n\nManage permissions with `timberline acl`."
@@ -27,11 +27,11 @@ pub(crate) struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 enum UserCommand {
-    /// Create a user, or give it another password.
+    /// Create a user or change a user's password.
     Create(CreateArgs),
     /// List the users.
     List(ListArgs),
-    /// Delete a user. Its rules stay.
+    /// Delete a user. The user's ACLs are kept.
     Delete(DeleteArgs),
 }
 

@@ -1,17 +1,18 @@
-//! Values as they are written on the command line: sizes, spans, TIME, escapes, pairs.
+//! Parsers for command-line values: sizes, durations, timestamps, escape sequences and key-value
+//! pairs.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use timberline_broker::config::ByteSize;
 use timberline_client::Codec;
 
-/// A size with its unit, e.g. `64KiB`; bytes without one.
+/// Parses a size such as `64KiB`. The default unit is bytes.
 pub(crate) fn parse_size(text: &str) -> Result<usize, String> {
     let size: ByteSize = text.parse()?;
     usize::try_from(size.0).map_err(|_| format!("{text} is too large"))
 }
 
-/// A span of time with its unit, e.g. `5ms` or `1h30m`; `0` needs none.
+/// Parses a duration such as `5ms` or `1h30m`. Only `0` may omit the unit.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
@@ -20,7 +21,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         .map_err(|error| format!("expected a time such as 250ms or 30s: {error}"))
 }
 
-/// The name of a codec.
+/// Parses a compression codec name.
 pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
     let names = || Codec::ALL.map(Codec::name).join(", ");
     Codec::ALL
@@ -29,13 +30,14 @@ pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
         .ok_or_else(|| format!("expected one of {}", names()))
 }
 
-/// The first line of a file or of standard input, without the byte-order mark that some editors put before it.
+/// The first line of a file or of standard input, without the byte-order mark that some editors put
+/// before it.
 pub(crate) fn first_line(text: &str) -> &str {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.lines().next().unwrap_or_default()
 }
 
-/// `KEY=VALUE`.
+/// Parses `KEY=VALUE`.
 pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -76,7 +78,7 @@ pub(crate) fn parse_escaped(text: &str) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// As [`parse_escaped`], of at least one byte.
+/// Like [`parse_escaped`], but rejects empty input.
 pub(crate) fn parse_separator(text: &str) -> Result<Separator, String> {
     let bytes = parse_escaped(text)?;
     if bytes.is_empty() {
@@ -85,11 +87,11 @@ pub(crate) fn parse_separator(text: &str) -> Result<Separator, String> {
     Ok(Separator(bytes))
 }
 
-/// Bytes between two things. A type of its own, lest the command line take it for a list of numbers.
+/// Separator bytes. A newtype, so that clap does not parse them as a list of numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Separator(pub(crate) Vec<u8>);
 
-/// Where to begin to read.
+/// The position at which to start reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum From {
     Beginning,
@@ -161,7 +163,7 @@ fn unix_ms(time: SystemTime) -> i64 {
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// A time for people, RFC 3339 in UTC; what can't be one is shown as milliseconds.
+/// Formats a time as RFC 3339 in UTC, or as milliseconds if it is out of range.
 pub(crate) fn show_time(unix_ms: i64) -> String {
     /// The end of the year 9999.
     const MS_MAX: u64 = 253_402_300_799_999;
@@ -174,7 +176,7 @@ pub(crate) fn show_time(unix_ms: i64) -> String {
     }
 }
 
-/// A number of bytes for people.
+/// Formats a byte count with binary units.
 pub(crate) fn show_size(bytes: i64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = bytes as f64;
@@ -190,13 +192,13 @@ pub(crate) fn show_size(bytes: i64) -> String {
     format!("{value:.1} {}", UNITS[unit])
 }
 
-/// `1 broker is`, `2 brokers are`.
+/// Formats a count with its noun and verb: `1 broker is`, `2 brokers are`.
 pub(crate) fn count_are(number: usize, one: &str) -> String {
     let be = if number == 1 { "is" } else { "are" };
     format!("{} {be}", count(number as u64, one))
 }
 
-/// `1 broker`, `2 brokers`.
+/// Formats a count with its noun: `1 broker`, `2 brokers`.
 pub(crate) fn count(number: impl TryInto<u64>, one: &str) -> String {
     let number = number.try_into().unwrap_or(0);
     match number {

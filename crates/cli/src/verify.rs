@@ -12,7 +12,7 @@ use crate::failure::{DATA_DIR_DAMAGED, DATA_DIR_IN_USE, Failure};
 use crate::output::{Format, columns, facts, print};
 use crate::values::show_size;
 
-/// Check what is stored.
+/// Verify stored data.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     #[command(subcommand)]
@@ -24,10 +24,11 @@ enum VerifyCommand {
     Log(LogArgs),
 }
 
-/// Check every frame, checksum, chain and footer of a stopped broker's data directory; exit code 3 on damage.
+/// Verify every frame, checksum, hash chain and footer in a stopped broker's data directory (exit
+/// code 3 on damage).
 ///
-/// Nothing is changed. What lies behind the last checkpoint of a broker that did not stop cleanly is judged by the
-/// next start, not here; it is only counted.
+/// The directory is not modified. After an unclean shutdown, data written after the last checkpoint
+/// is only counted; the next start validates it.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline verify log\n  timberline verify log /var/lib/timberline -o json"
@@ -36,10 +37,10 @@ struct LogArgs {
     /// The data directory [default: ./timberline-data].
     #[arg(value_name = "DIR", conflicts_with = "data_dir")]
     dir: Option<PathBuf>,
-    /// The same, as the server's flag.
+    /// The data directory, as an alternative to the positional argument.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// How it is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -69,7 +70,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), Failure> {
         .reason(timberline_client::Reason::DataDamaged.as_str()))
 }
 
-/// `verify log`.
+/// The JSON output of `verify log`.
 pub(crate) fn value(report: &VerifyReport) -> Value {
     let logs: Vec<_> = report
         .logs

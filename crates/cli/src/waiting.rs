@@ -1,6 +1,6 @@
-//! What a command waits for, said when that lasts: once for each outage, on standard error.
+//! Reports the cause of a long wait on standard error, once per outage.
 //!
-//! It looks and speaks, beside the work. It ends nothing: how long a command waits is decided there.
+//! The check runs in the background and never cancels the command.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -9,20 +9,20 @@ use timberline_client::{Client, Error, TopicInfo};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// An election takes less.
+/// Delay before reporting; longer than a leader election.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks.
+/// Interval between checks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long a question may take that tells what is in the way.
+/// Timeout for a diagnostic request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// Looks beside the work, until it is dropped.
+/// A background check that runs until dropped.
 pub(crate) struct Watch {
     task: JoinHandle<()>,
 }
 
 impl Watch {
-    /// `trouble` says what is in the way now; an error is no news.
+    /// Polls the callback for the current problem, ignoring errors.
     pub(crate) fn start<F>(trouble: impl Fn() -> F + Send + 'static) -> Watch
     where
         F: Future<Output = Result<Option<String>, Error>> + Send,
@@ -56,7 +56,7 @@ struct Outage {
 }
 
 impl Outage {
-    /// What is to be said now.
+    /// Returns the message to report, if one is due.
     fn see(&mut self, trouble: Option<String>, now: Instant) -> Option<String> {
         if trouble.is_none() {
             *self = Outage::default();
@@ -69,7 +69,7 @@ impl Outage {
     }
 }
 
-/// Whether one of these partitions has no leader; of all, if none is named.
+/// Returns a message if any of `partitions` has no leader. An empty list means all partitions.
 pub(crate) async fn leaderless(
     client: &Client,
     topic: &str,
@@ -85,7 +85,7 @@ pub(crate) async fn leaderless(
     let Some(known) = without_leader(&known, partitions) else {
         return Ok(None);
     };
-    // What is known may be old. Who gets no answer is left with it.
+    // Cached metadata may be stale, so use it only if the request fails.
     let admin = client.admin();
     Ok(
         match timeout(ANSWER_WITHIN, admin.describe_topic(topic)).await {

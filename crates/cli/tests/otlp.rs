@@ -1,6 +1,6 @@
-//! Spans over the real wire: a receiver of OTLP in this process, the real binary sending to it.
+//! Tests span export from the real binary to an in-process OTLP receiver.
 //!
-//! Only with the feature: `cargo test -p timberline-cli --features otlp --test otlp`.
+//! Requires the `otlp` feature: `cargo test -p timberline-cli --features otlp --test otlp`.
 
 #![allow(
     clippy::unwrap_used,
@@ -29,7 +29,7 @@ use harness::Broker;
 /// Spans, each with the attributes of its resource.
 type Told = Arc<Mutex<Vec<(Vec<KeyValue>, Span)>>>;
 
-/// Keeps what it is sent.
+/// Stores the spans that it receives.
 #[derive(Clone, Default)]
 struct Receiver {
     spans: Told,
@@ -54,7 +54,7 @@ impl TraceService for Receiver {
 }
 
 impl Receiver {
-    /// Listens on a port of its own; the runtime ends it.
+    /// Listens on a free port until the runtime shuts down.
     fn start(runtime: &tokio::runtime::Runtime) -> (Receiver, String) {
         let receiver = Receiver::default();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -124,7 +124,7 @@ fn a_records_trace_goes_through_the_broker_and_on_to_its_consumers() {
     assert_eq!(read[0]["headers"][0]["key"], "traceparent");
     assert_eq!(read[0]["headers"][0]["value"], recorded);
     assert_eq!(read.len(), 4);
-    // What is left is sent before the end.
+    // The remaining spans are exported during shutdown.
     assert_eq!(broker.stop().code(), Some(0));
 
     let spans = receiver.taken();

@@ -1,4 +1,4 @@
-//! `timberline cluster health`: troubles, which make a cluster unhealthy, and warnings, which do not.
+//! `timberline cluster health`. Problems make a cluster unhealthy; warnings do not.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::failure::{Failure, cause_of};
 use crate::output::{facts, print};
 use crate::values::count;
 
-/// Whether all is well: leaders, replicas, racks; exit code 3 if not.
+/// Check the health of leaders, replicas and rack placement (exit code 3 if unhealthy).
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline cluster health\n  timberline cluster health -o json"
@@ -19,16 +19,16 @@ pub(super) struct HealthArgs {
     common: AdminArgs,
 }
 
-/// Damaged groups that are named in a line.
+/// Maximum number of damaged groups listed by name.
 const GROUPS_SHOWN: usize = 5;
-/// With less than this free a broker's disk is full.
+/// A disk with less free space than this counts as full.
 const FULL_BELOW_BYTES: i64 = 1 << 20;
 
 fn is_full(state: &BrokerStatus) -> bool {
     state.disk_total_bytes > 0 && state.disk_free_bytes < FULL_BELOW_BYTES
 }
 
-/// How many brokers are so, and their ids.
+/// Returns the count and IDs of the matching brokers.
 fn which(status: &ClusterStatus, is_so: impl Fn(&BrokerStatus) -> bool) -> (i32, String) {
     let brokers = status.brokers.iter().filter(|state| is_so(state));
     let ids: Vec<String> = brokers
@@ -37,7 +37,7 @@ fn which(status: &ClusterStatus, is_so: impl Fn(&BrokerStatus) -> bool) -> (i32,
     (ids.len() as i32, ids.join(", "))
 }
 
-/// How many groups wait for a repair, and the first of them.
+/// Returns the number of groups awaiting repair and the first few names.
 fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
     let groups = status.brokers.iter().flat_map(|one| &one.damaged_groups);
     let mut groups: Vec<&str> = groups.map(String::as_str).collect();
@@ -54,14 +54,14 @@ fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
     (groups.len() as i32, names)
 }
 
-/// Producers that were forgotten lately because a partition remembers no more.
+/// Counts producers recently evicted because a partition reached its producer limit.
 fn forgotten_producers(status: &ClusterStatus) -> i32 {
     let brokers = status.brokers.iter();
     let forgotten: i64 = brokers.map(|one| one.producers_forgotten).sum();
     i32::try_from(forgotten).unwrap_or(i32::MAX)
 }
 
-/// What is wrong, in words, the worst first.
+/// Describes the cluster's problems, most severe first.
 fn troubles(health: &ClusterHealth) -> Vec<String> {
     let status = &health.status;
     let mut troubles = Vec::new();
@@ -93,7 +93,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
         "unable to write until a restart: {ids}; partitions still led there reject records"
     );
     add(readonly, "broker", &what);
-    // Without a controller none is ready.
+    // No broker is ready without a controller.
     if status.cluster.controller_id.is_some() {
         for (id, why) in &health.not_ready {
             add(1, "broker", &format!("not ready: {id}: {why}"));
@@ -144,7 +144,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
     troubles
 }
 
-/// What brokers warn of, and which of them this client does not reach, by the broker's id.
+/// Broker warnings and brokers unreachable from this client, by broker ID.
 fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
     let silent = health.status.cluster.brokers.iter().filter_map(|broker| {
         let (address, why) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
@@ -214,7 +214,7 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     match troubles.first() {
         None => Ok(()),
         Some(worst) => {
-            // What is cut off falls behind.
+            // A broken link also causes lagging replicas, so treat it as the only problem.
             let is_alone = troubles.len() == 1 || !status.unconnected.is_empty();
             let is_damaged = status.brokers.iter().any(|one| one.damaged_partitions > 0);
             Err(Failure::unhealthy(worst.clone()).next(match is_alone {

@@ -1,4 +1,4 @@
-//! `timberline cluster level`: what a higher feature level changes, and raising it.
+//! `timberline cluster level`: describes feature levels and raises the cluster's level.
 
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -10,7 +10,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, facts, print};
 
-/// What each level brings. All but the last are raised by their first use.
+/// The features of each level. All levels except the last are enabled on first use.
 const LEVELS: [(u32, &str); 4] = [
     (
         2,
@@ -21,35 +21,36 @@ const LEVELS: [(u32, &str); 4] = [
     (COMPACTION_LEVEL, "compaction; mirrors keep offsets"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
-/// Topics whose settings are asked for at a time.
+/// Maximum number of concurrent topic configuration requests.
 const AT_ONCE: usize = 16;
 
-/// Show what a higher feature level changes and for which topics, or raise it.
+/// Show the effects of a higher feature level, or raise the level.
 ///
-/// A level never falls, and brokers that do not support it can't join any more. New clusters begin at the newest.
+/// The level cannot be lowered, and brokers that do not support it can no longer join. New clusters
+/// start at the newest level.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 5"
 )]
 pub(super) struct LevelArgs {
-    /// Raise it to this level. All brokers must support it.
+    /// The new feature level. All brokers must support it.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEWEST)))]
     raise: Option<u32>,
-    /// Do not ask for the level.
+    /// Skip the confirmation prompt.
     #[arg(short, long, requires = "raise")]
     yes: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-/// A topic that asks for compaction, and does not get it yet.
+/// A topic configured for compaction that is not being compacted yet.
 struct Affected {
     name: String,
     policy: String,
 }
 
 impl Affected {
-    /// The command after which it keeps what it keeps without compaction.
+    /// The command that preserves the topic's current retention behaviour.
     fn to_keep(&self) -> String {
         let for_ever = if self.policy == "compact" {
             " --set retention.ms=-1 --set retention.bytes=-1"

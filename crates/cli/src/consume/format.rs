@@ -6,7 +6,7 @@ use timberline_client::BatchRecord;
 
 use crate::values::{parse_escaped, show_time};
 
-/// A template, parsed.
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Template(Vec<Part>);
 
@@ -26,10 +26,10 @@ enum Part {
 }
 
 impl Template {
-    /// Reads a template.
+    /// Parses a template.
     ///
     /// # Errors
-    /// An unknown letter or escape, named.
+    /// Returns a message that identifies the unknown specifier or escape sequence.
     pub(super) fn parse(text: &str) -> Result<Template, String> {
         let mut parts = Vec::new();
         let mut rest = text;

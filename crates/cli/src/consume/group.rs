@@ -1,6 +1,6 @@
-//! `timberline consume --group`: as a member of a group.
+//! `timberline consume --group`.
 //!
-//! What is printed is flushed before more is asked for, so that nothing is committed that nobody has seen.
+//! Output is flushed before the next poll, so that only printed records are committed.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
 use crate::waiting::{Watch, leaderless};
 
-/// How often a member that waits looks whether it has reached the ends, and what it can't begin.
+/// How often an idle member checks for end offsets and for partitions that cannot start.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Result<(), Failure> {
@@ -40,7 +40,7 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         true => Some(Goal::find(client, &args.topic).await?),
         false => None,
     };
-    // Before it joins: whoever is ended as a member leaves first.
+    // Install handlers before joining, so that an interrupted member leaves the group.
     let signals = listen_while_writing()?;
     let consumer = client.group_consumer(options).await?;
     let membership = consumer.membership();
@@ -72,18 +72,18 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         Ok(()) => member.run().await,
         Err(error) => Err(error.into()),
     };
-    // What was read before a failure is output all the same.
+    // Flush the records read so far, even after a failure.
     let ended = member.printer.end();
-    // Whoever read the output may be gone: the partitions go to others all the same, at once.
+    // Leave even if the output is closed, so that partitions are reassigned immediately.
     member.leave(outcome.is_ok() && ended.is_ok()).await?;
     outcome?;
     Ok(ended?)
 }
 
-/// The ends that a topic's partitions had at the start.
+/// The end offsets of a topic's partitions when the command started.
 struct Goal {
     ends: Ranges,
-    /// Partitions that had no leader then.
+    /// Partitions that had no leader when the command started.
     late: Late,
 }
 
@@ -103,7 +103,7 @@ impl Goal {
         Ok(Goal { ends, late })
     }
 
-    /// Whether somebody who stands there has read what there was.
+    /// Whether `position` has reached the partition's end offset.
     fn is_reached(&self, partition: i32, position: Option<i64>) -> bool {
         if self.late.missing().contains_key(&partition) {
             return false;
@@ -113,7 +113,7 @@ impl Goal {
     }
 }
 
-/// Waits for leaders that were missing at the start, and takes in where their partitions end.
+/// Waits for initially leaderless partitions to get a leader, and records their end offsets.
 async fn late_ends(goal: &mut Option<Goal>) -> Result<(), Error> {
     match goal {
         Some(goal) => {
@@ -129,14 +129,14 @@ struct Member<'a> {
     consumer: GroupConsumer,
     outages: Outages,
     printer: Printer<'a>,
-    /// Records still wanted.
+    /// Number of records left to read.
     left: u64,
     goal: Option<Goal>,
-    /// When something came last.
+    /// When the last batch arrived.
     heard_at: Instant,
-    /// Since when there are partitions that can't be begun.
+    /// When some partitions first became unable to start.
     starting_since: Option<Instant>,
-    /// What is being printed: topic, partition, first offset.
+    /// The topic, partition and first offset of the records being printed.
     in_hand: Option<(Arc<str>, i32, i64)>,
     signals: Signals,
     args: &'a ConsumeArgs,
@@ -154,22 +154,22 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Leaves the group. What could not be printed is not done with: the group goes on before it.
+    /// Leaves the group, first rewinding to any batch that could not be printed.
     async fn leave(mut self, printed: bool) -> Result<(), Failure> {
         if !printed && let Some((topic, partition, from)) = self.in_hand.take() {
             let back = Position::Offset(from);
-            // A partition that has gone elsewhere meanwhile is not this member's to move.
+            // The seek fails if the partition was reassigned in the meantime.
             let _ = self.consumer.seek(&topic, partition, back).await;
         }
         tokio::select! {
             left = self.consumer.close() => Ok(left?),
-            // Told twice, it does not wait for a coordinator that is away.
+            // A second signal aborts the wait for the coordinator.
             name = self.signals.again() => Err(Failure::failed(format!("interrupted by {name}"))
                 .next("The partitions will be reassigned when the session times out.")),
         }
     }
 
-    /// Waits for a batch; `None` when the user has seen enough, or the ends are reached.
+    /// Waits for a batch. Returns `None` on a signal or at the end offsets.
     async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
         let patience = self.args.timeout.unwrap_or(Duration::MAX);
         let starved = tokio::time::sleep(patience);
@@ -180,7 +180,7 @@ impl Member<'_> {
             let since = self.outages.see(limit).into_iter();
             let give_up = give_up_at(since.chain(self.starting_since), self.heard_at, limit);
             tokio::select! {
-                // With much to read there is always a batch.
+                // Check signals first, because a busy consumer always has a batch ready.
                 biased;
                 _ = self.signals.next() => return Ok(None),
                 next = self.consumer.recv_batch() => {
@@ -202,7 +202,7 @@ impl Member<'_> {
         }
     }
 
-    /// Takes note of since when there are partitions that can't be begun.
+    /// Updates `starting_since`.
     fn see_starting(&mut self) {
         match self.consumer.starting().is_empty() {
             true => self.starting_since = None,
@@ -216,7 +216,7 @@ impl Member<'_> {
         self.outages.not_all_read(self.args, &starting, None)
     }
 
-    /// Whether all that this member holds was read up to where it ended at the start.
+    /// Whether every assigned partition has reached its initial end offset.
     fn is_at_the_ends(&self) -> bool {
         let Some(goal) = &self.goal else { return false };
         let held = self.consumer.assignment();
@@ -240,7 +240,7 @@ impl Member<'_> {
             if self.left == 0 {
                 self.printer.flush()?;
                 self.in_hand = None;
-                // The rest of the batch is left to whoever comes next.
+                // Leave the rest of the batch for the next consumer.
                 let position = Position::Offset(record.offset + 1);
                 self.consumer
                     .seek(batch.topic(), partition, position)
@@ -253,7 +253,7 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Goes on behind damage, if that was asked for.
+    /// Skips damaged records if requested.
     async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
         let place = match &error {
             Error::DataDamaged {

@@ -1,10 +1,10 @@
 //! `timberline consume`.
 //!
-//! One consumer reads all partitions asked for; records go to standard output as they come, in order within each
-//! partition. Output is flushed whenever nothing more is there at once.
+//! One consumer reads all requested partitions and prints records in order within each partition.
+//! Output is flushed whenever no record is immediately available.
 //!
-//! A broker out of reach is reported once. A plain tail then waits for as long as it takes; with an end in sight, which
-//! somebody may be waiting for, it gives up after the time that a call may take.
+//! An unreachable broker is reported once. An unbounded read then waits indefinitely; a bounded
+//! read fails after the request timeout.
 
 mod format;
 mod group;
@@ -32,13 +32,14 @@ use format::Template;
 use plan::{Late, Planner, Ranges};
 use tokio::sync::watch;
 
-/// Bytes of output held back at most.
+/// Size of the output buffer.
 const OUTPUT_BYTES: usize = 256 << 10;
 
 /// Read records.
 ///
-/// Reads from the beginning and then waits for more, unless told otherwise. A broker that goes away is waited for; with
-/// --until-end or --count for no longer than --request-timeout (exit code 4).
+/// By default, reads from the beginning and then waits for new records. Waits indefinitely for an
+/// unavailable broker, except with --until-end or --count, where --request-timeout applies (exit
+/// code 4).
 #[derive(Debug, Args)]
 #[command(after_help = r"Examples:
   timberline consume greetings --until-end
@@ -59,12 +60,12 @@ pub(crate) struct ConsumeArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
 
-    /// Read as a member of this group: its members share the partitions, and it goes on where it stands. With --from beginning or
-    /// end for a group that is new.
+    /// Consume as a member of this group, resuming from its committed offsets. A new group starts
+    /// at --from (beginning or end).
     #[arg(short, long, value_name = "GROUP", add = ArgValueCandidates::new(groups), conflicts_with_all = ["tail", "partitions"])]
     group: Option<String>,
 
-    /// With --group: a static member, whose restart within the session moves nothing.
+    /// Static member ID for --group. Restarting within the session timeout causes no rebalance.
     #[arg(long, value_name = "ID", requires = "group")]
     instance: Option<String>,
 
@@ -72,19 +73,19 @@ pub(crate) struct ConsumeArgs {
     #[arg(short = 's', long, value_name = "FROM", default_value = "beginning", value_parser = parse_from, allow_hyphen_values = true)]
     from: From,
 
-    /// Begin so many offsets before the end of each partition.
+    /// Start N offsets before the end of each partition.
     #[arg(long, value_name = "N", conflicts_with = "from")]
     tail: Option<u32>,
 
-    /// Stop at the ends that the partitions had at the start.
+    /// Stop at the end offsets observed when the command starts.
     #[arg(short = 'e', long)]
     until_end: bool,
 
-    /// Stop after so many records.
+    /// Stop after N records.
     #[arg(short = 'n', long, value_name = "N")]
     count: Option<u64>,
 
-    /// Only these partitions, separated by commas.
+    /// Read only these partitions, separated by commas.
     #[arg(
         short,
         long,
@@ -94,19 +95,19 @@ pub(crate) struct ConsumeArgs {
     )]
     partitions: Vec<i32>,
 
-    /// The values' bytes and nothing else.
+    /// Print only the raw value bytes.
     #[arg(short, long)]
     raw: bool,
 
-    /// With --raw: bytes behind each value. Escapes: \n \t \0 \xNN.
+    /// With --raw: bytes to print after each value. Escapes: \n \t \0 \xNN.
     #[arg(short, long, value_name = "SEP", value_parser = parse_separator, requires = "raw")]
     delimiter: Option<Separator>,
 
-    /// Print KEY, this separator, VALUE.
+    /// Print the key and value, joined by this separator.
     #[arg(short = 'K', long, value_name = "SEP", value_parser = parse_separator, conflicts_with_all = ["raw", "format"])]
     key_separator: Option<Separator>,
 
-    /// Print each record by this template; see below.
+    /// Format each record with this template; see below.
     #[arg(short, long, value_name = "TEMPLATE", value_parser = Template::parse, conflicts_with = "raw")]
     format: Option<Template>,
 
@@ -114,15 +115,15 @@ pub(crate) struct ConsumeArgs {
     #[arg(short, long, value_enum, conflicts_with_all = ["raw", "format", "key_separator"])]
     output: Option<RecordFormat>,
 
-    /// Give up when no record comes for this long (exit code 4).
+    /// Fail if no record arrives for this long (exit code 4).
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
 
-    /// Report damaged ranges on standard error and read on behind them.
+    /// Skip damaged ranges and report them on standard error.
     #[arg(long)]
     skip_damaged: bool,
 
-    /// Leave out what was written in aborted transactions, and wait for the end of open ones.
+    /// Use read-committed isolation: skip aborted transactions and wait for open ones.
     #[arg(long)]
     committed: bool,
 
@@ -135,23 +136,23 @@ pub(crate) struct ConsumeArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum RecordFormat {
-    /// One JSON array, a record a line.
+    /// A JSON array with one record per line.
     Json,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Jsonl,
 }
 
-/// What to do about a leader that does not answer.
+/// Advice for an unreachable leader.
 const UNREACHED_ADVICE: &str = "Start the broker, then read again. If it is running, set --grpc-advertise to an address that this client can reach.";
 
 impl ConsumeArgs {
-    /// How long an outage may last; `None`: as long as it takes.
+    /// The maximum outage duration, or `None` for no limit.
     fn outage_limit(&self) -> Option<Duration> {
         let bounded = self.until_end || self.count.is_some();
         bounded.then_some(self.client.request_timeout)
     }
 
-    /// Nothing came for as long as was to be waited.
+    /// The error for an expired `--timeout`.
     fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
             let what = format!("no record received for {patience:?}: {}", cause_of(error));
@@ -220,7 +221,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
     reading.begin(ranges).await?;
     reading.printer.begin()?;
     let outcome = reading.run().await;
-    // What was read before a failure is output all the same.
+    // Flush the records read so far, even after a failure.
     reading.printer.end()?;
     outcome
 }
@@ -230,15 +231,15 @@ struct Reading<'a> {
     outages: Outages,
     /// Partitions that had no leader at the start.
     late: Late,
-    /// When a leader that was not reached by then is named, once.
+    /// When to report leaders that are still unreachable.
     tell_unreached_at: Option<Instant>,
-    /// When something came last.
+    /// When the last batch arrived.
     heard_at: Instant,
-    /// Partitions that are still read, and where each ends.
+    /// End offsets of the partitions still being read.
     ends: HashMap<i32, i64>,
-    /// Partitions of which something was read.
+    /// Partitions from which records have been read.
     begun: HashSet<i32>,
-    /// Records still wanted.
+    /// Number of records left to read.
     left: u64,
     printer: Printer<'a>,
     signals: Signals,
@@ -246,7 +247,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Reads these as well.
+    /// Starts consuming additional ranges.
     async fn begin(&mut self, ranges: Ranges) -> Result<(), Error> {
         for (partition, range) in ranges {
             if !range.is_empty() {
@@ -266,7 +267,7 @@ impl Reading<'_> {
 
     async fn run(&mut self) -> Result<(), Failure> {
         while !self.is_over() {
-            // With much to read there is never a wait.
+            // Poll here too, because a busy consumer never reaches `wait`.
             if self.signals.next().now_or_never().is_some() {
                 return Ok(());
             }
@@ -296,7 +297,7 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Waits for a batch; `None` when there is more to read, or the user has seen enough.
+    /// Waits for a batch. Returns `None` if partitions were added or a signal arrived.
     async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
         let patience = self.args.timeout.unwrap_or(Duration::MAX);
         let starved = tokio::time::sleep(patience);
@@ -333,7 +334,7 @@ impl Reading<'_> {
         }
     }
 
-    /// Why partitions that have a leader are not begun.
+    /// The error that prevents consuming a partition that has a leader.
     fn unreached(&self) -> Option<&Error> {
         let mut errors = self.late.missing().values();
         errors.find(|error| matches!(error, Error::Transport { .. } | Error::Timeout { .. }))
@@ -376,7 +377,8 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Goes on behind damage, if that was asked for, and behind what was deleted before it was read, unless it was asked for by its offset.
+    /// Skips damaged records if requested, and deleted records unless an explicit offset was
+    /// requested.
     async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
         if let Error::OffsetOutOfRange {
             topic,
@@ -388,7 +390,7 @@ impl Reading<'_> {
             && offset < log_start
             && !matches!(self.args.from, From::Offset(_))
         {
-            // Before the first batch it is only that the beginning has moved.
+            // A log start offset that advances before the first batch needs no warning.
             if self.begun.contains(partition) {
                 let _ = writeln!(
                     io::stderr(),
@@ -409,7 +411,7 @@ impl Reading<'_> {
         self.go_on(*partition, *to).await
     }
 
-    /// Reads on from there, if the partition is to be read so far.
+    /// Resumes at `to`, or finishes the partition if that is past its range.
     async fn go_on(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
         if self.ends.get(&partition).is_none_or(|&end| to >= end) {
             return self.finish(partition);
@@ -424,7 +426,7 @@ impl Reading<'_> {
 /// Outages of brokers that are read from, each reported once.
 struct Outages {
     told: watch::Receiver<Option<Outage>>,
-    /// When the one began that was reported last.
+    /// Start time of the last reported outage.
     reported: Option<Instant>,
 }
 
@@ -436,7 +438,7 @@ impl Outages {
         }
     }
 
-    /// Reports an outage that is new, and how long it may last; returns since when there is one.
+    /// Reports a new outage and its time limit. Returns the start time of the current outage.
     fn see(&mut self, limit: Option<Duration>) -> Option<Instant> {
         let outage = self.told.borrow_and_update().clone()?;
         if self.reported != Some(outage.since) {
@@ -454,7 +456,8 @@ impl Outages {
         Some(outage.since)
     }
 
-    /// `missing`: partitions that were never begun, for want of a leader or because one is `unreachable`.
+    /// `missing` lists the partitions that were never read because their leader was missing or
+    /// `unreachable`.
     fn not_all_read(
         &self,
         args: &ConsumeArgs,
@@ -482,7 +485,7 @@ impl Outages {
     }
 }
 
-/// When to give up, with outages since these times. Whoever is away keeps nobody from reading the others to their ends.
+/// The deadline for the given outages. It is extended while other brokers still deliver records.
 fn give_up_at(
     since: impl Iterator<Item = Instant>,
     heard_at: Instant,
@@ -503,7 +506,7 @@ fn warn(error: &Error) {
     let _ = writeln!(io::stderr(), "warning: {error}");
 }
 
-/// How a record becomes output.
+/// The output format for records.
 enum Style<'a> {
     Raw(&'a [u8]),
     Template(&'a Template),

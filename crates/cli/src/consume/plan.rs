@@ -1,6 +1,7 @@
-//! Which records are read: where each partition begins, and where it ends.
+//! Resolves the offset range to read from each partition.
 //!
-//! Only a partition's leader can tell. One without a leader keeps no other waiting: it is read as soon as it has one.
+//! This requires the partition's leader. Leaderless partitions are resolved later and do not block
+//! the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,15 +12,15 @@ use tokio::task::JoinHandle;
 
 use crate::values::From;
 
-/// Between two looks for leaders that are missing, at first and at most.
+/// Initial and maximum backoff when polling for missing leaders.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const LOOK_AGAIN_MAX: Duration = Duration::from_secs(1);
 
-/// What is read of one partition.
+/// The offset range to read from one partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Range {
     pub(super) from: i64,
-    /// One after the last offset; `None`: without end.
+    /// The exclusive end offset, or `None` to read indefinitely.
     pub(super) to: Option<i64>,
 }
 
@@ -31,25 +32,25 @@ impl Range {
 
 pub(super) type Ranges = BTreeMap<i32, Range>;
 
-/// Asks for the ranges of a topic's partitions.
+/// Looks up the offset ranges of a topic's partitions.
 #[derive(Clone)]
 pub(super) struct Planner {
     pub(super) client: Client,
     pub(super) topic: String,
     pub(super) from: From,
-    /// Begin so many offsets before the end instead.
+    /// Start this many offsets before the end, overriding `from`.
     pub(super) tail: Option<u32>,
     pub(super) until_end: bool,
 }
 
-/// Partitions whose leaders are missing, and what was said when they were asked.
+/// Partitions without a reachable leader, with the error for each.
 pub(super) type Missing = BTreeMap<i32, Error>;
 
 impl Planner {
     /// The ranges that are known now, and the partitions whose leaders are missing.
     pub(super) async fn plan(&self, partitions: BTreeSet<i32>) -> Result<(Ranges, Missing), Error> {
         let partitions: Vec<i32> = partitions.into_iter().collect();
-        // The ends first: a record that comes meanwhile is behind them.
+        // Fetch end offsets first, so that records produced in the meantime come after them.
         let ends = self.offsets(&partitions, Position::Latest).await?;
         let position = match (self.tail, self.from) {
             (Some(_), _) | (None, From::Beginning) => Position::Earliest,
@@ -72,7 +73,8 @@ impl Planner {
             };
             let from = match (self.tail, self.from) {
                 (Some(tail), _) => start.max(end - i64::from(tail)),
-                // From the end as it was asked for first, so that nothing falls between two answers.
+                // Reuse the first end offset, so that no record is missed between the two
+                // responses.
                 (None, From::End) => end,
                 (None, _) => start,
             };
@@ -82,7 +84,8 @@ impl Planner {
         Ok((ranges, missing))
     }
 
-    /// Refuses an offset that is behind the ends of all partitions. Without `--until-end` the reader says so itself.
+    /// Rejects an offset past the end of every partition. Without `--until-end`, the consumer
+    /// reports this.
     async fn check_within(
         &self,
         asked: i64,
@@ -108,7 +111,7 @@ impl Planner {
         })
     }
 
-    /// For each partition, or why nobody tells it now.
+    /// Returns an offset or a retriable error for each partition.
     async fn offsets(
         &self,
         partitions: &[i32],
@@ -125,9 +128,10 @@ impl Planner {
     }
 }
 
-/// Partitions whose leaders were missing at the start. They are looked for beside the reading, until this is dropped.
+/// Partitions that initially had no leader. A background task polls them until this value is
+/// dropped.
 pub(super) struct Late {
-    /// Those that are still missing.
+    /// Partitions that still have no leader.
     missing: Missing,
     since: Instant,
     found: mpsc::Receiver<Result<Ranges, Error>>,
@@ -155,7 +159,7 @@ impl Late {
                         left = missing.into_keys().collect();
                         Ok(ranges)
                     }
-                    // Nobody answers: neither do those that are read.
+                    // The whole cluster is unreachable, which the consumer also detects.
                     Err(error) if error.is_retriable() => continue,
                     Err(error) => Err(error),
                 };
@@ -172,17 +176,18 @@ impl Late {
         }
     }
 
-    /// Those that are still missing.
+    /// Returns the partitions that still have no leader.
     pub(super) fn missing(&self) -> &Missing {
         &self.missing
     }
 
-    /// Since when some are, if there are any.
+    /// When the wait began, if any leader is still missing.
     pub(super) fn since(&self) -> Option<Instant> {
         (!self.missing.is_empty()).then_some(self.since)
     }
 
-    /// Waits for ranges of partitions that have a leader by now; for ever, if none is missing.
+    /// Waits for the ranges of partitions that have gained a leader. Never completes if no
+    /// partition is missing.
     pub(super) async fn next(&mut self) -> Result<Ranges, Error> {
         if self.missing.is_empty() {
             return std::future::pending().await;

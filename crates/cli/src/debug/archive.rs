@@ -1,4 +1,4 @@
-//! The file: a tar through gzip, bounded, with a manifest of what is in it and what is not.
+//! A size-limited gzipped tar archive with a manifest of included and missing files.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -13,11 +13,11 @@ use tempfile::NamedTempFile;
 
 use crate::failure::Failure;
 
-/// Bytes of one file; of a larger one the end is kept.
+/// Maximum file size. Only the end of a larger file is kept.
 pub(super) const FILE_BYTES_MAX: usize = 16 << 20;
-/// Bytes of all files before they are compressed. What comes after is noted, not written.
+/// Maximum total uncompressed size. Files beyond this limit are omitted and listed in the notes.
 const BUNDLE_BYTES_MAX: usize = 512 << 20;
-/// The directory that it unpacks into.
+/// The archive's top-level directory.
 const ROOT: &str = "timberline-debug";
 
 pub(super) struct Archive {
@@ -25,22 +25,22 @@ pub(super) struct Archive {
     output: PathBuf,
     made_at: u64,
     bytes: usize,
-    /// For the manifest.
+    /// File entries for the manifest.
     files: Vec<Value>,
-    /// What is missing, and why.
+    /// Omitted items and the reason for each.
     notes: Vec<(String, String)>,
 }
 
-/// What came of it.
+/// Summary of a finished bundle.
 pub(super) struct Made {
     pub(super) files: u64,
-    /// Of the file.
+    /// Size of the archive.
     pub(super) bytes: u64,
     pub(super) notes: Vec<String>,
 }
 
 impl Archive {
-    /// Begins a bundle beside its place, which it takes when it is complete. Only its owner can read it.
+    /// Starts a bundle in an owner-only temporary file, which is renamed to `output` on completion.
     pub(super) fn create(output: &Path) -> Result<Archive, Failure> {
         if output.exists() {
             let cause = format!("{} already exists", output.display());
@@ -61,7 +61,7 @@ impl Archive {
         })
     }
 
-    /// Adds a file; of one that is too large the end.
+    /// Adds a file, keeping only its end if it is too large.
     pub(super) fn add(&mut self, path: &str, bytes: &[u8]) -> Result<(), Failure> {
         let kept = &bytes[bytes.len().saturating_sub(FILE_BYTES_MAX)..];
         if self.bytes + kept.len() > BUNDLE_BYTES_MAX {
@@ -85,7 +85,7 @@ impl Archive {
         self.add(path, format!("{value:#}\n").as_bytes())
     }
 
-    /// Something could not be had.
+    /// Records that an item could not be collected.
     pub(super) fn note(&mut self, path: &str, why: impl Display) {
         self.notes.push((path.to_owned(), why.to_string()));
     }
@@ -101,7 +101,7 @@ impl Archive {
         written.map_err(failed_at(&self.output))
     }
 
-    /// Writes the manifest, and puts the bundle in its place.
+    /// Writes the manifest and moves the bundle to its final path.
     pub(super) fn finish(mut self, mut manifest: Value) -> Result<Made, Failure> {
         manifest["made_at_s"] = self.made_at.into();
         manifest["files"] = std::mem::take(&mut self.files).into();

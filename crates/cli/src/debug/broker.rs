@@ -1,4 +1,4 @@
-//! What one broker is asked.
+//! Collects diagnostics from one broker.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::http;
 use crate::cluster;
 use crate::connect::ClientArgs;
 
-/// Files of a broker, and what its HTTP listener is asked for them.
+/// File names in the bundle and the HTTP paths that provide them.
 const QUESTIONS: &[(&str, &str)] = &[
     ("livez.txt", "/livez"),
     ("readyz.txt", "/readyz"),
@@ -20,7 +20,7 @@ const QUESTIONS: &[(&str, &str)] = &[
     ("metrics-detailed.txt", "/metrics/detailed"),
 ];
 
-/// What came back, and what did not.
+/// The files fetched from a broker and those that could not be fetched.
 #[derive(Default)]
 pub(super) struct CollectedFiles {
     pub(super) files: Vec<(&'static str, Vec<u8>)>,
@@ -36,7 +36,7 @@ impl CollectedFiles {
     }
 }
 
-/// Asks a broker for everything; the time is for all of it.
+/// Collects all files from a broker within one overall timeout.
 pub(super) async fn ask(
     client: &ClientArgs,
     broker: &BrokerInfo,
@@ -61,7 +61,7 @@ pub(super) async fn ask(
     found
 }
 
-/// The cluster as this broker sees it: they may disagree.
+/// Fetches this broker's view of the cluster, which may differ from other brokers' views.
 async fn view(client: &ClientArgs, address: &str) -> Result<Vec<u8>, String> {
     let options = client
         .options()

@@ -1,5 +1,5 @@
-//! One question over HTTP, as much as is needed for brokers' own listeners: GET of HTTP/1.0, the answer ends with the
-//! connection. How long it takes is for the caller to bound, how much comes is bounded here.
+//! A minimal HTTP/1.0 GET client for broker listeners. It limits the response size; the caller sets
+//! the timeout.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tokio::net::TcpStream;
 
 use super::archive::FILE_BYTES_MAX;
 
-/// Bytes that are read at most: what is kept, and more, so that it can be told.
+/// Read limit. It exceeds the file size limit so that truncation can be reported.
 const BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
 
-/// How long a broker may say nothing.
+/// Socket read timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The body of what is at `path`, also when it is not 200: then with its status before it.
+/// Fetches `path` and returns the response body, prefixed with the status if that is not 200.
 ///
 /// # Errors
-/// Why there is none, for people.
+/// Returns a human-readable message if the request fails.
 pub(super) async fn get(
     address: &str,
     path: &str,
@@ -47,7 +47,7 @@ async fn ask(address: &str, path: &str, options: &ClientOptions) -> io::Result<V
         let question = (address.to_owned(), path.to_owned(), options.login.clone());
         let asked = tokio::task::spawn_blocking(move || ask_by_tls(&tls, &question));
         match asked.await.map_err(io::Error::other)? {
-            // This listener may be plain where others are not.
+            // This listener may use plaintext even if the others use TLS.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
             answer => return answer,
         }
@@ -60,7 +60,7 @@ async fn ask(address: &str, path: &str, options: &ClientOptions) -> io::Result<V
     Ok(answer)
 }
 
-/// With the login, which goes over TLS only.
+/// Includes credentials, which are sent only over TLS.
 fn ask_by_tls(
     tls: &ClientTls,
     (address, path, login): &(String, String, Option<Login>),
@@ -75,7 +75,7 @@ fn ask_by_tls(
     stream.write_all(question.as_bytes())?;
     let mut answer = Vec::new();
     match stream.take(BYTES_MAX).read_to_end(&mut answer) {
-        // It ends with the connection, and not all say goodbye.
+        // Some servers close the connection without a TLS close notification.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         _ => Ok(answer),
     }

@@ -1,4 +1,4 @@
-//! A data directory at rest: its files, whether they are whole, and the end of the log beside it.
+//! Diagnostics for an offline data directory: file list, verification result and recent log lines.
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom};
@@ -13,12 +13,13 @@ use super::archive::Archive;
 use crate::failure::Failure;
 use crate::verify;
 
-/// Files that are listed.
+/// Maximum number of files listed.
 const FILES_MAX: usize = 100_000;
-/// Bytes of the end of a log that are taken.
+/// Maximum bytes included from the end of a log file.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// Adds what is known of a directory. It is not changed, and one that is in use is only listed.
+/// Adds diagnostics for a data directory without modifying it. A directory that is in use is only
+/// listed.
 pub(super) async fn add(mut archive: Archive, dir: PathBuf) -> Result<Archive, Failure> {
     let work = tokio::task::spawn_blocking(move || {
         files(&mut archive, &dir)?;
@@ -86,7 +87,7 @@ fn log(archive: &mut Archive, dir: &Path) -> Result<(), Failure> {
     });
     match end {
         Ok(bytes) => archive.add("local/log.txt", &bytes),
-        // There need not be one.
+        // The log file is optional.
         Err(_) => Ok(()),
     }
 }

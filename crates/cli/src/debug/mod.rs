@@ -1,7 +1,8 @@
-//! `timberline debug bundle`: what somebody who is asked for help needs to know, in one file.
+//! `timberline debug bundle`: collects diagnostics in one file.
 //!
-//! `archive` writes it and keeps its bounds, `broker` asks one broker, `http` is the question. What can't be had is noted
-//! in the manifest and ends nothing: a bundle is made when something is wrong.
+//! `archive` writes the size-limited file, `broker` queries one broker, and `http` sends the
+//! requests. Collection failures are recorded in the manifest and are not fatal, because bundles
+//! are taken from unhealthy clusters.
 
 mod archive;
 mod broker;
@@ -23,10 +24,10 @@ use crate::{broker as operations, cluster, group, partition};
 
 use archive::Archive;
 
-/// Groups that are described one by one.
+/// Maximum number of groups described individually.
 const GROUPS_MAX: usize = 1000;
 
-/// Collect what is needed to find out what is wrong.
+/// Collect diagnostic information.
 #[derive(Debug, Args)]
 pub(crate) struct DebugArgs {
     #[command(subcommand)]
@@ -38,23 +39,23 @@ enum DebugCommand {
     Bundle(BundleArgs),
 }
 
-/// Write a .tar.gz with what the cluster and each of its brokers say of themselves.
+/// Write cluster and broker diagnostics to a .tar.gz file.
 ///
-/// Of the cluster: brokers, racks, health, partitions, groups, operations. Of each broker: version, configuration, metrics,
-/// probes, the last lines of its log, and the cluster as it sees it. No keys and values of records; what a
-/// configuration keeps secret is left out. A broker that does not answer is noted in manifest.json.
+/// Includes brokers, racks, health, partitions, groups and operations, plus each broker's version,
+/// configuration, metrics, probes, recent log lines and view of the cluster. Excludes record keys,
+/// record values and configuration secrets. Unresponsive brokers are listed in manifest.json.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline debug bundle --output bundle.tar.gz\n  timberline debug bundle --output bundle.tar.gz --bootstrap broker1:7071 --timeout 30s\n  timberline debug bundle --output bundle.tar.gz --data-dir /var/lib/timberline\n\nThe bundle contains topic, group, client and host names. Review it before sharing it."
 )]
 struct BundleArgs {
-    /// The file; it must not exist.
+    /// The output file, which must not already exist.
     #[arg(long, value_name = "FILE.tar.gz")]
     output: PathBuf,
-    /// How long one broker may take for all it is asked.
+    /// Total timeout for the requests to each broker.
     #[arg(long, default_value = "10s", value_parser = parse_duration, value_name = "TIME")]
     timeout: Duration,
-    /// Also the files of a stopped broker's data directory, and whether they are whole.
+    /// Also list and verify the files in a stopped broker's data directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -67,7 +68,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     let brokers = match reach(&args, &mut archive).await {
         Some(client) => ask(&args, &client, &mut archive).await?,
         None if args.data_dir.is_some() => Vec::new(),
-        // There is nothing to look at: the error is that of any other command.
+        // Nothing can be collected, so return the usual connection error.
         None => {
             let error = Client::connect(args.client.options()?).await.err();
             return Err(error.map_or_else(gone, Failure::from));
@@ -94,7 +95,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     print_text(&text)
 }
 
-/// Between two tries somebody answered.
+/// The error for a cluster that responded only to the second attempt.
 fn gone() -> Failure {
     Failure::failed("the cluster responded only intermittently: try again")
 }
@@ -117,7 +118,7 @@ async fn reach(args: &BundleArgs, archive: &mut Archive) -> Option<Client> {
     }
 }
 
-/// Asks the cluster, and all its brokers at once. Returns who they are, for the manifest.
+/// Queries the cluster and all brokers concurrently. Returns the manifest's broker list.
 async fn ask(
     args: &BundleArgs,
     client: &Client,
@@ -166,7 +167,7 @@ fn answer(broker: &BrokerInfo, complete: bool) -> Value {
     })
 }
 
-/// What one broker says of the whole.
+/// Collects cluster-wide state from one broker.
 async fn whole(admin: &Admin, patience: Duration, archive: &mut Archive) -> Result<(), Failure> {
     match admin.cluster_health().await {
         Ok(health) => {

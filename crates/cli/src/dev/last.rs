@@ -1,6 +1,6 @@
-//! Which dev cluster was started last, so that the other commands need no `--dir`.
+//! Remembers the most recently started development cluster, so that commands need no `--dir`.
 //!
-//! A line in the user's state directory; without one, or with a line that is wrong, nothing is lost but that comfort.
+//! The path is stored in the user's state directory. A missing or invalid path is ignored.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ pub(super) fn remember(dir: &Path) {
     let _ = fs::write(path, dir.as_os_str().as_encoded_bytes());
 }
 
-/// The directory that is meant by none: the default one if it holds a cluster, otherwise that of the last start.
+/// Returns the default directory if it contains a cluster, otherwise the most recently started one.
 pub(super) fn find(default: &Path) -> PathBuf {
     let held = |dir: &Path| matches!(read(dir), Ok(Some(_)));
     if held(default) {

@@ -1,7 +1,8 @@
-//! `timberline dev`: a cluster on this machine, of real broker processes.
+//! `timberline dev`: a local cluster of broker processes.
 //!
-//! [`state`] remembers the brokers in the cluster's directory, so every command finds them, whoever started them;
-//! [`status`] looks at them; [`last`] finds the cluster that was started last. What a broker's process is, and how one is started, is in `workload`.
+//! [`state`] records the brokers in the cluster directory so that any command can find them,
+//! [`status`] queries them, and [`last`] finds the most recently started cluster. Process
+//! management is in `workload`.
 
 mod last;
 mod state;
@@ -22,19 +23,19 @@ use crate::output::{Format, print, print_text};
 use crate::signals::Signals;
 use crate::values::{count, count_are};
 
-/// Where a cluster is kept unless told otherwise.
+/// Default cluster directory.
 const DIR: &str = "timberline-dev";
-/// Brokers of a cluster unless told otherwise.
+/// Default number of brokers.
 const BROKERS: usize = 3;
 /// How long brokers may take to form a cluster.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// How long a broker may take to answer after a restart.
+/// How long a broker may take to respond after a restart.
 const RESTART_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a broker may take to stop before it is killed.
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
-/// Between two looks at a process.
+/// Interval between process state checks.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Between two pictures of the live table.
+/// Refresh interval of the live table.
 const DRAW_EVERY: Duration = Duration::from_secs(1);
 
 /// Run a cluster on this machine: real broker processes on loopback, no containers.
@@ -46,8 +47,8 @@ pub(crate) struct DevArgs {
     #[command(subcommand)]
     command: DevCommand,
 
-    /// The cluster's directory, for logs and data [default: ./timberline-dev; where that holds no cluster, all
-    /// commands but `up` take the one that was started last].
+    /// Directory for logs and data [default: ./timberline-dev; if it contains no cluster, commands
+    /// other than `up` use the most recently started cluster].
     #[arg(long, global = true, env = "TIMBERLINE_DEV_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -58,40 +59,40 @@ enum DevCommand {
     Status(StatusArgs),
     /// Kill a broker with SIGKILL, as a crash would.
     Kill(BrokerArg),
-    /// Hold a broker with SIGSTOP: it is there and does not answer.
+    /// Pause a broker with SIGSTOP, so that it stops responding.
     Pause(BrokerArg),
-    /// Let a paused broker go on.
+    /// Resume a paused broker.
     Resume(BrokerArg),
-    /// Start a broker again; one that runs is stopped first.
+    /// Restart a broker, stopping it first if it is running.
     Restart(BrokerArg),
-    /// Stop all brokers. Their data stays.
+    /// Stop all brokers and keep their data.
     Down,
 }
 
-/// Start the brokers and wait until they are a cluster.
+/// Start the brokers and wait until they form a cluster.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/security.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
 )]
 struct UpArgs {
-    /// Number of brokers [default: 3, or as many as the directory holds].
+    /// Number of brokers [default: 3, or the size of the existing cluster in the directory].
     #[arg(long, value_name = "N")]
     brokers: Option<usize>,
 
-    /// Racks, dealt out to the brokers in turn [default: one for each broker].
+    /// Racks, assigned to brokers round-robin [default: one per broker].
     #[arg(long, value_name = "RACK,…", value_delimiter = ',')]
     racks: Vec<String>,
 
-    /// The first of the ports [default: 7071].
+    /// The first port to use [default: 7071].
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
 
-    /// A configuration key of all brokers, also when they are restarted; may be given again.
+    /// Set a configuration key on all brokers; also applies to `dev restart`. Repeatable.
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
 
-    /// Take TLS only and ask everybody for a login, also when it is brought up again. Certificates are made below the directory; who shows
-    /// the one of `admin` may do everything.
+    /// Require TLS and authentication, also on later starts. Generates certificates in the cluster
+    /// directory; the `admin` certificate identifies a super user.
     #[arg(long)]
     secure: bool,
 
@@ -103,14 +104,14 @@ struct UpArgs {
 /// Show the brokers and their processes.
 #[derive(Debug, Args)]
 struct StatusArgs {
-    /// How it is printed.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
 
 #[derive(Debug, Args)]
 struct BrokerArg {
-    /// The broker's number, from 1.
+    /// The broker ID, starting at 1.
     #[arg(value_name = "N")]
     broker: i32,
 }
@@ -139,8 +140,6 @@ fn absolute(dir: PathBuf) -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::failed(format!("{}: {error}", dir.display())))
 }
 
-// Up.
-
 async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
         .map_err(|error| Failure::failed(format!("making {}: {error}", dir.display())))?;
@@ -160,7 +159,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
         }
     }
     let begun = Instant::now();
-    // Before there is anything that a signal could leave behind.
+    // Install handlers first, so that a signal cannot orphan broker processes.
     let mut signals = Signals::listen()?;
     let mut cluster = Cluster::start_all(&program()?, specs)?;
     for (spec, identity) in cluster.running() {
@@ -170,7 +169,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     drop(locked);
     last::remember(dir);
     tokio::select! {
-        // Those that were started are killed with the cluster.
+        // On failure, dropping the cluster kills the started brokers.
         ready = cluster.wait_ready(START_PATIENCE) => ready.map_err(|error| {
             Failure::from(error).next(format!("Check the logs in {}.", dir.display()))
         })?,
@@ -198,7 +197,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     watch(dir, &mut signals).await
 }
 
-/// Takes brokers out of the directory's state that were removed from the cluster; says which.
+/// Drops removed brokers from the saved state and returns a message listing them.
 fn forget_others(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<String, Failure> {
     let is_left = |broker: &DevBroker| left.contains(&broker.id);
     let removed = state.brokers.iter().filter(|broker| !is_left(broker));
@@ -215,7 +214,7 @@ fn forget_others(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<S
     Ok(said)
 }
 
-/// The cluster that is to be started, configured as it is asked to be now.
+/// Returns the cluster to start, with the current arguments applied.
 fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalCluster, Failure> {
     let mut state = place(dir, held, args)?;
     state.set.clone_from(&args.set);
@@ -235,7 +234,7 @@ fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<Loca
     Ok(state)
 }
 
-/// The one that the directory holds, or another.
+/// Returns the directory's existing cluster, or plans a new one.
 fn place(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalCluster, Failure> {
     let Some(held) = held else {
         let brokers = args.brokers.unwrap_or(BROKERS);
@@ -288,7 +287,7 @@ fn program() -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::failed(format!("locating the current executable: {error}")))
 }
 
-/// Shows the cluster until it is ended from here or elsewhere.
+/// Displays the cluster's status until a signal or `dev down` stops it.
 async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
     let live = io::stdout().is_terminal();
     if !live {
@@ -309,7 +308,7 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
                 "\n{}\nCtrl-C stops the cluster. In another terminal: `timberline dev kill|pause|resume|restart N`\n",
                 status::table(&state, picture.as_ref())
             );
-            // Over the one before.
+            // Overwrite the previous table.
             let mut out = io::stdout().lock();
             if drawn > 0 {
                 write!(out, "\u{1b}[{drawn}F\u{1b}[J")?;
@@ -324,8 +323,6 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
         }
     }
 }
-
-// The others.
 
 async fn show(dir: &Path, output: Format) -> Result<(), Failure> {
     let state = held(dir, read(dir)?)?;
@@ -387,7 +384,7 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
     let alive = process.check_alive().is_ok();
     let pid = process.pid();
     if alive {
-        // It may yet come to itself, say when others are started too.
+        // The broker may still become ready, for example once its peers start.
         process.leave();
     }
     let took = ready.map_err(|error| {
@@ -428,14 +425,14 @@ async fn down(dir: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Asks a process to end; a paused one hears it only when it goes on.
+/// Sends SIGTERM, and resumes the process so that a paused broker handles it.
 fn stop(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
     process.terminate()?;
     process.resume()?;
     Ok(())
 }
 
-/// Waits until it has ended, and helps when that takes too long.
+/// Waits for the process to exit, and kills it after the timeout.
 async fn end(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
     if !wait_down(process, STOP_PATIENCE).await {
         process.kill()?;
@@ -456,7 +453,7 @@ async fn wait_down(process: &timberline_workload::ProcessIdentity, patience: Dur
 }
 
 fn open(dir: &Path) -> Result<(Locked, LocalCluster), Failure> {
-    // Without a cluster there is no directory to lock, and none is to be made.
+    // Check that the cluster exists first, so that locking does not create a directory.
     held(dir, read(dir)?)?;
     let locked = Locked::new(dir)?;
     let state = held(dir, locked.read()?)?;

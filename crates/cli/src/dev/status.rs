@@ -1,4 +1,4 @@
-//! How a dev cluster is: its processes, and what its brokers say of themselves.
+//! Status of a development cluster's processes and brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::state::{DevBroker, LocalCluster};
 use crate::connect::TlsArgs;
 use crate::output::{columns, facts};
 
-/// Brokers that don't answer in this time are shown without what they would say.
+/// If brokers do not respond within this time, only process state is shown.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// What the cluster says of itself.
+/// Cluster state as reported by the brokers.
 #[derive(Debug, Default)]
 pub(super) struct Picture {
     controller: Option<i32>,
@@ -24,7 +24,7 @@ pub(super) struct Picture {
     leaderless: usize,
 }
 
-/// Of one broker.
+/// Leader and replica counts of one broker.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     leads: usize,
@@ -34,7 +34,8 @@ struct Counts {
 }
 
 impl Picture {
-    /// Of a topic as a broker knows it, which may not have heard yet that others stopped `running`.
+    /// Adds a topic's partitions. Uses `running` because the metadata may not yet reflect stopped
+    /// brokers.
     fn add(&mut self, topic: &TopicInfo, running: &BTreeSet<i32>) {
         for partition in &topic.partitions {
             self.partitions += 1;
@@ -54,14 +55,14 @@ impl Picture {
     }
 }
 
-/// Asks again and again, over a connection that is kept while it works.
+/// Polls the cluster, reusing the connection until it fails.
 #[derive(Default)]
 pub(super) struct Asker {
     client: Option<Client>,
 }
 
 impl Asker {
-    /// `None` when nobody answers soon.
+    /// Returns `None` if no broker responds in time.
     pub(super) async fn ask(&mut self, state: &LocalCluster) -> Option<Picture> {
         let asked = tokio::time::timeout(ANSWER_WITHIN, self.try_ask(state)).await;
         let picture = asked.ok().flatten();
@@ -91,7 +92,7 @@ impl Asker {
         let cluster = client.cluster().await.ok()?;
         let controller = cluster.controller_id;
         let mut running: BTreeSet<i32> = up(state).map(|broker| broker.id).collect();
-        // Of those that were started otherwise, only the cluster can tell.
+        // For brokers not started by `dev`, rely on the cluster's liveness information.
         let others = cluster.brokers.iter().filter(|broker| broker.live);
         let others = others.map(|broker| broker.broker_id);
         running.extend(others.filter(|id| state.brokers.iter().all(|broker| broker.id != *id)));
@@ -112,7 +113,7 @@ fn up(state: &LocalCluster) -> impl Iterator<Item = &DevBroker> {
     brokers.filter(|broker| broker.state() == ProcessState::Running)
 }
 
-/// The contract of `dev status -o json`.
+/// The stable output format of `dev status -o json`.
 pub(super) fn value(state: &LocalCluster) -> Value {
     let broker = |broker: &DevBroker| {
         json!({
@@ -133,7 +134,7 @@ pub(super) fn value(state: &LocalCluster) -> Value {
     })
 }
 
-/// For people.
+/// Formats the status as a table.
 pub(super) fn table(state: &LocalCluster, picture: Option<&Picture>) -> String {
     let controller = picture.and_then(|picture| picture.controller);
     let said = |text: Option<String>| text.unwrap_or("-".to_owned());
@@ -241,7 +242,7 @@ mod tests {
         let text = table(&state(), Some(&picture));
         assert!(text.contains("3, 1 without a leader"), "{text}");
         assert!(table(&state(), None).contains("controller  -"));
-        // What a broker still believes of others counts for nothing.
+        // Stale metadata about stopped brokers is ignored.
         for running in [BTreeSet::from([1]), BTreeSet::from([2, 3])] {
             let mut picture = Picture::default();
             picture.add(&topic, &running);

@@ -11,11 +11,12 @@ use crate::output::facts;
 use crate::signals::until_told;
 use crate::values::parse_size;
 
-/// Damage a stopped broker's files, again and again: a byte, a page, the end of a file or all of it.
+/// Repeatedly damage a stopped broker's files: a byte, a page, the end of a file or a whole file.
 ///
-/// With three brokers, under load: everything must be readable from the damaged broker's rack, and the cluster must be whole again by
-/// itself. With --brokers 1 all but what was damaged must be there. Exit code 1 when a broker does not start, a record is wrong or
-/// lost, or damage is left. --seed repeats what is damaged.
+/// With three brokers under load, all records must be readable from the damaged broker's rack and
+/// the cluster must repair itself. With --brokers 1, all undamaged records must survive. Exit code
+/// 1 if a broker fails to start, a record is incorrect or lost, or damage remains. --seed
+/// reproduces the damage.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -23,16 +24,16 @@ Examples:
   timberline drill damage --times 300 --size 1GiB -o json
   timberline drill damage --times 100 --brokers 1")]
 pub(super) struct DamageArgs {
-    /// Trials.
+    /// Number of trials.
     #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
-    /// Bytes that the topic is filled with.
+    /// Amount of data to write to the topic.
     #[arg(short, long, default_value = "48MiB", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// Records of 1 KiB a second meanwhile.
+    /// Background load, in 1 KiB records per second.
     #[arg(short, long, default_value_t = 300.0)]
     rate: f64,
-    /// Repeats the choices of an earlier run [default: another one each time].
+    /// Random seed, to reproduce an earlier run [default: random].
     #[arg(long)]
     seed: Option<u64>,
     #[command(flatten)]

@@ -14,10 +14,10 @@ use crate::output::facts;
 use crate::signals::until_told;
 use crate::values::{parse_duration, parse_size};
 
-/// Consumers join a group: how soon all is read again, and whether what stays with its consumer stands still.
+/// Add consumers to a group and measure rebalance time and whether unmoved partitions stall.
 ///
-/// One consumer reads everything, then the others join. Measured from the start of the last one until every partition was read, by
-/// the consumer that it came to, of a record sent after that.
+/// One consumer reads all partitions, then the others join. Time is measured from the last
+/// consumer's start until each partition's new owner has read a record sent after that start.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,15 +26,15 @@ Examples:
 pub(super) struct JoinArgs {
     #[command(flatten)]
     group: GroupArgs,
-    /// Consumers of the group.
+    /// Number of consumers in the group.
     #[arg(short, long, default_value_t = 10)]
     consumers: usize,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 90, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
 }
 
-/// Consumers of a group are killed, and leave: how soon others read what they had.
+/// Kill or close group members and measure how quickly others take over their partitions.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -43,15 +43,16 @@ Examples:
 pub(super) struct KillArgs {
     #[command(flatten)]
     group: GroupArgs,
-    /// Consumers of the group.
+    /// Number of consumers in the group.
     #[arg(short, long, default_value_t = 4)]
     consumers: usize,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 30, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
 }
 
-/// The broker that coordinates a group is killed while its consumers commit: no commit is lost, no partition moves.
+/// Kill a group's coordinator during commits and verify that no commit is lost and no partition
+/// moves.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -59,27 +60,28 @@ Examples:
 pub(super) struct CoordinatorArgs {
     #[command(flatten)]
     group: GroupArgs,
-    /// Consumers of the group.
+    /// Number of consumers in the group.
     #[arg(short, long, default_value_t = 3)]
     consumers: usize,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 12, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
 }
 
-/// What every one of them takes.
+/// Arguments shared by the group drills.
 #[derive(Debug, Args)]
 struct GroupArgs {
-    /// Repetitions.
+    /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
-    /// Records a second in total; at least 1 for each partition. A figure can't be finer than partitions by rate.
+    /// Total records per second; at least 1 per partition. Timing resolution is partitions divided
+    /// by rate.
     #[arg(short, long, default_value_t = 1000.0)]
     rate: f64,
-    /// Bytes of each value.
+    /// Size of each value.
     #[arg(short, long, default_value = "100", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// How long a consumer may be silent before others get what it has [default: 10s; of group-kill, which waits for it, 3s].
+    /// Consumer session timeout [default: 10s; 3s for group-kill, which waits for it to expire].
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     session: Option<Duration>,
     #[command(flatten)]

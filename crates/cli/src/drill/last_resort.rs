@@ -13,33 +13,34 @@ use crate::output::facts;
 use crate::signals::until_told;
 use crate::values::{parse_duration, parse_size};
 
-/// The last resort: a majority is lost for good, what is left goes on by force, and what that cost.
+/// Test unclean recovery after the permanent loss of a majority, and report the data lost.
 ///
-/// Brokers are killed under load and stay dead. Partitions, and with --of cluster the metadata before them, go on with what is
-/// left; empty brokers join, everything heals, another load runs, and a dead broker comes back with its old directory. Then
-/// all is read back. What was acknowledged before the strike and is gone is reported; it fails the drill only with --at-rest.
+/// Kills brokers under load and force-recovers the partitions (with --of cluster, the metadata
+/// first). Empty brokers then join, replicas are rebuilt, a second load runs, and a killed broker
+/// restarts with its old directory. Finally all records are read back. Loss of records acknowledged
+/// before the failure is reported, but fails the drill only with --at-rest.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   timberline drill force-recover
   timberline drill force-recover --of cluster --at-rest -o json")]
 pub(super) struct ForceRecoverArgs {
-    /// What loses its majority.
+    /// Whether only partitions or also the metadata lose their majority.
     #[arg(long, value_enum, default_value_t)]
     of: Of,
-    /// Partitions of the topic.
+    /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 6, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Records a second in total; at least 20 for each partition.
+    /// Total records per second; at least 20 per partition.
     #[arg(short, long, default_value_t = 600.0)]
     rate: f64,
-    /// Bytes of each value.
+    /// Size of each value.
     #[arg(short, long, default_value = "100", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// How long each of the two loads runs.
+    /// Duration of each of the two load phases.
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
     load: Duration,
-    /// End the load before the strike: then nothing may be lost.
+    /// Stop the load before killing brokers, and require that no record is lost.
     #[arg(long)]
     at_rest: bool,
     #[command(flatten)]
@@ -48,10 +49,10 @@ pub(super) struct ForceRecoverArgs {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Of {
-    /// Partitions: two of five brokers are lost.
+    /// Recover partitions after losing two of five brokers.
     #[default]
     Partition,
-    /// The metadata, too: all brokers but one are lost.
+    /// Also recover the cluster metadata, after losing all brokers but one.
     Cluster,
 }
 
@@ -59,7 +60,7 @@ pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Fail
     let place = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     if args.of == Of::Partition && args.place.brokers == 3 {
-        // Three is what other drills begin with.
+        // The shared default of three brokers is too few for this drill.
         args.place.brokers = 5;
         if args.place.racks == ["a", "b", "c"] {
             args.place.racks = ["a", "b", "c", "d", "e"].map(str::to_owned).into();

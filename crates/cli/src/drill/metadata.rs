@@ -10,30 +10,31 @@ use crate::failure::Failure;
 use crate::output::facts;
 use crate::signals::until_told;
 
-/// Kill, pause and cut off brokers while topics are made, grown, configured and deleted, and check every record and every answer.
+/// Kill, pause and isolate brokers during topic changes, and verify every record and response.
 ///
-/// In each round one, two or all brokers are struck at random moments. Topics live meanwhile, with producers, consumers and groups, and
-/// commands ask about them. Exit code 1 when an answer can't have been true, when anybody saw an error, or when an acknowledged record
-/// is lost or there twice. --seed repeats what is done, not when exactly it meets what.
+/// Each round disrupts one, two or all brokers at random times while topics are created, used,
+/// queried, expanded, reconfigured and deleted. Exit code 1 on an incorrect response, a client
+/// error, or a lost or duplicated acknowledged record. --seed reproduces the actions but not their
+/// exact timing.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   timberline drill metadata --times 20
   timberline drill metadata --times 200 --seed 7 -o json")]
 pub(super) struct MetadataArgs {
-    /// Rounds.
+    /// Number of rounds.
     #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
-    /// Topics that live at a time.
+    /// Number of topics that exist at a time.
     #[arg(short, long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=TOPICS_MAX))]
     topics: u64,
-    /// Records a second of every partition.
+    /// Records per second per partition.
     #[arg(short, long, default_value_t = 20.0)]
     rate: f64,
-    /// Repeats the choices of an earlier run [default: another one each time].
+    /// Random seed, to reproduce an earlier run [default: random].
     #[arg(long)]
     seed: Option<u64>,
-    /// Only kill and pause: leave the connections between brokers alone.
+    /// Only kill and pause brokers; do not cut the connections between them.
     #[arg(long)]
     no_cuts: bool,
     #[command(flatten)]

@@ -12,11 +12,12 @@ use crate::output::facts;
 use crate::signals::until_told;
 use crate::values::{parse_duration, parse_size};
 
-/// Brokers with slow links between them, under more load than fits: how much of the link is used, and who waits.
+/// Saturate slow inter-broker links and measure link utilization and latency.
 ///
-/// Each broker's link carries so many Mbit a second each way, over a distance. One producer writes as fast as it goes, another one 200
-/// small records a second to a topic of its own. Both are near the brokers, unless --client-round-trip says otherwise. Exit code 1 when a
-/// record is lost, written twice or failed, or when a leader was elected.
+/// Each link has the given bandwidth and round-trip time. One producer writes at full speed;
+/// another writes 200 small records per second to a separate topic. Clients have no added delay
+/// unless --client-round-trip is set. Exit code 1 if a record is lost, duplicated or failed, or a
+/// leader election occurs.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,22 +25,22 @@ Examples:
   timberline drill slow-link --mbit 300 --size 200MB
   timberline drill slow-link --round-trip 30ms -o json")]
 pub(super) struct SlowLinkArgs {
-    /// What each link carries each way, Mbit a second. 0: as much as the machine.
+    /// Link bandwidth in each direction, in Mbit/s; 0 is unlimited.
     #[arg(long, default_value_t = 1000.0, value_name = "MBIT")]
     mbit: f64,
-    /// From a broker to another one and back.
+    /// Round-trip time between brokers.
     #[arg(long, default_value = "0ms", value_parser = parse_duration, value_name = "TIME")]
     round_trip: Duration,
-    /// From a client to a broker and back.
+    /// Round-trip time between clients and brokers.
     #[arg(long, default_value = "0ms", value_parser = parse_duration, value_name = "TIME")]
     client_round_trip: Duration,
-    /// Bytes that are written as fast as it goes.
+    /// Bytes to write at full speed.
     #[arg(short, long, default_value = "400MB", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// Partitions of the topic that they go to.
+    /// Partitions of the topic written at full speed.
     #[arg(short, long, default_value_t = 6, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Bytes of each value.
+    /// Size of each value.
     #[arg(long, default_value = "1KiB", value_parser = parse_size, value_name = "SIZE")]
     record_size: usize,
     #[command(flatten)]

@@ -13,30 +13,31 @@ use crate::output::facts;
 use crate::signals::until_told;
 use crate::values::parse_duration;
 
-/// Transactions over many partitions, while leaders and coordinators are killed.
+/// Run multi-partition transactions while killing leaders and coordinators.
 ///
-/// Some programs write to all partitions in each transaction, and one copies a topic, with its offsets in the same transactions. Each repetition
-/// kills the broker that leads most partitions, or one that coordinates a program. Exit code 1 when an aborted record is read, a transaction is torn,
-/// or a record or an offset is lost, doubled or out of order.
+/// Several producers write to all partitions in each transaction, and another copies a topic,
+/// committing its offsets transactionally. Each repetition kills the broker that leads the most
+/// partitions or a transaction coordinator. Exit code 1 if an aborted record is read, a transaction
+/// is only partly visible, or a record or offset is lost, duplicated or out of order.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   timberline drill transactions --times 20
   timberline drill transactions --times 0 --quiet 30s -o json       how long commits take")]
 pub(super) struct TransactionsArgs {
-    /// Repetitions.
+    /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 10)]
     times: u64,
     /// Partitions that each transaction writes to.
     #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Programs that write.
+    /// Number of transactional producers.
     #[arg(short, long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     writers: u32,
     /// How long a transaction is kept open after its records are acknowledged.
     #[arg(long, default_value = "10ms", value_parser = parse_duration, value_name = "TIME")]
     open_for: Duration,
-    /// For how long nothing is killed at first: the time of commits is measured.
+    /// Duration of the initial failure-free phase, which measures commit latency.
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
     quiet: Duration,
     #[command(flatten)]

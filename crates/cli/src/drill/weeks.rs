@@ -1,4 +1,4 @@
-//! `timberline drill weeks`.
+//! `timberline drill soak`.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,33 +19,35 @@ use crate::output::{columns, facts};
 use crate::signals::until_told;
 use crate::values::parse_duration;
 
-/// Whom the token lets in, and what it says beside that.
+/// The subject, issuer and audience of the test token.
 const SERVICE: &str = "service";
 const ISSUER: &str = "timberline-drill";
 const AUDIENCE: &str = "timberline";
-/// For how long the token is valid: longer than any drill.
+/// Token lifetime, which exceeds the duration of any drill.
 const VALID: Duration = Duration::from_secs(7 * 86_400);
-/// Bytes of a number in a signature by P-256.
+/// Size in bytes of each integer in a P-256 signature.
 const NUMBER_BYTES: usize = 32;
 
-/// A year of ordinary use in an hour: what it leaves behind in a cluster, and what that costs.
+/// Run a soak test that simulates long-term use and checks for resource leaks.
 ///
-/// Each day brings its share of topics that come and go, groups and producers that are there once, changes of settings, commits,
-/// connections, users, restarts and brokers that join and leave, over TLS and with logins. After the first week, half-way and at the end
-/// the cluster is left alone until all that expires has expired, and is measured. Exit code 1 when something grew that must not: it is
-/// named. Times count from 28 days on.
+/// Each simulated day includes short-lived topics, groups and producers, configuration changes,
+/// commits, connections, users, restarts and membership changes, with TLS and authentication. After
+/// the first week, half-way and at the end, the cluster idles until temporary state expires and is
+/// then measured. Exit code 1 if a measurement grew beyond its limit. Timings are checked only for
+/// 28 days or more.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline drill soak                                       four weeks, in about ten minutes\n  timberline drill soak --days 365                            a year\n  timberline drill soak --days 3 --portion 10 --expiry 2s     half a minute"
 )]
 pub(super) struct WeeksArgs {
-    /// Days; each takes a few seconds.
+    /// Number of simulated days; each takes a few seconds.
     #[arg(short = 'n', long, default_value_t = 28, value_parser = clap::value_parser!(u32).range(i64::from(DAYS_MIN)..=3650))]
     days: u32,
-    /// Percent of a day's use that each day brings.
+    /// Scale the daily workload to this percentage.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100), value_name = "PERCENT")]
     portion: u32,
-    /// After which time brokers forget producers and offsets. They are measured three times as long after the last day.
+    /// Expiry time for producers and offsets. The cluster idles three times as long before being
+    /// measured.
     #[arg(long, default_value = "1m", value_parser = parse_duration, value_name = "TIME")]
     expiry: Duration,
     #[command(flatten)]
@@ -99,12 +101,12 @@ pub(super) async fn run(args: WeeksArgs) -> Result<(), Failure> {
     }
 }
 
-/// Signs a token as an identity provider does, and writes the key by which it is checked.
+/// Signs a token as an identity provider would, and writes the verification key.
 fn token(keys: &Path) -> Result<String, Failure> {
     let failed = |error: rcgen::Error| Failure::failed(format!("signing a token: {error}"));
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    // An uncompressed point: a 4, and both coordinates.
+    // An uncompressed point is the byte 0x04 followed by both coordinates.
     let (x, y) = pair.der_bytes()[1..].split_at(NUMBER_BYTES);
     let key = json!({"kty": "EC", "crv": "P-256", "x": encode(x), "y": encode(y)});
     std::fs::write(keys, json!({"keys": [key]}).to_string())
@@ -120,14 +122,14 @@ fn token(keys: &Path) -> Result<String, Failure> {
     Ok(format!("{text}.{}", encode(&numbers)))
 }
 
-/// The two numbers of a signature side by side, as tokens have them; certificates have them one by one, each as long as it is (DER).
+/// Converts a DER-encoded ECDSA signature to the fixed-width form that JWTs use.
 fn numbers(signature: &[u8]) -> Option<Vec<u8>> {
     let mut rest = signature.strip_prefix(&[0x30])?.get(1..)?;
     let mut both = Vec::with_capacity(2 * NUMBER_BYTES);
     for _ in 0..2 {
         let (length, behind) = rest.strip_prefix(&[0x02])?.split_first()?;
         let (number, behind) = behind.split_at_checked(usize::from(*length))?;
-        // A zero in front says that it is not negative.
+        // Strip DER's leading sign byte.
         let number = &number[number.iter().take_while(|byte| **byte == 0).count()..];
         both.extend(vec![0; NUMBER_BYTES.checked_sub(number.len())?]);
         both.extend(number);

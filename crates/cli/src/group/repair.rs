@@ -12,10 +12,11 @@ use crate::failure::Failure;
 use crate::output::print;
 use crate::values::count;
 
-/// Let damaged groups go on with what is known of them.
+/// Repair damaged groups using their readable state.
 ///
-/// A group is damaged when its log has records that can't be read. It keeps its committed offsets, but one of those records may have
-/// been a newer offset: then records are read again from the one before. Its members join again by themselves.
+/// A group is damaged when its log contains unreadable records. Repair keeps the readable committed
+/// offsets. If a newer commit was lost, some records are consumed again. Members rejoin
+/// automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -23,13 +24,13 @@ Examples:
   timberline group repair billing
   timberline group repair --yes")]
 pub(super) struct RepairArgs {
-    /// Which groups [default: all that `timberline cluster health` names].
+    /// Groups to repair [default: all that `timberline cluster health` reports].
     #[arg(value_name = "GROUP", add = ArgValueCandidates::new(groups))]
     groups: Vec<String>,
-    /// Only say what would be done.
+    /// Show the repairs without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for each group's id.
+    /// Skip the confirmation prompts.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

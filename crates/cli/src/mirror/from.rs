@@ -1,4 +1,4 @@
-//! Where the other cluster is, and as whom to come there. The options are those of every command, with `from` before them.
+//! Connection options for the source cluster: the usual options with a `from` prefix.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,10 @@ use crate::connect::variable;
 use crate::failure::Failure;
 use crate::values::first_line;
 
-/// Not flags: those are in the list of processes.
+/// Not flags, because flags are visible in the process list.
 const PASSWORD: &str = "TIMBERLINE_FROM_PASSWORD";
 const TOKEN: &str = "TIMBERLINE_FROM_TOKEN";
-/// Stands for the CAs of this system.
+/// The value that selects the system's trusted CAs.
 const SYSTEM: &str = "system";
 
 /// The Kafka cluster.
@@ -28,33 +28,35 @@ pub(crate) struct FromArgs {
         required = true
     )]
     pub(crate) addresses: Vec<String>,
-    /// Log in there as this user, with the password in the variable TIMBERLINE_FROM_PASSWORD. Without a user, a token in
-    /// TIMBERLINE_FROM_TOKEN may say who it is.
+    /// User for the source cluster, with the password in TIMBERLINE_FROM_PASSWORD. Without a user,
+    /// the token in TIMBERLINE_FROM_TOKEN is used if set.
     #[arg(long, value_name = "USER")]
     from_user: Option<String>,
-    /// Take the password from the first line of this file instead.
+    /// Read the password from the first line of this file instead of TIMBERLINE_FROM_PASSWORD.
     #[arg(long, value_name = "FILE", requires = "from_user")]
     from_password_file: Option<PathBuf>,
-    /// Send the password itself to a cluster that takes no SCRAM and no TLS: everybody on the way can read it.
+    /// Allow sending the password unencrypted if the source supports neither SCRAM nor TLS. Anyone
+    /// on the network path can read it.
     #[arg(long, requires = "from_user")]
     from_password_in_clear: bool,
-    /// Connect there by TLS and trust the CAs of this file; `system`: those of this system.
+    /// Connect to the source with TLS and trust the CAs in this file; `system` selects the system
+    /// CAs.
     #[arg(long, value_name = "FILE")]
     from_tls_ca: Option<PathBuf>,
-    /// Connect there by TLS; without --from-tls-ca the CAs of this system are trusted.
+    /// Connect to the source with TLS. Trusts the system CAs unless --from-tls-ca is set.
     #[arg(long)]
     from_tls: bool,
-    /// Certificate to show there.
+    /// Client certificate for the source cluster.
     #[arg(long, value_name = "FILE", requires = "from_tls_key")]
     from_tls_certificate: Option<PathBuf>,
-    /// The certificate's key.
+    /// Private key of the client certificate.
     #[arg(long, value_name = "FILE", requires = "from_tls_certificate")]
     from_tls_key: Option<PathBuf>,
 }
 
 impl FromArgs {
     /// # Errors
-    /// Addresses, passwords and certificates that can't be used.
+    /// Fails if an address, password or certificate is unusable.
     pub(crate) fn access(&self) -> Result<Access, Failure> {
         if let Some(address) = self.addresses.iter().find(|one| !one.contains(':')) {
             let cause = format!("--from takes HOST:PORT, not {address}");

@@ -1,7 +1,7 @@
-//! Which partition a record goes to that was read from a topic.
+//! Partitioning of records copied from another topic.
 //!
-//! The `partition` in its JSON is one of the topic it was read from. Here it counts if that topic has as many partitions: then the
-//! copy has every record where the original has it. Otherwise a record goes by its key, so that old and new ones of a key meet.
+//! A record keeps its source partition if both topics have the same partition count. Otherwise it
+//! is partitioned by key, so that copied and new records with the same key share a partition.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -14,9 +14,10 @@ pub(super) struct Copies {
     pub(super) topic: Arc<str>,
     /// How many partitions the topic has.
     pub(super) partitions: usize,
-    /// The JSON's `partition` counts whatever the record was read from.
+    /// Always keep the partition specified in the JSON.
     pub(super) keep: bool,
-    /// The topic that the last record was read from, and how many partitions it has, if that is known.
+    /// The topic that the last record was read from, and how many partitions it has, if that is
+    /// known.
     source: Option<(String, Option<usize>)>,
     warned: bool,
 }
@@ -33,8 +34,7 @@ impl Copies {
         }
     }
 
-    /// Chooses for a record that was read from the topic `source`; its partition is that of its JSON. To be called from a thread
-    /// that may block.
+    /// Selects the partition for a record from topic `source`. May block.
     #[allow(
         clippy::result_large_err,
         reason = "the client's error is only propagated, so boxing would add an allocation"
@@ -65,7 +65,8 @@ impl Copies {
         Ok(())
     }
 
-    /// `None`: nobody here knows. A topic of the same name may be this one or another cluster's.
+    /// Returns `None` if the count is unknown. A topic with the target's name may belong to another
+    /// cluster.
     #[allow(clippy::result_large_err, reason = "as above")]
     fn partitions_of(&mut self, source: &str) -> Result<Option<usize>, Error> {
         if let Some((name, partitions)) = &self.source

@@ -1,4 +1,4 @@
-//! The thread that reads the input and makes records of it.
+//! The thread that parses the input into records.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use crate::failure::{BAD_INPUT, Failure};
 use crate::json::RecordJson;
 use crate::values::{Separator, count};
 
-/// Records on their way are waited for so long when somebody interrupts.
+/// How long to wait for in-flight records after a signal.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 
-/// What the thread that reads and whoever may interrupt it know of each other.
+/// State shared between the reader thread and the signal handler.
 pub(super) struct Feeding {
     tally: Arc<Tally>,
     /// Records handed to the producer.
     sent: AtomicU64,
-    /// The line, or the piece, up to which all were.
+    /// The last line or chunk that was completely sent.
     done: AtomicU64,
     stopped: AtomicBool,
-    /// The input goes on behind the last one.
+    /// More input follows the last record sent.
     more: AtomicBool,
-    /// For records in transactions.
+    /// The abort handle, when producing in transactions.
     abort: Option<Arc<Abort>>,
 }
 
@@ -51,14 +51,14 @@ impl Feeding {
         self.stopped.load(Ordering::SeqCst)
     }
 
-    /// Whether to send no more of what was just read.
+    /// Whether to stop sending after a signal or failure.
     fn is_over(&self) -> bool {
         let is_over = self.is_stopped() || self.tally.failed() > 0;
         self.more.fetch_or(is_over, Ordering::SeqCst);
         is_over
     }
 
-    /// The first line that is not sent.
+    /// The number of the first unsent line.
     pub(super) fn next_line(&self) -> u64 {
         self.done.load(Ordering::SeqCst) + 1
     }
@@ -74,7 +74,8 @@ impl Feeding {
         number: u64,
         done: u64,
     ) -> Result<(), Error> {
-        // Counted before it is sent, and before a last look whether it still may be: what is on its way may be written.
+        // Count the record before the final stop check, so that an interrupt never misses an
+        // in-flight record.
         self.sent.fetch_add(1, Ordering::SeqCst);
         if self.is_stopped() {
             self.sent.fetch_sub(1, Ordering::SeqCst);
@@ -84,7 +85,7 @@ impl Feeding {
         sink.send(record, number)
     }
 
-    /// Sends no more, and waits a moment for what is on its way.
+    /// Stops sending and waits briefly for in-flight records.
     pub(super) async fn interrupt(&self, signal: &str) -> (Outcomes, Option<Failure>) {
         self.stopped.store(true, Ordering::SeqCst);
         if let Some(abort) = &self.abort {
@@ -114,7 +115,7 @@ impl Feeding {
         (outcomes, Some(failure))
     }
 
-    /// Where to go on when the input ended early and the open transaction was aborted for that.
+    /// Adds a resume hint after an early end of input aborted the open transaction.
     pub(super) fn aborted(&self, failure: Failure, outcomes: &Outcomes, of_lines: bool) -> Failure {
         let open_since = self.abort.as_ref().and_then(|abort| abort.open_since());
         match (outcomes.acknowledged, of_lines) {
@@ -131,7 +132,7 @@ impl Feeding {
         }
     }
 
-    /// Why a transaction was not committed, with the place to go on from.
+    /// The error for an uncommitted transaction, with a resume hint.
     pub(super) fn not_committed(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
         let first = outcomes.failures.first()?;
         let what = match outcomes.acknowledged {
@@ -149,7 +150,7 @@ impl Feeding {
         })
     }
 
-    /// What became of the records that failed, with the place to go on from.
+    /// The error for failed records, with a resume hint.
     pub(super) fn refused(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
         let first = outcomes.failures.first()?;
         let unit = if of_lines { "line" } else { "piece" };
@@ -169,7 +170,7 @@ impl Feeding {
         let next = self.next_line();
         let unbroken = failures_end(&outcomes.failures).filter(|end| is_certain && *end == next);
         if unbroken.is_some() && !outcomes.failures.iter().any(|one| is_of_record(&one.error)) {
-            // Once the reason is gone, they can be sent.
+            // These lines can be resent once the cause is fixed.
             return Some(failure.also(&format!(
                 "The lines before {0} are stored, and no later ones: resume with `--from-line {0}`.",
                 first.tag
@@ -195,7 +196,7 @@ impl Feeding {
     }
 }
 
-/// Behind the last of failed lines that follow one another without a gap.
+/// The line after the last failure, if the failed lines are contiguous.
 fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
     let mut lines: Vec<u64> = failures.iter().map(|one| one.tag).collect();
     lines.sort_unstable();
@@ -204,7 +205,7 @@ fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
     (last - first + 1 == lines.len() as u64).then_some(last + 1)
 }
 
-/// Whether the record itself is wrong: sent again, it would be refused again.
+/// Whether the record itself is invalid, so that a retry would also be rejected.
 fn is_of_record(error: &Error) -> bool {
     matches!(
         error.reason(),
@@ -212,7 +213,8 @@ fn is_of_record(error: &Error) -> bool {
     )
 }
 
-/// A line that can't be sent; those before the record that it is part of are. That begins in line `from`.
+/// The error for an invalid line in the record that starts at line `from`. Earlier records were
+/// sent.
 pub(super) fn bad_line(number: u64, from: u64, why: &str) -> Failure {
     let failure = Failure::failed(format!("line {number}: {why}")).reason(BAD_INPUT);
     go_on_with(failure, from)
@@ -227,7 +229,7 @@ fn go_on_with(failure: Failure, number: u64) -> Failure {
     }
 }
 
-/// What every record of this run has.
+/// Fields shared by all records of this run.
 struct Template {
     topic: Arc<str>,
     partition: Option<i32>,
@@ -249,7 +251,7 @@ impl Template {
     }
 }
 
-/// What the thread works with.
+/// State of the reader thread.
 pub(super) struct Feeder<'a> {
     pub(super) args: &'a ProduceArgs,
     pub(super) sink: Sink,
@@ -314,7 +316,7 @@ impl Feeder<'_> {
             let record = match &finder {
                 None => template.record(None, line),
                 Some(finder) => {
-                    // Files that were put together have marks in their middle.
+                    // Concatenated files may contain byte-order marks on any line.
                     let line = without_mark(line);
                     let Some(at) = finder.find(&line) else {
                         if line.trim_ascii().is_empty() {

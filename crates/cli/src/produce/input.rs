@@ -1,6 +1,5 @@
-//! Cutting an input into lines or pieces, without a copy of each.
-//!
-//! Text comes as programs save it: with a byte-order mark, with Windows line ends. Neither is part of a record.
+//! Splits input into lines or chunks without copying, removing byte-order marks and Windows line
+//! endings.
 
 use std::io::{self, ErrorKind, Read};
 
@@ -11,13 +10,13 @@ use crate::failure::{BAD_INPUT, Failure};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 1 << 20;
-/// Longest line, in bytes: the largest record that a producer takes.
+/// Maximum line length in bytes, equal to the producer's maximum record size.
 const LINE_BYTES_MAX: usize = 32 << 20;
 
-/// What UTF-8 text of Windows programs begins with.
+/// The UTF-8 byte-order mark.
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// What text in other encodings begins with. The longer ones first: one is the beginning of another.
+/// Byte-order marks of other encodings, longest first because one is a prefix of another.
 const OTHER_MARKS: &[(&[u8], &str)] = &[
     (b"\xff\xfe\0\0", "UTF-32LE"),
     (b"\0\0\xfe\xff", "UTF-32BE"),
@@ -25,16 +24,16 @@ const OTHER_MARKS: &[(&[u8], &str)] = &[
     (b"\xfe\xff", "UTF-16BE"),
 ];
 
-/// What ends a line.
+/// The line delimiter.
 #[derive(Clone, Debug)]
 pub(super) enum Ending {
-    /// A newline; if the first line has a carriage return before it, so may the others.
+    /// LF. If the first line ends in CRLF, later lines may too.
     Newline,
-    /// These bytes.
+    /// A custom byte sequence.
     Bytes(Vec<u8>),
 }
 
-/// Leaves out a byte-order mark.
+/// Strips a leading byte-order mark.
 pub(super) fn without_mark(mut text: Bytes) -> Bytes {
     if text.starts_with(MARK) {
         text.advance(MARK.len());
@@ -42,27 +41,27 @@ pub(super) fn without_mark(mut text: Bytes) -> Bytes {
     text
 }
 
-/// Lines, each ended by a delimiter, which is not part of them; the last one need not be.
+/// Splits input into lines and strips the delimiter, which is optional after the last line.
 pub(super) struct Lines<R> {
     source: R,
     delimiter: Finder<'static>,
-    /// Which ending was asked for: carriage returns before newlines are looked for.
+    /// Whether to detect CRLF line endings.
     may_return: bool,
-    /// The first line had one.
+    /// The first line ended with CRLF.
     returns: bool,
-    /// There is no newline, but there are carriage returns.
+    /// The input contains carriage returns but no newline.
     only_returns: bool,
     buffer: BytesMut,
     /// No delimiter begins before this position of the buffer.
     searched: usize,
     ended: bool,
     number: u64,
-    /// The first line wanted, from 1.
+    /// The 1-based number of the first line to return.
     from: u64,
 }
 
 impl<R: Read> Lines<R> {
-    /// The lines from `from` on, counted from 1.
+    /// Creates a reader that starts at the 1-based line number `from`.
     pub(super) fn new(source: R, ending: Ending, from: u64) -> Lines<R> {
         let (delimiter, may_return) = match ending {
             Ending::Newline => (b"\n".to_vec(), true),
@@ -82,17 +81,17 @@ impl<R: Read> Lines<R> {
         }
     }
 
-    /// The number of the line returned last, from 1.
+    /// The 1-based number of the last line returned.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether the input, read to its end, may be made of lines that end as on old Macs.
+    /// Whether the input appears to use CR line endings. Valid once all input has been read.
     pub(super) fn may_end_in_returns(&self) -> bool {
         self.only_returns
     }
 
-    /// The next line; `waiting` is called before the source is read, which may take long.
+    /// Returns the next line. Calls `waiting` before each read that may block.
     pub(super) fn next_line(
         &mut self,
         mut waiting: impl FnMut(),
@@ -117,7 +116,8 @@ impl<R: Read> Lines<R> {
         Ok(None)
     }
 
-    /// Looks at the first line for what the others have too. A mark with nothing behind it is no line.
+    /// Detects the encoding and line ending from the first line. A lone byte-order mark is not a
+    /// line.
     fn first(&mut self, line: Bytes, is_ended: bool) -> Result<Option<Bytes>, Failure> {
         if self.is_text() {
             let other = OTHER_MARKS.iter().find(|(mark, _)| line.starts_with(mark));
@@ -142,7 +142,7 @@ impl<R: Read> Lines<R> {
         Ok(Some(line).filter(|line| is_ended || !line.is_empty()))
     }
 
-    /// Whether the input is text, as far as its delimiter tells: what ends in something else may hold any bytes.
+    /// Whether the delimiter ends in a newline. Other delimiters may separate binary data.
     fn is_text(&self) -> bool {
         self.delimiter.needle().ends_with(b"\n")
     }
@@ -154,7 +154,7 @@ impl<R: Read> Lines<R> {
         line
     }
 
-    /// The next line as it stands, and whether there is a delimiter behind it.
+    /// Returns the next raw line and whether a delimiter follows it.
     fn cut(&mut self, waiting: &mut impl FnMut()) -> Result<Option<(Bytes, bool)>, Failure> {
         let width = self.delimiter.needle().len();
         loop {
@@ -169,7 +169,7 @@ impl<R: Read> Lines<R> {
                 let rest = self.buffer.split().freeze();
                 return Ok(Some((rest, false)).filter(|(rest, _)| !rest.is_empty()));
             }
-            // The delimiter may have begun at the end.
+            // The buffer may end with a partial delimiter.
             self.searched = (self.buffer.len() + 1).saturating_sub(width);
             if self.buffer.len() > LINE_BYTES_MAX {
                 let number = self.number + 1;
@@ -186,7 +186,7 @@ impl<R: Read> Lines<R> {
     }
 }
 
-/// Pieces of one size; the last may be shorter.
+/// Splits input into fixed-size chunks; the last may be shorter.
 pub(super) struct Pieces<R> {
     source: R,
     size: usize,
@@ -202,7 +202,7 @@ impl<R: Read> Pieces<R> {
         }
     }
 
-    /// The next piece; `waiting` is called before the source is read, which may take long.
+    /// Returns the next chunk. Calls `waiting` before each read that may block.
     pub(super) fn next_piece(
         &mut self,
         mut waiting: impl FnMut(),
@@ -223,7 +223,7 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::failed(format!("reading the input: {error}")).reason(BAD_INPUT)
 }
 
-/// Reads up to `room` bytes behind those of the buffer; 0 is the end.
+/// Appends up to `room` bytes to the buffer. Returns 0 at the end of input.
 fn read_into(source: &mut impl Read, buffer: &mut BytesMut, room: usize) -> io::Result<usize> {
     let len = buffer.len();
     buffer.resize(len + room, 0);
@@ -246,7 +246,7 @@ fn read_into(source: &mut impl Read, buffer: &mut BytesMut, room: usize) -> io::
 mod tests {
     use super::*;
 
-    /// Gives a few bytes at a time.
+    /// A reader that returns a few bytes at a time.
     struct Trickle<'a>(&'a [u8], usize);
 
     impl Read for Trickle<'_> {
@@ -294,7 +294,7 @@ mod tests {
             assert_eq!(text(b"\xef\xbb\xbf"), [""; 0]);
             assert_eq!(text(b"\xef\xbb\xbf\n"), [""]);
             assert_eq!(lines(b"\xef\xbb\xbfa\r\n", b"\n", step), ["a\r"]);
-            // Bytes that are no text may begin in any way.
+            // Binary input may start with bytes that resemble a byte-order mark.
             let bytes = lines(b"\xef\xbb\xbfa\0\xff\xfe\0", b"\0", step);
             assert_eq!(bytes, [&b"\xef\xbb\xbfa"[..], b"\xff\xfe"]);
         }

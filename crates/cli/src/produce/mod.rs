@@ -1,6 +1,7 @@
 //! `timberline produce`.
 //!
-//! A thread reads the input and feeds the pump (`feed`); the number of records acknowledged goes to standard output.
+//! A thread reads the input and feeds the pump (`feed`); the number of records acknowledged goes to
+//! standard output.
 
 mod copies;
 mod feed;
@@ -37,16 +38,18 @@ use copies::Copies;
 use feed::{Feeder, Feeding};
 use sink::{Sink, Transactions};
 
-/// Write records: a line of standard input each, JSON lines, or a file in pieces.
+/// Produce records from lines of standard input, JSON, or chunks of a file.
 ///
-/// A record counts when the broker has it on disk. A broker that goes away is waited for, and nothing is written twice. The
-/// count of acknowledged records is printed.
+/// A record is acknowledged once it is on disk. The command waits for unavailable brokers, never
+/// writes duplicates, and prints the number of acknowledged records.
 ///
-/// Text is UTF-8. A byte-order mark is no part of it, nor is the carriage return of Windows line ends. With keys, and in JSON, blank lines
-/// are passed over; without, each is a record. When a line is refused, the error names it and says where to go on with --from-line.
+/// Text must be UTF-8. Byte-order marks and Windows carriage returns are removed. Blank lines are
+/// skipped in keyed and JSON input, and are empty records otherwise. If a line is rejected, the
+/// error shows how to resume with --from-line.
 ///
-/// A JSON record goes to the partition that it names. One that was read from a topic (it has an `offset`) does so if that topic has as many
-/// partitions as this one, and goes by its key otherwise.
+/// A JSON record goes to the partition that it specifies. A record consumed from a topic (one with
+/// an `offset`) keeps its partition only if both topics have the same partition count; otherwise it
+/// is partitioned by key.
 #[derive(Debug, Args)]
 #[command(after_help = r"Examples:
   echo hello | timberline produce greetings
@@ -59,15 +62,16 @@ pub(crate) struct ProduceArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: String,
 
-    /// Each line is KEY, this separator, VALUE. Without it a line is a value. Escapes: \t \n \xNN.
+    /// Split each line into a key and a value at this separator. By default the whole line is the
+    /// value. Escapes: \t \n \xNN.
     #[arg(short = 'K', long, value_name = "SEP", value_parser = parse_separator)]
     key_separator: Option<Separator>,
 
-    /// What standard input holds.
+    /// Input format.
     #[arg(long, value_enum, default_value_t)]
     format: InputFormat,
 
-    /// What ends a record of standard input [default: a newline, as Windows or others write it].
+    /// Record delimiter [default: LF or CRLF].
     #[arg(short, long, value_name = "SEP", value_parser = parse_separator)]
     delimiter: Option<Separator>,
 
@@ -75,19 +79,21 @@ pub(crate) struct ProduceArgs {
     #[arg(long, value_name = "LINE", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..), hide_default_value = true, conflicts_with = "file")]
     from_line: u64,
 
-    /// Send this file in pieces, in order, to one partition (0 unless --partition). `-` is standard input.
+    /// Send this file in ordered chunks to one partition (0 unless --partition is set). `-` is
+    /// standard input.
     #[arg(short, long, value_name = "PATH", conflicts_with_all = ["key_separator", "format", "delimiter"])]
     file: Option<PathBuf>,
 
-    /// Size of a piece.
+    /// Chunk size.
     #[arg(long, value_name = "SIZE", default_value = "64KiB", value_parser = parse_size, requires = "file")]
     chunk: usize,
 
-    /// Send everything to this partition [default: by key; without a key, spread].
+    /// Send all records to this partition [default: partition by key; spread records without a
+    /// key].
     #[arg(short, long)]
     partition: Option<i32>,
 
-    /// Put JSON records into the partition that they name, whatever topic they were read from.
+    /// Always use the partition specified in each JSON record.
     #[arg(long, conflicts_with_all = ["partition", "file"])]
     keep_partitions: bool,
 
@@ -95,7 +101,7 @@ pub(crate) struct ProduceArgs {
     #[arg(short, long, conflicts_with = "key_separator")]
     key: Option<String>,
 
-    /// A header of every record; may be given again.
+    /// Add a header to every record; repeatable.
     #[arg(short = 'H', long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     header: Vec<(String, String)>,
 
@@ -103,7 +109,7 @@ pub(crate) struct ProduceArgs {
     #[arg(short = 'z', long, value_name = "CODEC", default_value = "none", value_parser = parse_codec)]
     compression: Codec,
 
-    /// Longest wait of a record for company.
+    /// Maximum time to wait for more records before sending a batch.
     #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = parse_duration)]
     linger: Duration,
 
@@ -111,23 +117,23 @@ pub(crate) struct ProduceArgs {
     #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = parse_size)]
     batch: usize,
 
-    /// How long a record may wait for its acknowledgement, a broker's restart included.
+    /// Timeout for a record to be acknowledged, including any wait for a broker restart.
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
 
-    /// Write in transactions under this id. All records are one: readers of committed records get all or none.
+    /// Produce with this transactional ID. By default, all records are written in one transaction.
     #[arg(long, value_name = "ID")]
     transactional_id: Option<String>,
 
-    /// Commit after so many records.
+    /// Commit a transaction every N records.
     #[arg(long, value_name = "N", requires = "transactional_id")]
     commit_every: Option<NonZeroU64>,
 
-    /// A transaction that is open for longer is aborted.
+    /// Abort a transaction that stays open longer than this.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration, requires = "transactional_id")]
     transaction_timeout: Duration,
 
-    /// How the result is printed; a table is the bare count.
+    /// Output format; `table` prints only the record count.
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 
@@ -137,7 +143,7 @@ pub(crate) struct ProduceArgs {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum InputFormat {
-    /// A record a line.
+    /// One record per line.
     #[default]
     Lines,
     /// JSON records as `consume -o json` or `-o jsonl` writes them, in any layout.
@@ -182,7 +188,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let (outcomes, stopped) = tokio::select! {
         fed = fed => fed
             .map_err(|error| Failure::failed(format!("the reading thread ended early: {error}")))?,
-        // The thread may read for ever: nobody waits for it.
+        // Do not wait for the thread, which may block on input indefinitely.
         name = signals.next() => feeding.interrupt(name).await,
     };
     drop((progress, watch));
@@ -208,7 +214,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
             Err(feeding.aborted(failure, &outcomes, of_lines))
         }
         (Some(failure), None) if feeding.is_stopped() => {
-            // Somebody who types knows what is sent.
+            // Interactive input needs no resume hint.
             let goes_on = of_lines && outcomes.failed == 0 && !io::stdin().is_terminal();
             Err(match goes_on {
                 true => failure.next(format!(
@@ -229,7 +235,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     }
 }
 
-/// Where the records go; with the producer, unless that writes in transactions.
+/// Creates the sink, and also returns the producer unless it is transactional.
 async fn sink(
     client: &Client,
     args: &ProduceArgs,
@@ -249,7 +255,7 @@ async fn sink(
     Ok((Sink::Plain(Box::new(pump)), Some(producer)))
 }
 
-/// The input, and how long it is if that is known.
+/// Opens the input and returns it with its length, if known.
 fn open(args: &ProduceArgs) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     let Some(path) = args.file.as_ref().filter(|path| path.as_os_str() != "-") else {
         return Ok((Box::new(io::stdin()), None));
@@ -266,7 +272,7 @@ fn open(args: &ProduceArgs) -> Result<(Box<dyn Read + Send>, Option<u64>), Failu
     Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))
 }
 
-/// A wrong partition is told before anything is read. How many there are.
+/// Validates `--partition` before reading input, and returns the partition count.
 async fn check_partition(client: &Client, args: &ProduceArgs) -> Result<usize, Failure> {
     let topic = topic_of(client, &args.topic).await?;
     let count = topic.partitions.len();
@@ -276,14 +282,14 @@ async fn check_partition(client: &Client, args: &ProduceArgs) -> Result<usize, F
     if usize::try_from(partition).is_ok_and(|number| number < count) {
         return Ok(count);
     }
-    // It may have been added a moment ago: the client looks for it.
+    // The partition may be new; this request makes the client refresh its metadata.
     let asked = [(partition, Position::Earliest)];
     client.admin().list_offsets(&args.topic, &asked).await?;
     Ok(client.metadata(&args.topic).await?.partitions.len())
 }
 
 fn progress(args: &ProduceArgs, total: Option<u64>, tally: Arc<Tally>) -> Option<Progress> {
-    // Somebody who types lines does not want a moving one beside.
+    // A progress bar would interfere with interactive input.
     if args.file.is_none() && io::stdin().is_terminal() {
         return None;
     }
@@ -296,7 +302,7 @@ fn progress(args: &ProduceArgs, total: Option<u64>, tally: Arc<Tally>) -> Option
     }))
 }
 
-/// Says when nothing is acknowledged for long.
+/// Warns when acknowledgements stall.
 fn watch(
     client: &Client,
     args: &ProduceArgs,
@@ -317,7 +323,7 @@ fn watch(
             if !is_stuck {
                 return Ok(None);
             }
-            // Who does not answer acknowledges nothing either.
+            // Report the stall even if the metadata request fails.
             let cause = leaderless(&client, &topic, &partitions).await;
             Ok(Some(cause.ok().flatten().unwrap_or_else(|| {
                 format!("nothing was acknowledged for {PATIENCE:?}")

@@ -1,4 +1,5 @@
-//! Records out of JSON text, however it is laid out: one a line, several on a line, one over many lines, in an array or not.
+//! Parses JSON records in any layout: one or several per line, or spanning multiple lines,
+//! optionally inside an array.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -7,35 +8,35 @@ use super::input::without_mark;
 use crate::failure::Failure;
 use crate::json::{RecordJson, Unread};
 
-/// Longest text of one record, in bytes; base64 and escapes included.
+/// Maximum size of a record's JSON text in bytes, including base64 and escapes.
 const TEXT_BYTES_MAX: usize = 64 << 20;
 
-/// Text that is taken in by lines, and given out by records.
+/// An incremental parser that takes lines and yields records.
 #[derive(Default)]
 pub(super) struct Records {
-    /// What is not given out yet.
+    /// Unparsed input.
     rest: Bytes,
-    /// The line in which it begins.
+    /// The line on which the unparsed text begins.
     first: u64,
-    /// The line taken in last.
+    /// The number of the last line appended.
     last: u64,
-    /// That line may have ended a record.
+    /// Whether the last line may have completed a record.
     may_end: bool,
 }
 
-/// A record and where it stands.
+/// A record and its position in the input.
 pub(super) struct LocatedRecord {
     pub(super) json: RecordJson,
-    /// The line in which it begins.
+    /// The line on which the record begins.
     pub(super) line: u64,
-    /// The last line up to which nothing is left to give out.
+    /// The last completely parsed line.
     pub(super) done: u64,
 }
 
 impl Records {
-    /// Takes in the next line.
+    /// Appends the next input line.
     pub(super) fn push(&mut self, line: Bytes, number: u64) {
-        // Files that were put together have marks in their middle.
+        // Concatenated files may contain byte-order marks on any line.
         let line = without_mark(line);
         self.may_end = memchr::memchr(b'}', &line).is_some();
         self.last = number;
@@ -50,7 +51,7 @@ impl Records {
         self.rest = text.freeze();
     }
 
-    /// The next record, if all of it was taken in.
+    /// Returns the next record if it is completely buffered.
     pub(super) fn next(&mut self) -> Result<Option<LocatedRecord>, Failure> {
         self.skip_between();
         if self.rest.is_empty() || (!self.may_end && self.rest.starts_with(b"{")) {
@@ -72,7 +73,7 @@ impl Records {
         }
     }
 
-    /// To be called at the end of the text.
+    /// Checks that no partial record remains at the end of the input.
     pub(super) fn finish(&self) -> Result<(), Failure> {
         match self.rest.is_empty() {
             true => Ok(()),
@@ -91,7 +92,7 @@ impl Records {
         }
     }
 
-    /// Arrays are as good as what is in them.
+    /// Skips whitespace, commas and array brackets between records.
     fn skip_between(&mut self) {
         let is_between = |byte: &&u8| byte.is_ascii_whitespace() || b",[]".contains(byte);
         let bytes = self.rest.iter().take_while(is_between).count();
@@ -108,7 +109,8 @@ impl Records {
 mod tests {
     use super::*;
 
-    /// The lines in which records begin and up to which all is done; and what ended it.
+    /// Returns each record's first line and the last fully consumed line, plus any error that
+    /// stopped parsing.
     fn read(text: &str) -> (Vec<(u64, u64)>, Option<String>) {
         let mut records = Records::default();
         let mut found = Vec::new();

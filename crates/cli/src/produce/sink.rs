@@ -1,4 +1,4 @@
-//! Where records go: to the producer at full speed, or to a task that writes them in transactions.
+//! Sends records either directly to the producer or to a task that writes them in transactions.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
-/// Records that wait for the task.
+/// Maximum number of records queued for the transaction task.
 const WAITING_MAX: usize = 1024;
 
 pub(super) enum Sink {
@@ -18,7 +18,7 @@ pub(super) enum Sink {
     Transactions(Transactions),
 }
 
-/// A record, and its line or piece.
+/// A record and its line or chunk number.
 type Line = (ProducerRecord, u64);
 
 /// Records are acknowledged when their transaction is committed.
@@ -30,15 +30,15 @@ pub(super) struct Transactions {
     abort: Arc<Abort>,
 }
 
-/// Aborts what is not committed yet.
+/// A handle for aborting the open transaction.
 #[derive(Debug, Default)]
 pub(super) struct Abort {
-    /// Somebody interrupts: now.
+    /// A signal requested an immediate abort.
     is_asked: AtomicBool,
-    /// The input is wrong behind the last record: what that leaves incomplete.
+    /// The input failed after the last record, so an incomplete transaction must abort.
     is_cut: AtomicBool,
     rung: Notify,
-    /// The line or piece with which the open transaction began; 0: all were committed.
+    /// The first line or chunk of the open transaction, or 0 if everything is committed.
     open_since: AtomicU64,
 }
 
@@ -58,14 +58,14 @@ impl Abort {
         }
     }
 
-    /// The first line or piece that is not committed, of those that were sent.
+    /// The first line or chunk that was sent but not committed.
     pub(super) fn open_since(&self) -> Option<u64> {
         Some(self.open_since.load(Ordering::SeqCst)).filter(|number| *number > 0)
     }
 }
 
 impl Transactions {
-    /// `every`: commits after so many records; otherwise all of them are one transaction.
+    /// Commits after each `every` records, or uses a single transaction if `every` is `None`.
     pub(super) fn new(producer: TransactionalProducer, every: Option<NonZeroU64>) -> Transactions {
         let (lines, received) = mpsc::channel(WAITING_MAX);
         let tally = Arc::<Tally>::default();
@@ -97,7 +97,7 @@ impl Sink {
         }
     }
 
-    /// For records in transactions.
+    /// Returns the abort handle, when producing in transactions.
     pub(super) fn abort(&self) -> Option<Arc<Abort>> {
         match self {
             Sink::Plain(_) => None,
@@ -115,7 +115,7 @@ impl Sink {
                 let due = pump.now();
                 pump.send(record, number, due)
             }
-            // The task ends early only after a failure, which its outcomes tell.
+            // The task ends early only after a failure, which its outcomes report.
             Sink::Transactions(transactions) => {
                 let _ = transactions.lines.blocking_send((record, number));
                 Ok(())
@@ -123,14 +123,15 @@ impl Sink {
         }
     }
 
-    /// To be called before the thread waits.
+    /// Submits buffered work. Call this before the thread blocks.
     pub(super) fn hand_over(&mut self) {
         if let Sink::Plain(pump) = self {
             pump.hand_over();
         }
     }
 
-    /// Waits for the outcome of every record. An open transaction is committed only if the input `is_whole`.
+    /// Waits for the outcome of every record. An open transaction is committed only if the input
+    /// `is_whole`.
     pub(super) fn finish(self, is_whole: bool) -> Outcomes {
         match self {
             Sink::Plain(pump) => pump.finish(),
@@ -146,7 +147,7 @@ impl Sink {
     }
 }
 
-/// Records that are to be written, until it is asked to abort.
+/// Yields the records to write until an abort is requested.
 struct Lines {
     received: mpsc::Receiver<Line>,
     abort: Arc<Abort>,
@@ -169,7 +170,7 @@ struct Writer {
     tally: Arc<Tally>,
 }
 
-/// What is in a transaction.
+/// Record and byte counts of a transaction.
 #[derive(Default)]
 struct Written {
     records: u64,
@@ -207,7 +208,7 @@ impl Writer {
                 }
             }
         }
-        // Those that were sent, and came into no transaction any more.
+        // Fail queued records that never entered a transaction.
         self.lines.received.close();
         while let Some((_, tag)) = self.lines.received.recv().await {
             let since = &abort.open_since;
@@ -219,7 +220,7 @@ impl Writer {
     }
 }
 
-/// Writes one transaction, and commits it. False: it was asked to abort.
+/// Writes and commits one transaction. Returns false if an abort was requested.
 async fn write(
     transaction: Transaction<'_>,
     first: Line,

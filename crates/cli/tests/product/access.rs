@@ -1,4 +1,4 @@
-//! Users, rules and limits, as an operator sets them up and users meet them.
+//! Users, ACLs and quotas.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use crate::harness::{Broker, Ran, alone, binary, run, wait_for};
 use crate::tls::Certificates;
 use crate::trio::{Trio, has_each_once};
 
-/// Certificates of which one is the administrator's.
+/// Generates certificates, including one for the administrator.
 #[track_caller]
 fn certificates(dir: &Path) -> Certificates {
     let ours = Certificates::make(dir, "ours");
@@ -20,7 +20,7 @@ fn certificates(dir: &Path) -> Certificates {
     ours
 }
 
-/// A client that comes by TLS, and as whom.
+/// A TLS client and its identity.
 struct As<'a> {
     ours: &'a Certificates,
     user: Option<(&'a str, &'a str)>,
@@ -30,7 +30,7 @@ impl As<'_> {
     fn apply(&self, command: &mut Command) {
         command.env("TIMBERLINE_TLS_CA", self.ours.file("ca.pem"));
         match self.user {
-            // Who the certificate names.
+            // Authenticated by certificate.
             Some(("admin", "")) => command
                 .env("TIMBERLINE_TLS_CERTIFICATE", self.ours.file("admin.pem"))
                 .env("TIMBERLINE_TLS_KEY", self.ours.file("admin.key")),
@@ -49,7 +49,7 @@ impl As<'_> {
     }
 }
 
-/// What the configuration needs beside the certificates.
+/// The settings that a secured broker needs in addition to its certificates.
 fn secured(ours: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> {
     let mut all = vec![("CLIENT_CERTIFICATES", "false")];
     all.extend(uses);
@@ -91,7 +91,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
         ours: &ours,
         user: Some(("alice", &password)),
     };
-    // Known, and allowed nothing.
+    // An authenticated user without permissions.
     alice
         .run(&broker, &["produce", "orders"], "1\n")
         .fails(1, &["topic orders", "PERMISSION_DENIED"]);
@@ -109,7 +109,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     assert_eq!(alice.run(&broker, &read, "").ok().out, "1\n2\n");
     let in_group = ["consume", "orders", "--group", "g", "-e", "-f", "%v\n"];
     assert_eq!(alice.run(&broker, &in_group, "").ok().out, "1\n2\n");
-    // What is there and what is not are refused alike.
+    // Existing and missing topics produce the same error.
     for topic in ["audit", "nothing"] {
         let why = format!("topic {topic}");
         alice
@@ -143,7 +143,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     wrong
         .run(&broker, &["topic", "list"], "")
         .fails(1, &["unknown user or wrong password"]);
-    // A rule that denies wins, and who is gone is nobody.
+    // Deny ACLs take precedence, and a deleted user cannot authenticate.
     let deny = ["acl", "add", "*", "write", "topic:*", "--deny"];
     admin.run(&broker, &deny, "").ok();
     alice
@@ -161,7 +161,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     assert!(trail.contains(r#""user":"admin""#) && !trail.contains(&password));
 }
 
-/// One request of HTTP over TLS, without a login or with that of a certificate; the answer.
+/// Sends an HTTPS request, anonymously or with a client certificate, and returns the response.
 fn ask(http: &str, ours: &Certificates, path: &str, name: Option<&str>) -> String {
     let [ca, pem, key] = ["ca.pem".to_owned()]
         .into_iter()
@@ -209,7 +209,7 @@ fn pages_ask_for_a_login_and_probes_do_not() {
         let status = told.lines().next().unwrap_or_default();
         assert!(status.contains(expected), "{path}: {status}");
     }
-    // Who shows a certificate needs no password, and a scraper no rule.
+    // A certificate replaces the password, and a metrics user needs no ACL.
     for (path, name, expected) in [
         ("/console/", "admin", "200"),
         ("/debug/config", "admin", "200"),
@@ -221,7 +221,7 @@ fn pages_ask_for_a_login_and_probes_do_not() {
         let status = told.lines().next().unwrap_or_default();
         assert!(status.contains(expected), "{path} as {name}: {status}");
     }
-    // Groups have names for those who may see them, and are counted for everybody.
+    // Group names are visible only to authorized users; group counts are visible to all users.
     let admin = As {
         ours: &ours,
         user: Some(("admin", "")),
@@ -241,7 +241,7 @@ fn pages_ask_for_a_login_and_probes_do_not() {
     );
 }
 
-/// Who writes meanwhile notices nothing: first without a login, then with one, at last nobody else may.
+/// Producers are unaffected while authentication is introduced and then enforced.
 #[test]
 fn a_running_cluster_is_secured_step_by_step() {
     let dir = tempfile::tempdir().unwrap();
@@ -295,7 +295,7 @@ fn a_running_cluster_is_secured_step_by_step() {
     has_each_once(&read.ok(), written);
     let stranger = ["topic", "list", "--request-timeout", "1s"];
     assert_ne!(ask(&trio, None, &stranger, "").code, 0);
-    // Each broker asks others for what it does not lead, and says for whom.
+    // Brokers forward requests with the user's identity.
     let elsewhere = ["consume", "t", "--tail", "1", "-e"];
     ask(&trio, Some(&alice), &elsewhere, "").ok();
     for args in [
@@ -306,7 +306,7 @@ fn a_running_cluster_is_secured_step_by_step() {
     }
 }
 
-/// The first section of `docs/security.md`, as it is written.
+/// Runs the first section of `docs/security.md` as written.
 #[test]
 fn the_page_about_security_is_true() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/security.md");

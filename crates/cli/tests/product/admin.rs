@@ -386,7 +386,7 @@ fn bench_prints_the_fields_of_the_contract() {
             "t",
             "--records",
             "99999",
-            // The first of several that has to wait would end the run for all.
+            // With several consumers, the first to time out would end the whole run.
             "--consumers",
             "1",
             "--timeout",
@@ -413,14 +413,14 @@ fn completions_know_the_topics() {
     }
     let broker = Broker::start();
     broker.run(&["topic", "create", "orders-eu"]).ok();
-    // A shell is not kept waiting: when the answer takes too long there are no topics.
+    // Completion returns no topics if the response is slow, to avoid blocking the shell.
     wait_for("the topics in time", || {
         let mut command = broker.command(["--", "timberline", "consume", "ord"]);
         command.env("TIMBERLINE_COMPLETE", "fish");
         let candidates = crate::harness::run(command, b"").ok().out;
         candidates.starts_with("orders-eu\t").then_some(())
     });
-    // No broker: no topics, and no complaint.
+    // Without a broker, completion returns no topics and prints no error.
     let mut command = crate::harness::binary();
     command
         .args(["--", "timberline", "consume", ""])

@@ -1,5 +1,5 @@
-//! What an operator gets wrong: a clear message, and nothing harmed. Wrong keys and values are in `errors`, a disk that is
-//! full in the broker's own tests.
+//! Operator mistakes must produce clear errors and no damage. See `errors` for invalid
+//! configuration and the broker's tests for full disks.
 
 use std::fs;
 use std::net::TcpListener;
@@ -44,7 +44,7 @@ fn a_taken_port_is_named_with_its_key_whichever_it_is() {
         for other in ["--grpc-listen", "--http-listen", "--peer-listen"] {
             args.extend([other, if other == flag { &taken } else { "127.0.0.1:0" }]);
         }
-        // Only with seeds there is a peer listener.
+        // The peer listener is opened only if seeds are configured.
         args.extend(["--seeds", "127.0.0.1:1"]);
         alone(args).fails(1, &[&taken, key, "ADDRESS_IN_USE", "next:"]);
     }
@@ -56,9 +56,9 @@ fn a_data_directory_that_can_not_be_one_is_named() {
     let file = dir.path().join("file");
     fs::write(&file, "mine").unwrap();
     let below = file.join("data");
-    // Nobody may make a directory there, root neither.
+    // Not even root can create a directory in `/sys`.
     let sys = "/sys/timberline".as_ref();
-    // What is named is what stands in the way.
+    // The error names the path that causes the problem.
     for (place, named) in [
         (file.as_path(), file.as_path()),
         (&below, &file),
@@ -94,7 +94,7 @@ fn a_second_signal_or_kill_9_in_the_middle_of_a_stop_loses_nothing() {
         let pid = broker.pid();
         signal(pid, Signal::TERM);
         std::thread::sleep(Duration::from_millis(round as u64));
-        // It may have ended by itself already.
+        // The broker may have exited already.
         let _ = rustix::process::kill_process(
             rustix::process::Pid::from_raw(pid as i32).unwrap(),
             *second,

@@ -1,6 +1,6 @@
-//! What clusters have to bear while somebody works with them: the short forms. `just chaos` runs the long ones.
+//! Short fault injection tests under load. `just chaos` runs the long versions.
 //!
-//! `CHAOS_BYTES` says how large the file is that is sent (48 MiB unless told), `CHAOS_SEED` which faults it meets.
+//! `CHAOS_BYTES` sets the file size (default 48 MiB), and `CHAOS_SEED` selects the faults.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,9 +21,9 @@ use crate::harness::{binary, finish_within, rehearse, run, signal, spawn, wait_f
 const MIB: u64 = 1 << 20;
 const FILE_BYTES: u64 = 48 * MIB;
 const CHUNK_BYTES: u64 = 64 << 10;
-/// The file is sent no faster than this, so that the faults fall into it.
+/// Limits the send rate so that the faults occur during the transfer.
 const BYTES_PER_S: u64 = 6 * MIB;
-/// What happens to its leaders meanwhile, at least.
+/// Minimum number of faults during the transfer.
 const STRIKES_MIN: u32 = 3;
 
 fn from_environment(name: &str, default: u64) -> u64 {
@@ -47,7 +47,7 @@ fn make_file(path: &Path, bytes: u64, rng: &mut SmallRng) {
     file.flush().unwrap();
 }
 
-/// Both have the same bytes.
+/// Asserts that two files have identical contents.
 #[track_caller]
 fn assert_same(left: &Path, right: &Path) {
     let open = |path: &Path| BufReader::with_capacity(1 << 20, File::open(path).unwrap());
@@ -74,11 +74,11 @@ fn assert_same(left: &Path, right: &Path) {
     }
 }
 
-/// Three brokers in three racks that never have rest.
+/// Three brokers in three racks under continuous faults.
 struct Victims {
     cluster: Cluster,
     rng: SmallRng,
-    /// What happened, and how often.
+    /// The number of injected faults of each kind.
     strikes: Vec<(&'static str, u32)>,
 }
 
@@ -112,7 +112,7 @@ impl Victims {
         self.strikes.iter().map(|(_, times)| times).sum()
     }
 
-    /// Something happens, mostly to whoever leads, and then it is over.
+    /// Injects one temporary fault, usually into the leader.
     fn strike(&mut self) {
         let anybody = self.rng.random_range(1..=3);
         let leader = self.rng.random_bool(0.8);
@@ -182,7 +182,7 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
             }
             sent += read as u64;
             if sent == bytes {
-                // The last piece waits for the strikes, however slow they are.
+                // Hold back the last chunk until all faults have been injected.
                 let _ = struck.recv();
             }
             stdin.write_all(&piece[..read]).unwrap();
@@ -198,7 +198,7 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
             let _ = enough.send(());
         }
     }
-    // The producer may have ended early: nobody waits for more.
+    // Unblock the feeder in case the producer exited early.
     drop(enough);
     feeder.join().unwrap();
     let produced = finish_within(producer, Duration::from_secs(150)).ok();
@@ -231,7 +231,7 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
     assert_same(&path, &back);
 }
 
-/// Runs a drill that must lose nothing, and gives its report.
+/// Runs a drill that must lose no records and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> serde_json::Value {
     let ran = rehearse([&["drill"], args, &["-o", "json"]].concat());
@@ -261,7 +261,7 @@ fn a_replica_is_built_anew_from_sealed_segments_of_a_trimmed_log() {
     assert_eq!(report["log_start"], 0, "{report}");
 }
 
-/// The number in this field of all lines of a log that say so.
+/// Extracts the numeric `field` from every log line that contains `what`.
 fn numbers(log: &Path, what: &str, field: &str) -> Vec<u64> {
     let log = std::fs::read_to_string(log).unwrap();
     let lines = log.lines().filter(|line| line.contains(what));
@@ -277,7 +277,8 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
     let dir = tempfile::tempdir().unwrap();
     let options = RebuildOptions {
         cluster: ClusterOptions {
-            // So slow that more is written meanwhile than is left to entries.
+            // Slow the transfer so that the backlog written during it exceeds the threshold for
+            // entry-by-entry replication.
             flags: ["--set", "cluster.transfer_rate=16MiB"]
                 .map(String::from)
                 .into(),
@@ -310,7 +311,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
     let (offers, terms) = (offered("index"), offered("term"));
     let taken = numbers(&log(rebuilt), "snapshot received", "index");
     let seen = format!("offered {offers:?} in terms {terms:?}, taken {taken:?}");
-    // One is enough. Only another leader makes another, which may come too late to be taken.
+    // Each leader makes one offer. A later leader's offer may arrive too late to be accepted.
     let leaders: BTreeSet<_> = terms.iter().collect();
     assert_eq!(offers.len(), leaders.len(), "{seen}");
     assert!((1..=offers.len()).contains(&taken.len()), "{seen}");

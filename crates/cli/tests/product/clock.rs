@@ -1,6 +1,6 @@
-//! A wall clock that is set back under a running broker, and before a start.
+//! Tests setting the wall clock back while a broker is running and before it starts.
 //!
-//! The clock is that of the process alone: a library that the C compiler makes here is loaded before the system's.
+//! Only the process's clock is changed, by preloading a C library that the test compiles.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +14,7 @@ use crate::harness::{Broker, binary, finish, run, signal, wait_for};
 
 const HOUR_S: i64 = 3600;
 
-/// The process's clock, `None` where none can be made.
+/// An adjustable per-process clock, available only where the preload library can be built.
 struct Clock {
     dir: TempDir,
 }
@@ -104,7 +104,7 @@ fn a_clock_that_is_set_back_turns_no_time_around_deletes_nothing_and_expires_nob
         let described = broker.run(&["group", "describe", "g", "-o", "json"]);
         (described.code == 0).then(|| described.json())
     };
-    // It has its partitions: its epoch rises no more by itself.
+    // Once the member has its assignment, its epoch stays constant.
     let joined = wait_for("the member to join", || {
         group().filter(|group| group["state"] == "stable" && group["members"][0].is_object())
     });
@@ -115,7 +115,7 @@ fn a_clock_that_is_set_back_turns_no_time_around_deletes_nothing_and_expires_nob
     clock.off_by(-2 * HOUR_S);
     broker.run_with(&["produce", "t"], "two\n").ok();
     broker.run_with(&["produce", "t"], "three\n").ok();
-    // Retention and the roll by age look in meanwhile.
+    // Allow retention and time-based segment rolling to run.
     std::thread::sleep(Duration::from_millis(500));
     let after = times(&broker);
     assert_eq!((after.len(), after[0]), (3, ahead), "nothing is deleted");
@@ -125,7 +125,7 @@ fn a_clock_that_is_set_back_turns_no_time_around_deletes_nothing_and_expires_nob
     assert_eq!(still[0]["member"], joined["member"]);
     assert_eq!(still[0]["epoch"], joined["epoch"], "no rebalance");
 
-    // It starts with the clock as it is: the log knows how late it was.
+    // After a restart with the wrong clock, the log still knows its latest timestamp.
     signal(member.id(), rustix::process::Signal::TERM);
     wait_for("the member to leave", || member.try_wait().unwrap());
     finish(member);
@@ -150,7 +150,7 @@ fn a_clock_that_runs_ahead_ages_nothing_while_time_goes_on() {
     broker.run(&short).ok();
     broker.run_with(&["produce", "t"], "kept\n").ok();
     clock.off_by(30 * 24 * HOUR_S);
-    // It goes although its segment is not full: so retention looked in while the clock was wrong.
+    // Deletion of the unfilled segment proves that retention ran while the clock was wrong.
     broker.run_with(&["produce", "short"], "gone\n").ok();
     let read = |topic| broker.run(&["consume", topic, "--from", "beginning", "--until-end"]);
     wait_for("a record to go that is a second old", || {
@@ -194,7 +194,8 @@ fn one_wrong_clock_of_three_is_outvoted() {
         let troubles = (health.code == 3).then(|| health.json()["troubles"].clone())?;
         (troubles == serde_json::json!(["1 broker whose clock is wrong"])).then_some(())
     });
-    // The one that is wrong asks the others for the time when it starts, and again: on a busy machine it may take a moment.
+    // The broker with the wrong clock queries its peers at startup and repeatedly afterwards, which
+    // may be slow on a busy host.
     let mut number = 0;
     wait_for("records with one time, whoever leads", || {
         number += 1;
@@ -202,7 +203,7 @@ fn one_wrong_clock_of_three_is_outvoted() {
         let create = ["topic", "create", &topic, "--partitions", "6"];
         let stamps = ["--config", "message.timestamp.type=LogAppendTime"];
         ask(&[create.as_slice(), &stamps].concat(), b"").ok();
-        // To all partitions, and so to every broker.
+        // Produce to all partitions so that every broker receives records.
         let lines: String = (0..100).map(|n| format!("{n},{n}\n")).collect();
         ask(&["produce", &topic, "-K", ","], lines.as_bytes()).ok();
         let consume = ["consume", &topic, "--from", "beginning"];

@@ -1,4 +1,4 @@
-//! Several brokers: founding, joining, deaths, and partitions on the move.
+//! Multi-broker tests: bootstrap, joining, crashes and reassignment.
 
 use std::io::Write;
 use std::process::{Child, Command};
@@ -31,12 +31,12 @@ impl Brokers {
         brokers
     }
 
-    /// Another broker joins; it gets the next number and the rack named.
+    /// Adds a broker with the next ID in the given rack.
     fn join(&self, rack: &str) -> Cluster {
         self.join_as(self.options.brokers + 1, rack)
     }
 
-    /// A broker of this number joins with a data directory and addresses of its own.
+    /// Adds a broker with the given ID, a new data directory and new addresses.
     fn join_as(&self, number: usize, rack: &str) -> Cluster {
         let mut specs = ClusterOptions {
             dir: self.options.dir.join("joined"),
@@ -59,7 +59,7 @@ impl Brokers {
         self.try_run(args, b"").ok()
     }
 
-    /// A command that knows these brokers.
+    /// Builds a command that connects to these brokers.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = binary();
         command
@@ -76,7 +76,8 @@ impl Brokers {
         spawn(command)
     }
 
-    /// So many brokers are live, every partition has a leader, and all replicas are in sync, as each broker sees it.
+    /// Waits until every broker reports `brokers` live brokers, a leader for every partition and
+    /// all replicas in sync.
     #[track_caller]
     pub(crate) fn wait_healthy(&self, brokers: usize) {
         for (spec, _) in self.cluster.running() {
@@ -107,7 +108,7 @@ impl Brokers {
         })
     }
 
-    /// The leader, once it is the one that is preferred: leadership is not handed on any more.
+    /// Waits for the preferred leader, after which leadership is stable.
     #[track_caller]
     pub(crate) fn settled_leader(&self, topic: &str) -> i32 {
         wait_for("the preferred leader to lead", || {
@@ -127,7 +128,7 @@ impl Brokers {
     }
 }
 
-/// Runs a command that knows these brokers.
+/// Runs a command against the given bootstrap addresses.
 #[track_caller]
 fn run_at(bootstrap: &str, args: &[&str], input: &[u8]) -> Ran {
     let mut command = binary();
@@ -211,7 +212,7 @@ fn a_broker_joins_takes_a_partition_over_and_the_one_it_replaces_leaves() {
     brokers.run(&[create.as_slice(), &["6"]].concat());
     let (all, text) = lines(0..2000);
     brokers.try_run(&["produce", "t"], text.as_bytes()).ok();
-    // In the rack of broker 3, which is to go.
+    // Join the rack of broker 3, which will be removed.
     let _fourth = brokers.join("c");
     brokers.wait_healthy(4);
     brokers.run(&["partition", "move", "t", "0", "--to", "1,2,4", "--wait"]);
@@ -248,10 +249,10 @@ fn a_broker_with_a_new_disk_gets_its_replicas_back() {
     std::fs::remove_dir_all(data_dir).unwrap();
     brokers.cluster.restart(2).unwrap();
     brokers.wait_healthy(3);
-    // In the metadata, too, it has to count again.
+    // The broker must count towards the metadata quorum again.
     let can_stop = ["broker", "can-stop", "1", "--wait", "--wait-timeout", "60s"];
     brokers.run(&can_stop);
-    // It has them, or the other one could not acknowledge.
+    // The remaining brokers can acknowledge only if the replicas were restored.
     brokers.cluster.kill(1).unwrap();
     let (more, text) = lines(1000..1100);
     brokers.try_run(&["produce", "t"], text.as_bytes()).ok();
@@ -276,7 +277,7 @@ fn a_trim_reaches_the_leader_whoever_is_asked() {
         let produce = ["produce", "t", "--partition", partition];
         brokers.try_run(&produce, text.as_bytes()).ok();
     }
-    // Each broker leads one of them.
+    // Each broker leads one partition.
     for spec in brokers.cluster.specs() {
         let before = (spec.id * 2).to_string();
         let trim = ["topic", "trim", "t", "--before", &before, "--yes"];
@@ -316,7 +317,7 @@ fn what_is_written_crosses_slow_links_once_for_each_follower() {
     assert_eq!(report["errors"], 0, "{report}");
     assert_eq!(report["acknowledged"], report["written"], "{report}");
     let bytes = report["bytes_for_a_byte"].as_f64().unwrap();
-    // Leaders are elected on a machine that is too busy for their beats; what they had under way goes again.
+    // On a busy host, late heartbeats cause elections and retransmissions.
     if report["elections"] == 0 {
         assert_eq!(ran.code, 0, "{}", ran.err);
         // One of two followers is enough for an acknowledgement; the other may still be behind.
@@ -350,14 +351,15 @@ fn a_rolling_restart_fails_no_record() {
         .map(|one| one["worst_partition_gap_ms"].as_f64().unwrap());
     let worst = worst.fold(0.0, f64::max);
     assert_eq!(report["worst_partition_gap_ms"]["max"], worst, "{report}");
-    // The gate is obeyed: nobody is stopped while another one is not in sync yet, so nobody is elected by timeout.
+    // The safe-to-stop check ensures that no broker stops while another is out of sync, so no
+    // election is caused by a timeout.
     assert!(
         restarted
             .iter()
             .all(|one| one["in_sync_ms"].as_f64() > Some(0.0))
     );
     assert!(ran.err.contains("restarted 3"), "{}", ran.err);
-    // A bound that can't be held is told by the exit code.
+    // Exceeding the gap limit is reported through the exit code.
     let ran = rehearse([["drill", "roll", "--gap-max", "1ms"].as_slice(), &load].concat());
     ran.fails(3, &["without an acknowledgement for"]);
 }
@@ -371,7 +373,7 @@ fn whoever_is_asked_shows_what_leaders_and_all_brokers_say() {
         let produce = ["produce", "t", "--partition", partition];
         brokers.try_run(&produce, b"one\ntwo\n").ok();
     }
-    // Each of them has heard of all leaders.
+    // Wait until every broker knows all leaders.
     brokers.wait_healthy(3);
     let ends = |described: &Value| -> Vec<Option<i64>> {
         let partitions = described["partitions"].as_array().unwrap().iter();
@@ -403,12 +405,12 @@ fn whoever_is_asked_shows_what_leaders_and_all_brokers_say() {
     });
     let table = brokers.run(&["topic", "describe", "t"]).out;
     assert!(table.contains("4 without 1 partition"), "{table}");
-    // It may have been the controller.
+    // The unavailable broker may have been the controller.
     wait_for("two that are there, one that is away", || {
         let info = brokers.run(&["cluster", "info"]).out;
         (info.contains("AWAY") && info.contains("(*)")).then_some(())
     });
-    // Two are left of three: none of them may go.
+    // With two of three brokers left, neither can stop.
     let other = if dead == 1 { "2" } else { "1" };
     wait_for("the metadata need both", || {
         let refused = brokers.try_run(&["broker", "can-stop", other], b"");
@@ -503,7 +505,7 @@ fn a_hung_broker_that_is_to_hand_over_holds_up_no_other_move() {
     let leads = |id: i64| partitions.iter().any(|one| one["leader"] == id);
     let hangs = (1..=5).find(|id| controller["controller_id"] != *id && leads(*id));
     let hangs = hangs.unwrap();
-    // One that has nothing to do with it goes to a broker that lacks it.
+    // Move an unrelated partition to a broker that has no replica of it.
     let of = |one: &Value| serde_json::from_value::<Vec<i64>>(one["replicas"].clone()).unwrap();
     let moved = partitions.iter().find(|one| !of(one).contains(&hangs));
     let moved = moved.unwrap();

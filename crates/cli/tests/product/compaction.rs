@@ -1,4 +1,5 @@
-//! Compacted topics on brokers that are processes: the feature level, replicas that are away, new or damaged, and copies.
+//! Tests compacted topics with real broker processes: feature levels, mirroring, and offline, new
+//! or damaged replicas.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -9,7 +10,7 @@ use crate::harness::{Broker, Ran, random, run, segments, wait_for};
 use crate::trio::Trio;
 
 const OFTEN: [&str; 2] = ["--set", "log.housekeeping_interval=100ms"];
-/// Everything is compacted at once.
+/// Creates a topic that is compacted without delay.
 const CREATE: [&str; 9] = [
     "topic",
     "create",
@@ -34,7 +35,7 @@ fn records(offsets: Range<u32>) -> String {
     lines
 }
 
-/// What [`READ`] prints of them.
+/// The expected output of [`READ`] for these offsets.
 fn printed(offsets: Range<u32>) -> String {
     let mut lines = String::new();
     offsets.for_each(|offset| writeln!(lines, "{offset} k{}", offset % KEYS).unwrap());
@@ -134,7 +135,7 @@ fn readers_come_to_the_end_of_a_log_whose_last_records_are_gone() {
 
 #[test]
 fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
-    // Room for 40 keys.
+    // The compaction memory fits 40 keys.
     let environment = [
         ("LOG__HOUSEKEEPING_INTERVAL", "100ms"),
         ("COMPACTION__MEMORY", "1KiB"),
@@ -245,7 +246,7 @@ fn a_copy_has_the_offsets_of_its_source_from_the_feature_level_on() {
     );
     assert!(older.run(&READ).ok().out.starts_with(&printed(0..50)));
 
-    // Both sides get another record at the same offset.
+    // The source and target get different records at the same offset.
     there.run_with(&PRODUCE, "a:there").ok();
     here.run_with(&PRODUCE, "a:here").ok();
     here.run(&mirror).fails(1, &["t/0", "did not copy"]);

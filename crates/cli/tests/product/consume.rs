@@ -1,4 +1,4 @@
-//! Where reading begins and ends.
+//! Tests the start and end positions of `consume`.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
@@ -118,7 +118,7 @@ fn until_the_ends_of_all_partitions_as_they_were() {
         .ok()
         .out;
     assert!(two.lines().all(|line| line == "1" || line == "3") && two.lines().count() > 100);
-    // Offsets within a partition rise one by one.
+    // Offsets within a partition are consecutive.
     let mut next = [0_i64; 6];
     for record in broker
         .run(&["consume", "t", "--until-end", "-o", "jsonl"])
@@ -144,7 +144,7 @@ fn it_follows_the_end_and_gives_up_only_when_told() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // Produced until it is there to hear: what came before its start is not printed.
+    // Keep producing until the consumer has started, since it skips earlier records.
     let mut sent = 0;
     let mut tail = Some(tail);
     let ran = wait_for("the tail", || {
@@ -203,7 +203,7 @@ fn with_much_to_read_it_can_be_interrupted() {
         let mut bytes = stdout.read(&mut piece).unwrap();
         signal(child.id(), Signal::INT);
         loop {
-            // So slowly that it never has to wait for the next batch.
+            // Read slowly enough that the consumer never waits for the next batch.
             std::thread::sleep(Duration::from_millis(5));
             match stdout.read(&mut piece).unwrap() {
                 0 => break,
@@ -235,7 +235,8 @@ fn what_cannot_be_meant_is_a_usage_error() {
 fn with_an_end_in_sight_a_broker_is_not_waited_for_forever() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
-    // More than is fetched ahead, so that the end is out of reach once the broker is gone.
+    // Produce more than the consumer prefetches, so that it cannot reach the end after the broker
+    // stops.
     broker
         .run(&["bench", "produce", "t", "-n", "64000", "-s", "1KiB"])
         .ok();
@@ -272,7 +273,7 @@ fn a_tail_reports_an_outage_and_reads_on_behind_it() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "before");
     broker.kill();
-    // Longer than a reader with an end would wait.
+    // Wait longer than the timeout of a bounded read.
     std::thread::sleep(Duration::from_secs(4));
     broker.spawn(&[]);
     broker.run_with(&["produce", "t"], "after\n").ok();

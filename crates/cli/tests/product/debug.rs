@@ -122,12 +122,12 @@ async fn it_has_what_three_brokers_say_and_notes_the_one_that_is_dead() {
             .any(|one| one["topic"] == "t")
     );
     assert_eq!(json_of(&files, "cluster/operations.json"), json!([]));
-    // What records hold is not for whoever helps.
+    // The bundle must not contain record data.
     for (path, bytes) in &files {
         let found = bytes.windows(8).any(|window| window == b"business");
         assert!(!found, "{path}");
     }
-    // A second one does not take its place.
+    // An existing bundle is not overwritten.
     try_run(&args, b"").fails(2, &["already exists"]);
 }
 

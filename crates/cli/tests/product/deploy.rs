@@ -1,4 +1,4 @@
-//! What containers need of the binary: probes, the roll gate, a rack that can't be forgotten, and the files of `deploy/`.
+//! Container support: probes, `can-stop`, rack validation and the files of `deploy/`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -8,7 +8,7 @@ use timberline_workload::BrokerAddresses;
 
 use crate::harness::{Broker, alone, binary, run};
 
-/// Where a broker's HTTP is.
+/// Returns a broker's HTTP address.
 fn http(broker: &Broker) -> String {
     let said = broker.announced();
     let http = said.split("http://").nth(1).unwrap();
@@ -23,7 +23,7 @@ fn a_probe_asks_a_broker() {
         let ran = alone(["probe", probe, "--http", &http, "--timeout", "20s"]).ok();
         assert_eq!(ran.out, "ok\n");
     }
-    // As in a container, by the variable that the broker reads as well.
+    // Use the same environment variable as the broker, as a container would.
     let mut command = binary();
     command
         .args(["probe", "--timeout", "20s"])
@@ -35,7 +35,7 @@ fn a_probe_asks_a_broker() {
 
 #[test]
 fn a_probe_is_told_no_and_does_not_wait_for_ever() {
-    // A seed that nobody is: the broker starts and is not ready.
+    // With an unreachable seed, the broker starts but is not ready.
     let dir = tempfile::tempdir().unwrap();
     let http = BrokerAddresses::free().unwrap().http.to_string();
     let mut child = binary()
@@ -71,7 +71,7 @@ fn a_probe_is_told_no_and_does_not_wait_for_ever() {
 fn the_roll_gate_names_its_own_broker_and_has_an_end() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
-    // The only broker can't stop.
+    // It is never safe to stop the only broker.
     let flags = ["broker", "can-stop", "--wait", "--wait-timeout", "300ms"];
     let mut command = broker.command(flags);
     command.env("TIMBERLINE_BROKER__ID", "1");

@@ -1,4 +1,4 @@
-//! A cluster on this machine, by its commands.
+//! Tests the `timberline dev` commands.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -11,8 +11,8 @@ use tempfile::TempDir;
 
 use crate::harness::{Ran, binary, finish, run, signal, wait_for};
 
-/// Ports for a cluster of a few brokers, others for each test: below those that the system gives to clients, and above those that
-/// `BrokerAddresses::free` gives.
+/// Returns a distinct base port for each test, below the ephemeral range and above the range of
+/// `BrokerAddresses::free`.
 pub(crate) fn base_port() -> u16 {
     static TESTS: AtomicUsize = AtomicUsize::new(0);
     let turn = std::process::id() as usize + 97 * TESTS.fetch_add(1, Ordering::Relaxed);
@@ -121,11 +121,11 @@ fn a_broker_is_killed_paused_resumed_and_started_again() {
     });
     let second = dev.broker();
     assert_ne!(first["pid"], second["pid"]);
-    // A paused one is ended too.
+    // `dev down` also stops a paused broker.
     dev.run(&["pause", "1"]).ok();
     dev.run(&["down"]).ok();
     assert_eq!(dev.broker()["state"], "down");
-    // What was there is gone on with, and nothing else.
+    // An existing cluster can be restarted only with its original layout.
     dev.run(&["up", "--brokers", "2", "--dir", "elsewhere"])
         .fails(1, &["holds a cluster of 1 broker in"]);
     dev.run(&["up", "--detach", "--dir", "elsewhere"]).ok();

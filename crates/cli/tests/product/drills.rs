@@ -1,4 +1,5 @@
-//! Short forms of the drills that change topics and damage files while brokers are struck; `just strikes` runs the long ones.
+//! Short runs of the drills that change topics and damage files under broker faults. `just strikes`
+//! runs the long versions.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +8,7 @@ use serde_json::Value;
 
 use crate::harness::rehearse;
 
-/// Runs a drill that must find nothing wrong, and gives its report.
+/// Runs a drill that must pass and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> Value {
     let ran = rehearse([&["drill"], args, &["-o", "json"]].concat());
@@ -17,7 +18,7 @@ fn drill(args: &[&str]) -> Value {
 
 #[test]
 fn every_answer_is_true_while_brokers_are_killed_and_cut_off() {
-    // With this seed two are killed, then one, while the two others hear nobody.
+    // This seed kills two brokers, then one while inbound traffic to the others is blocked.
     let report = drill(&["metadata", "-n", "2", "--topics", "2", "--seed", "3"]);
     assert_eq!(report["rounds"], 2, "{report}");
     for nothing in ["untrue", "errors", "lost", "duplicated"] {
@@ -69,13 +70,13 @@ fn transactions_are_whole_whoever_is_killed() {
     }
 }
 
-/// Days of churn leave no more behind than the first one.
+/// Resource use does not grow after the first day.
 #[test]
 fn a_cluster_keeps_nothing_of_those_who_are_gone() {
     let report = drill(&["weeks", "--days", "3", "--portion", "10", "--expiry", "2s"]);
     let counts = report["counts"].as_object().unwrap();
     for (counted, count) in counts {
-        // Three days see no restart but those that are measured.
+        // In a three-day run, brokers restart only for measurements.
         let is_none = ["written_twice", "restarts"].contains(&counted.as_str());
         assert_eq!(count.as_u64() == Some(0), is_none, "{counted}: {report}");
     }
@@ -84,7 +85,7 @@ fn a_cluster_keeps_nothing_of_those_who_are_gone() {
     assert!(rows.iter().any(|row| row["judged"] == false), "{report}");
 }
 
-/// An upgrade begins with a program that knows only its own flags.
+/// An upgrade starts with an older binary that rejects newer flags.
 #[test]
 fn brokers_begin_as_an_older_program() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Exit codes and texts that need no broker.
+//! Tests of exit codes and error messages that need no broker.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::harness::{alone, binary, run};
 #[test]
 fn an_unreachable_broker() {
     let mut command = binary();
-    // So long it may be starting again.
+    // Limit the wait for a restarting broker.
     let soon = ["--request-timeout", "100ms"];
     command.args(["topic", "list", "--bootstrap", "127.0.0.1:1"]);
     command.args(soon);
@@ -40,7 +40,7 @@ fn what_is_not_built_yet_is_refused_with_exit_code_2() {
 #[test]
 fn a_host_that_gives_no_thread() {
     let mut command = binary();
-    // More than the address space has.
+    // Request a stack larger than the address space.
     command.env("RUST_MIN_STACK", (1u64 << 60).to_string());
     command.args(["topic", "list", "--bootstrap", "127.0.0.1:1"]);
     run(command, b"").fails(1, &["cannot start a thread", "limits"]);
@@ -52,7 +52,7 @@ fn bytes_that_are_not_utf8() {
     let dir = TempDir::new().unwrap();
     let server = |variable: &str, data_dir: &OsStr| {
         let mut command = binary();
-        // The start gets as far as this flag, if nothing else is wrong.
+        // Startup fails on the invalid log filter only if all earlier checks pass.
         command.args(["server", "--log-filter", "=x=", "--data-dir"]);
         command.arg(dir.path().join(data_dir)).env(variable, latin);
         run(command, b"")
@@ -61,7 +61,7 @@ fn bytes_that_are_not_utf8() {
     server("TIMBERLINE_BROKER__RACK", "d".as_ref())
         .fails(2, &["TIMBERLINE_BROKER__RACK", "not UTF-8"]);
     server("GECOS", latin).fails(2, &["--data-dir", "not UTF-8"]);
-    // Where earlier releases have kept the data.
+    // Create the directory that earlier releases used for the data.
     fs::create_dir(dir.path().join(&*latin.to_string_lossy())).unwrap();
     server("GECOS", latin).fails(2, &["log filter"]);
     alone(["produce".as_ref(), latin]).fails(2, &["UTF-8"]);

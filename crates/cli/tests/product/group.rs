@@ -1,4 +1,4 @@
-//! Consumer groups from the command line, and the drills about them.
+//! Tests the consumer group commands and drills.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -53,7 +53,7 @@ fn member(broker: &Broker, more: &[&str]) -> Child {
         .unwrap()
 }
 
-/// Waits until the group's members hold so many partitions each, in any order.
+/// Waits until the members' partition counts match `counts`, in any order.
 fn wait_shared(broker: &Broker, counts: &[usize]) -> Value {
     wait_for("the partitions to be shared", || {
         let ran = broker.run(&["group", "describe", "g", "-o", "json"]);
@@ -81,7 +81,7 @@ fn a_group_goes_on_where_it_stands() {
     produce(&broker, 10..12);
     let expected = ["0-10", "0-11", "1-10", "1-11", "2-10", "2-11"];
     assert_eq!(sorted(&read(&[])), expected);
-    // A count is exact, in the middle of a batch too: what follows is read next.
+    // `--count` is exact even within a batch: the next run resumes at the following record.
     produce(&broker, 12..16);
     let mut all = Vec::new();
     for _ in 0..4 {
@@ -112,7 +112,7 @@ fn a_member_whose_output_is_closed_leaves_at_once_and_loses_nothing() {
     let group = wait_shared(&broker, &[3]);
     let address = group["members"][0]["address"].as_str().unwrap();
     assert!(address.starts_with("127.0.0.1:"), "{address}");
-    // As `| head -n 1`.
+    // Simulate `| head -n 1`.
     let mut output = BufReader::new(reader.stdout.take().unwrap());
     output.read_line(&mut String::new()).unwrap();
     drop(output);
@@ -162,7 +162,7 @@ fn members_share_and_what_one_had_goes_to_the_others() {
     assert_eq!(group["members"].as_array().unwrap().len(), 3);
     let table = broker.run(&["group", "describe", "g"]).ok().out;
     assert!(table.contains("stable") && table.contains("t 0"), "{table}");
-    // While it has members nothing is moved or deleted.
+    // A group with members cannot be reset or deleted.
     let seek = ["seek", "g", "--topic", "t", "--to", "end"];
     for args in [&seek[..], &["delete", "g", "--yes"]] {
         broker
@@ -180,7 +180,7 @@ fn members_share_and_what_one_had_goes_to_the_others() {
     signal(leaves.id(), Signal::INT);
     let left = finish(leaves).ok();
     wait_shared(&broker, &[3]);
-    // As systemd and containers do; `timeout` does it twice at once.
+    // systemd and container runtimes send SIGTERM; `timeout` sends it twice in quick succession.
     signal(stays.id(), Signal::TERM);
     signal(stays.id(), Signal::TERM);
     let stayed = finish(stays).ok();
@@ -210,7 +210,7 @@ fn a_group_is_moved_and_deleted() {
             .collect()
     };
     group(&["seek", "g", "--to", "end"]).fails(1, &["committed nothing", "--topic"]);
-    // It begins where it is told to.
+    // The group starts at the specified offset.
     group(&["seek", "g", "--topic", "t", "--to", "4"]).ok();
     assert_eq!(offsets(), [4, 4, 4]);
     let planned = group(&["seek", "g", "--by", "-3", "--dry-run", "-o", "json"])
@@ -242,7 +242,7 @@ fn a_group_is_moved_and_deleted() {
         behind.contains("30 records behind in 3 partitions, group empty"),
         "{behind}"
     );
-    // Deleting wants the name.
+    // Deletion requires confirmation.
     group(&["delete", "g", "--dry-run"]).ok();
     broker
         .run_with(&["group", "delete", "g"], "h\n")

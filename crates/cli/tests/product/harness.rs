@@ -14,16 +14,16 @@ use serde_json::Value;
 use tempfile::TempDir;
 use timberline_workload::BrokerAddresses;
 
-/// Nothing that a test runs may take longer…
+/// Timeout for commands.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// …but what starts and kills brokers of its own.
+/// Timeout for commands that manage their own brokers.
 const DRILL_PATIENCE: Duration = Duration::from_secs(300);
-/// How long that may take to end its brokers when it is interrupted.
+/// Time allowed for an interrupted command to stop its brokers.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) fn binary() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_timberline"));
-    // What the developer's shell says must not matter.
+    // Isolate the test from the developer's environment.
     for (name, _) in std::env::vars() {
         if name.starts_with("TIMBERLINE_") || name == "RUST_LOG" {
             command.env_remove(name);
@@ -32,7 +32,7 @@ pub(crate) fn binary() -> Command {
     command
 }
 
-/// What a command did.
+/// A command's exit code and output.
 #[derive(Debug)]
 pub(crate) struct Ran {
     pub(crate) code: i32,
@@ -42,7 +42,7 @@ pub(crate) struct Ran {
 }
 
 impl Ran {
-    /// It ended with exit code 0 and said nothing on standard error, but for what it had to wait for on a busy machine.
+    /// Asserts exit code 0 and no standard error output other than waiting notices.
     #[track_caller]
     pub(crate) fn ok(self) -> Ran {
         let said = self.err.lines().find(|line| !line.starts_with("waiting: "));
@@ -50,7 +50,7 @@ impl Ran {
         self
     }
 
-    /// It ended with this code and every part is on standard error.
+    /// Asserts the exit code and that standard error contains every part.
     #[track_caller]
     pub(crate) fn fails(self, code: i32, parts: &[&str]) -> Ran {
         assert_eq!(self.code, code, "{}{}", self.out, self.err);
@@ -85,21 +85,21 @@ impl From<Output> for Ran {
     }
 }
 
-/// Starts a command whose input and output the test holds.
+/// Starts a command with piped input and output.
 #[track_caller]
 pub(crate) fn spawn(mut command: Command) -> Child {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
     command.stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// Runs a command to its end, with this on its standard input.
+/// Runs a command to completion with `input` on its standard input.
 #[track_caller]
 pub(crate) fn run(command: Command, input: &[u8]) -> Ran {
     let mut child = spawn(command);
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_owned();
     let writer = std::thread::spawn(move || {
-        // A command that fails early does not read it all.
+        // A command that fails early does not read all its input.
         let _ = stdin.write_all(&input);
     });
     let ran = finish(child);
@@ -107,8 +107,8 @@ pub(crate) fn run(command: Command, input: &[u8]) -> Ran {
     ran
 }
 
-/// Writes this in pieces, with a pause behind each, and the last one only when two kills were told: however slow the machine is,
-/// they fall into the sending.
+/// Writes chunks with pauses, holding back the last until two kills are reported, so that both
+/// occur during the transfer.
 pub(crate) fn feed_through_two_kills(
     mut stdin: ChildStdin,
     bytes: Vec<u8>,
@@ -120,7 +120,7 @@ pub(crate) fn feed_through_two_kills(
         let mut pieces = bytes.chunks(piece_bytes).peekable();
         while let Some(piece) = pieces.next() {
             if pieces.peek().is_none() {
-                // Less than two when the test has failed.
+                // Fewer than two kills are signalled if the test has failed.
                 let _ = kills.iter().take(2).count();
             }
             stdin.write_all(piece).unwrap();
@@ -130,20 +130,20 @@ pub(crate) fn feed_through_two_kills(
     (dead, feeder)
 }
 
-/// Waits for a child whose output is piped; ends it when it takes too long.
+/// Waits for a child with piped output, killing it on timeout.
 #[track_caller]
 pub(crate) fn finish(child: Child) -> Ran {
     finish_within(child, PATIENCE)
 }
 
-/// As [`finish`], with this patience.
+/// Like [`finish`], with a custom timeout.
 #[track_caller]
 pub(crate) fn finish_within(child: Child, patience: Duration) -> Ran {
     let pid = child.id();
     let (done, waited) = mpsc::channel();
     let waiter = std::thread::spawn(move || done.send(child.wait_with_output().unwrap()));
     let output = waited.recv_timeout(patience).unwrap_or_else(|_| {
-        // Killed at once it would leave its brokers behind.
+        // Send SIGINT first, because SIGKILL would orphan the command's brokers.
         signal(pid, Signal::INT);
         if let Ok(output) = waited.recv_timeout(END_PATIENCE) {
             panic!("a command did not end by itself: {:?}", Ran::from(output));
@@ -180,12 +180,12 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     kill_process(pid, signal).unwrap();
 }
 
-/// A broker over a temporary directory.
+/// A broker with a temporary data directory.
 pub(crate) struct Broker {
     dir: TempDir,
     child: Option<Child>,
     pub(crate) grpc: String,
-    /// Added to its environment.
+    /// Additional environment variables for the broker.
     environment: Vec<(String, String)>,
 }
 
@@ -195,20 +195,20 @@ impl Broker {
         Broker::start_with(&[])
     }
 
-    /// With more flags of `server`.
+    /// Starts a broker with additional `server` flags.
     #[track_caller]
     pub(crate) fn start_with(flags: &[&str]) -> Broker {
         Broker::start_in(Vec::new(), flags)
     }
 
-    /// In this environment.
+    /// Starts a broker with additional environment variables.
     #[track_caller]
     pub(crate) fn start_in(environment: Vec<(String, String)>, flags: &[&str]) -> Broker {
         let dir = TempDir::new().unwrap();
         let mut broker = Broker {
             dir,
             child: None,
-            // One that it finds free again when it was away.
+            // Use a port that stays free across restarts.
             grpc: BrokerAddresses::free().unwrap().grpc.to_string(),
             environment,
         };
@@ -216,7 +216,7 @@ impl Broker {
         broker
     }
 
-    /// Starts it (again) on the same directory and port.
+    /// Starts or restarts the broker with the same directory and port.
     #[track_caller]
     pub(crate) fn spawn(&mut self, flags: &[&str]) {
         let out = self.dir.path().join("stdout");
@@ -248,7 +248,7 @@ impl Broker {
         self.dir.path().join("data")
     }
 
-    /// A place for files beside the broker's.
+    /// Returns a path in the broker's temporary directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -269,7 +269,7 @@ impl Broker {
         &self.grpc
     }
 
-    /// A command that will talk to it.
+    /// Builds a command that connects to this broker.
     pub(crate) fn command<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = binary();
         command.args(args).env("TIMBERLINE_BOOTSTRAP", &self.grpc);
@@ -286,19 +286,20 @@ impl Broker {
         run(self.command(args), input.as_ref())
     }
 
-    /// Its process.
+    /// The broker's process ID.
     #[track_caller]
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().unwrap().id()
     }
 
-    /// Its process, to be waited for; it may be spawned again then.
+    /// Takes the child process so that the caller can wait for it. The broker can then be spawned
+    /// again.
     #[track_caller]
     pub(crate) fn take(&mut self) -> Child {
         self.child.take().unwrap()
     }
 
-    /// SIGKILL.
+    /// Kills the broker with SIGKILL.
     #[track_caller]
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
@@ -306,7 +307,7 @@ impl Broker {
         child.wait().unwrap();
     }
 
-    /// SIGTERM, and how it ended.
+    /// Stops the broker with SIGTERM and returns its exit status.
     #[track_caller]
     pub(crate) fn stop(&mut self) -> ExitStatus {
         let mut child = self.child.take().unwrap();
@@ -327,7 +328,7 @@ impl Drop for Broker {
     }
 }
 
-/// Asks again until there is an answer.
+/// Polls until the callback returns a value.
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();

@@ -1,4 +1,4 @@
-//! `kill -9` in the middle of the work.
+//! Tests `kill -9` under load.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
@@ -36,7 +36,7 @@ fn a_file_survives_kills_in_the_middle_of_its_sending() {
     feeder.join().unwrap();
     let produced = finish(producer).ok();
     assert_eq!(produced.out, format!("{}\n", content.len() / (64 << 10)));
-    // Acknowledged is on disk: once more, with nothing under way.
+    // Kill the broker again while it is idle, and verify that acknowledged records are on disk.
     broker.kill();
     let dir = broker.data_dir();
     let checked = alone(["verify", "log", dir.to_str().unwrap(), "-o", "json"])
@@ -141,7 +141,8 @@ fn a_bench_ends_soon_when_the_broker_is_gone_for_good() {
             "load",
             "--records",
             "1000000000",
-            // No more than any disk takes: what is sent is acknowledged until the broker is gone.
+            // Use a rate that any disk can sustain, so that records are acknowledged until the
+            // broker is killed.
             "--rate",
             "1000",
             "--timeout",
@@ -163,14 +164,14 @@ fn a_bench_ends_soon_when_the_broker_is_gone_for_good() {
         4,
         &["records succeeded", "not acknowledged within 5s", "next:"],
     );
-    // It was on its way when the broker died, or was never sent.
+    // The record was either in flight when the broker died or never sent.
     let causes = ["cannot reach", "there is no connection"];
     assert!(
         causes.iter().any(|one| ran.err.contains(one)),
         "{}",
         ran.err
     );
-    // One timeout for the first failure, and none for what was sent after it.
+    // The command waits for one timeout on the first failure, and not again for later records.
     assert!(begun.elapsed() < Duration::from_secs(40));
     assert!(ran.out.contains("MB/s"), "{}", ran.out);
 }

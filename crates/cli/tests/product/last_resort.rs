@@ -1,10 +1,10 @@
-//! A majority that is lost for good: the drills' short forms, and what the commands refuse.
+//! Unclean recovery: short drills and command validation.
 
 use serde_json::{Value, json};
 
 use crate::harness::{Broker, alone, rehearse};
 
-/// Runs the drill, and gives its report.
+/// Runs the drill and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> Value {
     let short = ["--load", "2s", "-p", "3", "-r", "120", "-o", "json"];
@@ -73,7 +73,7 @@ fn nothing_is_forced_on_what_is_well() {
     alone(force).fails(1, &["no broker 2 is registered"]);
     let nowhere = ["cluster", "force-recover", "--list", "--data-dir", "/proc"];
     alone(nowhere).fails(1, &["not a data directory"]);
-    // It is as it was.
+    // The data directory is unchanged.
     broker.spawn(&[]);
     broker.run(&["topic", "describe", "t"]).ok();
 }

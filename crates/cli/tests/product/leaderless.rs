@@ -1,4 +1,4 @@
-//! A third of the partitions has no leader: commands go on with the others.
+//! Tests that commands continue with the available partitions when a third have no leader.
 
 use crate::cluster::{Brokers, lines};
 use crate::harness::{run, wait_for};
@@ -44,7 +44,7 @@ fn a_broker_that_is_away_with_its_partitions_keeps_no_command_from_the_others() 
         lines.sort_unstable();
         assert_eq!(lines, there, "{group:?}");
     }
-    // It says what is missing.
+    // The command reports the unavailable partitions.
     for group in [&[][..], &["--group", "h"]] {
         let until_end = ["consume", "t", "--until-end", "--request-timeout", "3s"];
         let args = [until_end.as_slice(), group].concat();

@@ -1,7 +1,8 @@
-//! The real binary, as users run it: processes, files, pipes, signals. What it prints is a contract.
+//! End-to-end tests of the binary using real processes, files, pipes and signals. The binary's
+//! output is a stable interface.
 //!
-//! Every test has a broker of its own on free ports over a temporary directory, and every wait is bounded. Processes are
-//! ended by their id.
+//! Each test has its own broker, ports and temporary directory. Every wait has a timeout, and
+//! processes are stopped by PID.
 
 #![allow(
     clippy::unwrap_used,

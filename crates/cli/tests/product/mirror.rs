@@ -13,19 +13,19 @@ use tokio::runtime::Runtime;
 use crate::harness::{Broker, random, run, wait_for};
 use crate::tls::Certificates;
 
-/// A broker and the address of its listener for Kafka's clients.
+/// Starts a source broker and returns it with its Kafka listener address.
 fn source() -> (Broker, String) {
     source_with(&[])
 }
 
-/// With more flags of `server`.
+/// Starts a source broker with additional `server` flags.
 pub(crate) fn source_with(flags: &[&str]) -> (Broker, String) {
     let address = BrokerAddresses::free().unwrap().kafka.unwrap().to_string();
     let broker = Broker::start_with(&[&["--kafka-listen", &address], flags].concat());
     (broker, address)
 }
 
-/// Records that a topic has; none if there is no topic.
+/// Counts a topic's records; 0 if the topic does not exist.
 fn length(broker: &Broker, topic: &str) -> i64 {
     let ran = broker.run(&["topic", "describe", topic, "-o", "json"]);
     if ran.code != 0 {
@@ -36,7 +36,7 @@ fn length(broker: &Broker, topic: &str) -> i64 {
     ends.flatten().sum()
 }
 
-/// What takes effect for a topic.
+/// Returns the effective value of a topic setting.
 fn value(broker: &Broker, topic: &str, key: &str) -> String {
     let ran = broker.run(&["topic", "config", topic, "-o", "json"]).ok();
     let all = ran.json();
@@ -51,7 +51,7 @@ fn produce(broker: &Broker, topic: &str, numbers: std::ops::Range<u32>) {
     broker.run_with(&["produce", topic, "-K", ":"], lines).ok();
 }
 
-/// Everything in a topic, with its place.
+/// Returns all records in a topic with their partitions and offsets.
 fn all(broker: &Broker, topic: &str) -> Vec<String> {
     let ran = broker.run(&["consume", topic, "-e", "-f", "%p/%o %T %k %v\n"]);
     let mut lines: Vec<_> = ran.ok().out.lines().map(str::to_owned).collect();
@@ -85,7 +85,7 @@ fn copy_with_kills(here: Broker) {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        // They come while it copies.
+        // Produce more records while the mirror is running.
         for part in round * 3..(round + 1) * 3 {
             produce(&there, "t", part * 1_000..(part + 1) * 1_000);
         }
@@ -132,8 +132,8 @@ fn a_mirror_that_is_told_to_stop_says_what_is_left() {
     assert_eq!((told.copied, told.behind), (0, 1_000));
 }
 
-/// Records go at the source while the mirror is away, some of them copied, some not; the topic here has more partitions, and records of others
-/// behind the copy.
+/// Source records, some already copied, are deleted while the mirror is stopped. The target has
+/// more partitions and later records from other producers.
 #[test]
 fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
     let ((there, address), here) = (source(), Broker::start());
@@ -150,7 +150,7 @@ fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
     };
     produce(&there, "t", 0..100);
     here.run(&mirror).ok();
-    // As if it had been killed before its last checkpoint: what is behind it is the same as at the source.
+    // Simulate a kill before the last checkpoint: later records match the source.
     here.run_with(&["produce", "t", "-p", "0", "-K", ":"], "0:7000\n1:7001\n")
         .ok();
     produce(&there, "t", 100..200);
@@ -202,8 +202,8 @@ fn a_mirror_leaves_alone_what_it_did_not_copy() {
     }
 }
 
-/// Settings of the brokers, a record that is larger than topics take here, names that begin as those of a cluster's own, a topic that others
-/// write to, and groups that can't be here.
+/// Covers broker settings, a record over the target's size limit, names with the internal prefix, a
+/// topic with other writers, and groups that the target cannot accept.
 #[test]
 fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
     let (there, address) = source_with(&[
@@ -220,7 +220,7 @@ fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
             .run(&["topic", "create", topic, "--partitions", "1"])
             .ok();
     }
-    // Of nothing that could be compressed.
+    // Use incompressible data.
     let noise = random(20 << 20).into_iter();
     let noise: String = noise.map(|byte| char::from(b'0' + byte % 64)).collect();
     let lines = |sizes: &[usize]| {
@@ -282,7 +282,7 @@ fn a_topic_that_was_made_again_is_copied_behind_the_old_one() {
     }
 }
 
-/// A cluster that takes TLS and logins only, with a user, a rule and a limit.
+/// The source requires TLS and authentication, and has a user, an ACL and a quota.
 #[test]
 fn a_secured_cluster_is_copied_with_its_users() {
     let dir = tempfile::tempdir().unwrap();

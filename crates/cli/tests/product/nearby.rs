@@ -1,4 +1,4 @@
-//! A reader in a rack: it reads there, and goes elsewhere and back when it must, without a record lost, twice or out of order.
+//! Rack-aware fetching fails over and back without losing, duplicating or reordering records.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -22,7 +22,7 @@ fn bytes_out(brokers: &Brokers, id: i32) -> u64 {
     line.unwrap().trim().parse().unwrap()
 }
 
-/// How many records are produced between two strikes, and how fast.
+/// The number and rate of records produced between faults.
 const EACH: u32 = 400;
 
 #[test]
@@ -70,7 +70,8 @@ fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
         next += EACH;
     };
 
-    // A replica that stalls for a moment is out of sync, and its readers go to the leader meanwhile.
+    // A replica that stalls for a moment is out of sync, and its readers go to the leader
+    // meanwhile.
     wait_for("the near one to serve alone", || {
         let before = (bytes_out(&brokers, leader), bytes_out(&brokers, near));
         more(&brokers);
@@ -82,19 +83,19 @@ fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
     brokers.cluster.kill(near).unwrap();
     more(&brokers);
     reads_all("the near one was killed");
-    // Whoever leads by now, or is as near.
+    // Reads fall back to the current leader or an equally close replica.
     let mut others = (1..=3).filter(|id| *id != near);
     assert!(others.any(|id| bytes_out(&brokers, id) > 0));
     brokers.cluster.restart(near).unwrap();
     brokers.wait_healthy(3);
-    // It is read from again, without being told to.
+    // The consumer returns to the local replica automatically.
     wait_for("the reader to come back", || {
         more(&brokers);
         reads_all("the near one is back");
         (bytes_out(&brokers, near) > 0).then_some(())
     });
 
-    // One that says nothing any more, and keeps its connections.
+    // A paused broker keeps its connections but stops responding.
     brokers.cluster.process(near).unwrap().pause().unwrap();
     more(&brokers);
     reads_all("the near one hangs");

@@ -1,4 +1,4 @@
-//! What goes in comes out: lines, keys, JSON, files.
+//! Round-trip tests for producing lines, keys, JSON and files.
 
 use std::fs;
 use std::io::Write;
@@ -219,7 +219,7 @@ fn a_record_too_large_is_refused_and_what_went_before_is_counted() {
     let mut producer = spawn(broker.command(["produce", "t", "--linger", "0"]));
     let mut stdin = producer.stdin.take().unwrap();
     stdin.write_all(b"small\n").unwrap();
-    // The bound is of a batch: together in one they would be refused together.
+    // The limit applies per batch, so keep the records in separate batches.
     wait_for("the first record", || {
         let read = broker.run(&["consume", "t", "--from", "beginning", "--until-end"]);
         (read.out == "small\n").then_some(())
@@ -258,7 +258,7 @@ fn text_is_taken_as_programs_save_it_and_refusals_say_where_to_go_on() {
         .run_with(&pairs, other)
         .fails(1, &["UTF-16LE", "BAD_INPUT", "iconv"]);
 
-    // Each refusal names the line, and the next run begins there.
+    // Each error gives the line number at which the next run resumes.
     create("records", "1");
     let json = "\u{feff}{\"value\":\"1\"}\r\n\r\n{\"value\":2}\r\n{\"value\":\"3\"}\r\n\r\n";
     let mut flags = vec!["produce", "records", "--format", "json"];
@@ -269,7 +269,7 @@ fn text_is_taken_as_programs_save_it_and_refusals_say_where_to_go_on() {
     assert_eq!(broker.run_with(&flags, json).ok().out, "1\n");
     assert_eq!(read("records", r"%v\n"), ["1", "3"]);
 
-    // What only the broker refuses, with lines behind it on their way.
+    // A broker-side rejection, with later lines in flight.
     create("lines", "2");
     let text = format!("{}{}\nlast\n", "a\n".repeat(999), "x".repeat(2_000_000));
     let ran = broker.run_with(&["produce", "lines"], &text);
@@ -292,7 +292,7 @@ fn a_copy_has_old_and_new_records_of_a_key_together() {
     }
     let lines: String = (0..20).map(|key| format!("{key}:old\n")).collect();
     broker.run_with(&["produce", "a", "-K", ":"], &lines).ok();
-    // One that somebody put elsewhere on purpose.
+    // A record with an explicit partition.
     for partition in ["0", "1", "2"] {
         let chosen = ["produce", "a", "-K", ":", "-p", partition];
         broker.run_with(&chosen, "chosen:\n").ok();
@@ -319,7 +319,7 @@ fn a_copy_has_old_and_new_records_of_a_key_together() {
     assert_eq!(places("fewer").len(), 21);
     assert_eq!(places("same"), places("a"), "where the original has them");
 
-    // The topic may be another cluster's of this name.
+    // The records may come from a topic with the same name in another cluster.
     let elsewhere = copied.replace("\"topic\":\"a\"", "\"topic\":\"more\"");
     let ran = copy("more", &[], &elsewhere);
     assert_eq!((ran.code, ran.err.matches("warning").count()), (0, 1));
@@ -334,7 +334,7 @@ fn an_interrupt_says_what_was_acknowledged() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let mut child = spawn(broker.command(["produce", "t"]));
-    // It stays open: there could be more.
+    // Keep standard input open, so that the command expects more records.
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"one\ntwo\n").unwrap();
     wait_for("the records", || {
@@ -376,7 +376,7 @@ fn an_input_is_one_transaction_that_can_be_looked_at_and_aborted() {
     broker.run(&["topic", "create", "t"]).ok();
     let read = ["consume", "t", "--from", "beginning", "--until-end"];
     let committed = [&read[..], &["--committed"]].concat();
-    // Nobody has begun a transaction here.
+    // No transaction has been started on this broker yet.
     broker
         .run(&["transaction", "describe", "nobody"])
         .fails(1, &["UNKNOWN_TRANSACTIONAL_ID"]);

@@ -1,4 +1,4 @@
-//! Starting, stopping, and checking what lies on disk.
+//! Tests broker startup, shutdown and data verification.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -215,7 +215,7 @@ fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
     assert!(!right.log().contains("Kafka's clients"), "{}", right.log());
 }
 
-/// Maps of these segments would take 16 GiB.
+/// Memory-mapping all these segments would take 16 GiB.
 #[test]
 fn all_partitions_are_read_in_a_limited_address_space() {
     let broker = Broker::start();

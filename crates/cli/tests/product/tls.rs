@@ -1,4 +1,4 @@
-//! TLS as users set it up: certificates made by the program, a broker that takes nothing else, a cluster that moves to it.
+//! TLS: generated certificates, TLS-only brokers, and migrating a running cluster.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use crate::harness::{Broker, Ran, alone, binary, finish, run, signal, spawn, wait_for};
 use crate::trio::{Trio, has_each_once};
 
-/// A directory with certificates, and a broker's environment that names them.
+/// A directory of certificates and the broker environment variables that refer to them.
 pub(crate) struct Certificates {
     dir: PathBuf,
 }
@@ -41,7 +41,7 @@ impl Certificates {
             .collect()
     }
 
-    /// As a client that shows its certificate.
+    /// Runs a command with a client certificate.
     #[track_caller]
     fn run(&self, broker: &Broker, args: &[&str]) -> Ran {
         let mut command = broker.command(args);
@@ -67,7 +67,7 @@ fn a_broker_that_takes_tls_only() {
         .ok();
     assert_eq!(read.out, "hello\n");
     let briefly = ["topic", "list", "--request-timeout", "1s"];
-    // Not after a minute, and not as if nobody were there.
+    // Fails immediately with a TLS error instead of a timeout.
     broker
         .run(&["topic", "list"])
         .fails(1, &["the server requires TLS", "TLS_REFUSED", "--tls-ca"]);
@@ -81,7 +81,7 @@ fn a_broker_that_takes_tls_only() {
             1,
             &["the server requires a client certificate", "TLS_REFUSED"],
         );
-    // Who speaks plainly is told why not.
+    // A plaintext client gets an explanation.
     let mut stream = TcpStream::connect(broker.grpc()).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     let mut told = String::new();
@@ -110,7 +110,7 @@ fn certificates_are_renewed_while_a_broker_runs() {
             .contains("new certificates are used")
             .then_some(())
     });
-    // As tools do that renew them.
+    // Certificate renewal tools send SIGHUP.
     signal(broker.pid(), Signal::HUP);
     wait_for("the signal", || {
         broker
@@ -173,7 +173,7 @@ fn what_can_not_be_used_is_named_at_the_start() {
     );
 }
 
-/// Three rounds of restarts, in which brokers of two kinds meet; who writes meanwhile notices nothing.
+/// Producers are unaffected by three rolling restarts with mixed TLS settings.
 #[test]
 fn a_running_cluster_moves_to_tls_between_its_brokers() {
     let dir = tempfile::tempdir().unwrap();
@@ -195,7 +195,7 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
     write(&trio);
     let read = run(trio.command(&["consume", "t", "-e", "-f", "%v\n"]), b"").ok();
     has_each_once(&read, written);
-    // A client's certificate makes nobody a broker, and a plain connection neither.
+    // Neither a client certificate nor plaintext is accepted from a peer.
     let mut stranger = ours.of_broker(&[("PEER", "required")]);
     for (key, file) in [
         ("TIMBERLINE_TLS__CERTIFICATE_FILE", "client.pem"),

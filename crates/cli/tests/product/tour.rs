@@ -1,7 +1,7 @@
-//! `docs/tour.md`: each command of its `console` blocks is run, and prints what the page shows.
+//! Runs the commands in `docs/tour.md` and compares their output with the page.
 //!
-//! What no two runs have in common is not compared: process ids, times, spans, who leads, sizes. Nor is the order of records of
-//! different partitions. Ports and directory are put in the place of the page's.
+//! Process IDs, times, durations, leaders, sizes and cross-partition order are ignored. The test
+//! substitutes its own ports and directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::dev::base_port;
 use crate::harness::{binary, run};
 
-/// A command of the page, and the lines below it.
+/// A command from the tour and its expected output.
 #[derive(Debug, Default)]
 struct Step {
     command: String,
@@ -40,10 +40,10 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// What a line says in every run.
+/// Removes the parts of a line that vary between runs.
 fn constant(line: &str) -> String {
     let mut words: Vec<&str> = line.split_whitespace().collect();
-    // A broker's row in a status; the star is the controller's.
+    // A broker row in `dev status`; the asterisk marks the controller.
     let is_row = words.contains(&"running");
     if is_row {
         words.retain(|&word| word != "*");
@@ -66,7 +66,7 @@ fn constant(line: &str) -> String {
     constant.collect::<Vec<_>>().join(" ")
 }
 
-/// As in 2026-11-27T00:15:28.975Z.
+/// Whether `word` is a timestamp such as 2026-11-27T00:15:28.975Z.
 fn is_time(word: &str) -> bool {
     let shape = |letter: char| if letter.is_ascii_digit() { '0' } else { letter };
     word.chars()
@@ -74,7 +74,7 @@ fn is_time(word: &str) -> bool {
         .eq("0000-00-00T00:00:00.000Z".chars())
 }
 
-/// As in 8ms, 1m3s.
+/// Whether `word` is a duration such as 8ms or 1m3s.
 fn is_span(word: &str) -> bool {
     let is_span = |letter: char| letter.is_ascii_digit() || "hms".contains(letter);
     word.starts_with(|first: char| first.is_ascii_digit())
@@ -85,7 +85,7 @@ fn is_span(word: &str) -> bool {
 fn constants(command: &str, text: &str) -> Vec<String> {
     let mut lines: Vec<String> = text.trim_end().lines().map(constant).collect();
     if command.contains("consume") {
-        // Stable: the order within a partition is compared.
+        // Use a stable sort so that the order within each partition is still checked.
         let partition = |line: &String| line.split('/').next().map(str::to_owned);
         lines.sort_by_key(partition);
     }
@@ -95,7 +95,7 @@ fn constants(command: &str, text: &str) -> Vec<String> {
 struct Tour {
     home: PathBuf,
     base: u16,
-    /// As `export` said.
+    /// Variables set by `export` commands.
     exported: BTreeMap<String, String>,
     _dir: TempDir,
 }
@@ -129,7 +129,7 @@ impl Tour {
         let program = Path::new(env!("CARGO_BIN_EXE_timberline"));
         let path = std::env::var("PATH").unwrap();
         let mut shell = Command::new("sh");
-        // Both of its outputs, in the order in which they come.
+        // Capture standard output and standard error in the order written.
         shell.arg("-c").arg(format!("exec 2>&1\n{command}"));
         shell.current_dir(&self.home);
         for (name, _) in binary().get_envs() {
@@ -156,7 +156,7 @@ impl Tour {
             command += &format!(" --base-port {}", self.base);
         }
         let mut ran = run(self.shell(&command), b"");
-        // Leaders of partitions that were made a moment ago may still be elected.
+        // Newly created partitions may still be electing leaders.
         let deadline = Instant::now() + Duration::from_secs(60);
         while command.starts_with("timberline dev status")
             && constants(&command, &ran.out) != constants(&command, &step.shown)
@@ -186,7 +186,7 @@ fn the_tour_is_true() {
     let page = include_str!("../../../../docs/tour.md");
     let mut tour = Tour::new();
     let steps = steps(&tour.here(page));
-    // Not less than a tour: up, topic, produce, group, lag, kill, down.
+    // The tour must at least cover up, topic, produce, group, lag, kill and down.
     assert!(steps.len() > 10, "{steps:?}");
     for step in &steps {
         tour.take(step);

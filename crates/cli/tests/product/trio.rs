@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::dev::base_port;
 use crate::harness::{Ran, binary, run, wait_for};
 
-/// Killed when dropped.
+/// Three broker processes that are killed on drop.
 pub(crate) struct Trio {
     dir: TempDir,
     port: u16,
@@ -47,7 +47,7 @@ impl Trio {
         }
     }
 
-    /// Starts a broker, which is not running, as its environment says.
+    /// Starts a stopped broker with the given environment.
     #[track_caller]
     pub(crate) fn restart(&mut self, id: u16, environment: &[(String, String)]) {
         let log = self.dir.path().join(format!("{id}.log"));
@@ -71,14 +71,15 @@ impl Trio {
         self.brokers.insert(id, command.spawn().unwrap());
     }
 
-    /// A command that talks to them.
+    /// Builds a command that connects to these brokers.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = binary();
         command.args(args).env("TIMBERLINE_BOOTSTRAP", self.all(0));
         command
     }
 
-    /// Restarts all, one after the other, with this environment. `meanwhile` runs while each is away.
+    /// Performs a rolling restart with this environment. `meanwhile` runs while each broker is
+    /// down.
     #[track_caller]
     pub(crate) fn roll(
         &mut self,
@@ -94,7 +95,7 @@ impl Trio {
         }
     }
 
-    /// Waits until nothing is wrong with the cluster. `health` says as whom that is asked.
+    /// Waits until the cluster is healthy. `health` adds credentials to the health command.
     #[track_caller]
     pub(crate) fn is_well(&self, health: &dyn Fn(&mut Command)) {
         wait_for("all to be well", || {
@@ -108,7 +109,7 @@ impl Trio {
         self.dir.path().join(id.to_string())
     }
 
-    /// What a broker has said.
+    /// Returns a broker's log.
     pub(crate) fn log(&self, id: u16) -> String {
         let log = self.dir.path().join(format!("{id}.log"));
         std::fs::read_to_string(log).unwrap()
@@ -124,7 +125,7 @@ impl Drop for Trio {
     }
 }
 
-/// Numbers on separate lines, each of `0..count` once.
+/// Asserts that the output contains each number in `0..count` exactly once, one per line.
 #[track_caller]
 pub(crate) fn has_each_once(read: &Ran, count: usize) {
     let mut numbers: Vec<usize> = read.out.lines().map(|one| one.parse().unwrap()).collect();

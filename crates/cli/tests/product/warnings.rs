@@ -1,4 +1,4 @@
-//! What leaves a cluster healthy and still needs an operator: commands name it, with the broker.
+//! Warnings that need an operator's attention but do not make a cluster unhealthy.
 
 use std::net::TcpListener;
 
@@ -9,13 +9,14 @@ fn listen(key: &str, value: &str) -> [(String, String); 1] {
     [(format!("TIMBERLINE_LISTEN__{key}"), value.to_owned())]
 }
 
-/// Waits until the cluster is healthy, and its warnings are about these brokers. Gives their texts.
+/// Waits until the cluster is healthy and warns about these brokers, then returns the warning text.
 #[track_caller]
 fn warnings_of(trio: &Trio, brokers: &[i64]) -> String {
     wait_for("the warnings", || {
         let health = run(trio.command(&["cluster", "health", "-o", "json"]), b"");
         let health = (health.code == 0).then(|| health.json())?;
-        // Those of the host, such as a temporary directory in memory, are on all brokers.
+        // Ignore host warnings, such as an in-memory temporary directory, which apply to all
+        // brokers.
         let mut warnings = health["warnings"].as_array().unwrap().clone();
         warnings.retain(|one| one["text"].as_str().unwrap().contains("reach"));
         let about = warnings.iter().map(|one| one["broker"].as_i64().unwrap());
@@ -64,12 +65,12 @@ fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
     let create = ["topic", "create", "t", "--partitions=3"];
     let create = [create.as_slice(), &["--replication-factor=1"]].concat();
     run(trio.command(&create), b"").ok();
-    // It takes connections and answers nothing.
+    // This listener accepts connections but never responds.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = mute.local_addr().unwrap().to_string();
     trio.kill(3);
     trio.restart(3, &listen("GRPC_ADVERTISE", &address));
-    // The first warnings may be of the address that it had.
+    // The first warnings may refer to the broker's previous address.
     wait_for("the new address", || {
         warnings_of(&trio, &[3]).contains(&address).then_some(())
     });
