@@ -1,7 +1,7 @@
-//! Shared pieces of the programs that print the figures of `docs/benchmarks.md`.
+//! Shared code for the benchmarks that produce the figures in `docs/benchmarks.md`.
 //!
-//! Where a program compares two things ([`compare`]), it does so within one run, in the order a b b a, and prints the medians and their ratio:
-//! on a small noisy machine only the ratio means something.
+//! Comparisons ([`compare`]) measure both candidates in one run, in ABBA order, and print the
+//! medians and their ratio. On a small, noisy machine only the ratio is meaningful.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -11,15 +11,16 @@ use bytes::Bytes;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 
-/// Bytes of a MB.
+/// Bytes per megabyte.
 pub const MB: f64 = 1e6;
-/// Before each run of a comparison.
+/// Pause before each run of a comparison.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// A fresh directory for a benchmark's files: under `BENCH_DIR` if set, else the system's temporary directory.
+/// Creates a directory for benchmark files under `BENCH_DIR` if set, otherwise under the system's
+/// temporary directory.
 ///
 /// # Errors
-/// When it can't be made.
+/// Fails if the directory cannot be created.
 pub fn bench_dir() -> anyhow::Result<tempfile::TempDir> {
     let base = std::env::var_os("BENCH_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     Ok(tempfile::Builder::new()
@@ -27,10 +28,10 @@ pub fn bench_dir() -> anyhow::Result<tempfile::TempDir> {
         .tempdir_in(base)?)
 }
 
-/// A batch of incompressible records of `value_bytes` each, `batch_bytes` in all.
+/// Builds a batch of `batch_bytes` from incompressible records of `value_bytes` each.
 ///
 /// # Errors
-/// When the batch can't be built.
+/// Fails if the batch cannot be built.
 pub fn random_batch(batch_bytes: usize, value_bytes: usize, seed: u64) -> anyhow::Result<Batch> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
@@ -59,8 +60,8 @@ pub fn now_ms() -> i64 {
         .map_or(0, |d| d.as_millis() as i64)
 }
 
-/// Whether the second of two things is to run, for so many rounds in the order a b b a, each after the same pause. Where the host takes free
-/// memory back, a run is faster right behind another one.
+/// Yields whether to run the second candidate, in ABBA order with equal pauses. On hosts that
+/// reclaim free memory, a run is faster immediately after another.
 pub fn balanced(rounds: usize) -> impl Iterator<Item = bool> {
     let order = [false, true, true, false].into_iter().cycle();
     order.take(2 * rounds).inspect(|_| {
@@ -69,11 +70,11 @@ pub fn balanced(rounds: usize) -> impl Iterator<Item = bool> {
     })
 }
 
-/// Measures two things in [`balanced`] order and prints both medians, their spread and the ratio of the second to the
-/// first, each as a rate.
+/// Measures two rates in [`balanced`] order and prints both medians, their spread and the ratio of
+/// the second to the first.
 ///
 /// # Errors
-/// What a run returns.
+/// Returns the error of a failed run.
 pub fn compare(
     title: &str,
     unit: &str,
@@ -96,17 +97,17 @@ pub fn compare(
     Ok(o.median / b.median)
 }
 
-/// Median, least and most of some runs.
+/// Median, minimum and maximum of several runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Spread {
-    /// The middle one.
+    /// The median of the measurements.
     pub median: f64,
     low: f64,
     high: f64,
 }
 
 impl Spread {
-    /// Of at least one run.
+    /// Summarizes a non-empty set of runs.
     pub fn of(runs: &mut [f64]) -> Spread {
         runs.sort_by(f64::total_cmp);
         Spread {
@@ -136,17 +137,17 @@ pub fn say(line: &str) {
     println!("{line}");
 }
 
-/// Runs something and says how long it took.
+/// Runs `work` and returns the elapsed time.
 ///
 /// # Errors
-/// What it returns.
+/// Returns the error from `work`.
 pub fn timed(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Duration> {
     let began = Instant::now();
     work()?;
     Ok(began.elapsed())
 }
 
-/// The topic id that the programs use.
+/// The topic ID used by the benchmarks.
 pub fn topic() -> uuid::Uuid {
     uuid::Uuid::from_u128(1)
 }

@@ -1,8 +1,10 @@
-//! Damage at rest: what a history ends with. One thing rots, vanishes or is cut while the store is down.
+//! Ends a history by corrupting, deleting or truncating one file while the store is stopped.
 //!
-//! The rules: one checkpoint table may rot and nothing is lost. A rotten journal is noticed (logs take no appends, and
-//! what only it held is answered as damaged or cut), unless it is the last cycle, which looks torn. A damaged segment costs the records that lie there, each
-//! answered as damaged; all others are served, right; the log takes appends only while its last entry is proven.
+//! - One corrupt checkpoint table loses nothing.
+//! - Journal corruption is detected, unless it is in the last group commit and looks like a torn
+//!   write. Logs then reject appends, and journal-only data is reported as damaged or truncated.
+//! - A damaged segment loses only the affected records, which are reported as damaged. The log
+//!   accepts appends only if its last entry is verified.
 
 use std::path::PathBuf;
 
@@ -11,10 +13,10 @@ use timberline_storage::Error;
 use crate::oracle::{Check, ensure};
 use crate::sim::{DIR, Sim};
 
-/// Most entries that one sector can touch: frames have 64 bytes and more.
+/// Maximum number of entries that overlap one sector, given that a frame has at least 64 bytes.
 const ENTRIES_OF_A_SECTOR: u64 = 10;
 
-/// What was damaged.
+/// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Damage {
     SegmentRot,
@@ -26,10 +28,10 @@ enum Damage {
     Index,
 }
 
-/// Where the journal stands among the kinds.
+/// The index of journal damage in `KINDS`.
 pub(crate) const JOURNAL: usize = 7;
 
-/// What a seed picks from.
+/// The kinds of damage that a seed can select.
 const KINDS: &[Damage] = &[
     Damage::SegmentRot,
     Damage::SegmentRot,
@@ -44,7 +46,7 @@ const KINDS: &[Damage] = &[
 ];
 
 impl Sim {
-    /// Ends the history with one thing damaged, and one more life after it.
+    /// Ends the history by injecting one kind of damage and running the store once more.
     pub(crate) fn damage_episode(&mut self, only: Option<usize>) -> Check {
         let kind = match only {
             Some(at) => KINDS[at % KINDS.len()],
@@ -74,7 +76,7 @@ impl Sim {
         let bound = if one_sector {
             ENTRIES_OF_A_SECTOR
         } else if of_segment || self.ends_lost {
-            // A lost cycle may have held the only copy.
+            // A lost group commit may have held the only copy.
             u64::MAX
         } else {
             0
@@ -83,7 +85,7 @@ impl Sim {
         self.live_on()
     }
 
-    /// Brings the store down in a state in which the damage is one fault, not two.
+    /// Stops the store in a state where the damage amounts to a single fault.
     fn stop_for(&mut self, kind: Damage) -> Check<bool> {
         self.lift_capacity();
         let clean = self.rng.chance(50) || kind == Damage::Index;
@@ -92,7 +94,7 @@ impl Sim {
                 return Ok(false);
             }
         } else if kind == Damage::Table {
-            // Both slots are whole.
+            // Make sure that both checkpoint tables are intact.
             self.settle()?;
             for _ in 0..2 {
                 self.begin_checkpoint()?;
@@ -108,7 +110,7 @@ impl Sim {
         Ok(true)
     }
 
-    /// False when there is nothing of that kind.
+    /// Injects the damage. Returns false if there is no suitable target.
     fn inflict(&mut self, kind: Damage) -> Check<bool> {
         let seed = self.rng.next();
         let path = match kind {
@@ -158,10 +160,10 @@ impl Sim {
         loop {
             match self.try_open() {
                 Ok(opened) => return self.opened(opened),
-                // A fault or a fuse that was planned before.
+                // A previously scheduled fault or crash occurred.
                 Err(error) if self.write_failed() || self.disk.crashed() => {
                     self.note(format!("recovery: {error}"));
-                    // This start may have written down already what the journal lost.
+                    // This startup may already have persisted the journal loss.
                     self.loss_was_met |= self.journal_damaged;
                     self.end_process();
                 }
@@ -170,9 +172,9 @@ impl Sim {
         }
     }
 
-    /// What can still be appended is kept like anything else; what can't is refused.
+    /// After damage, appends must be either durable or rejected.
     fn live_on(&mut self) -> Check {
-        // A drive gives a sector that it can't read another place when it is written again.
+        // A drive remaps an unreadable sector when it is rewritten.
         let journal = PathBuf::from(format!("{DIR}/journal"));
         self.disk.heal(&journal).map_err(|e| e.to_string())?;
         self.stats.poisoned += u64::from(self.store().poisoned().is_some());
@@ -211,7 +213,7 @@ impl Sim {
     }
 }
 
-/// A footer whose index, checksum and all, sends readers to the second frame for the first.
+/// Builds a footer with a valid checksum whose first index entry points to the second frame.
 fn wrong_index(bytes: &[u8]) -> Option<(u64, Vec<u8>)> {
     let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     let u32_at = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
@@ -219,7 +221,7 @@ fn wrong_index(bytes: &[u8]) -> Option<(u64, Vec<u8>)> {
     if bytes.get(trailer..trailer + 8)? != b"TBLFOOTR" {
         return None;
     }
-    // With transactions something follows the index.
+    // With transactions, the footer has more data after the index.
     if u32_at(trailer + 8)? != 1 {
         return None;
     }

@@ -1,4 +1,4 @@
-//! A disk without space: what makes space has some of its own, and a start needs none.
+//! On a full disk, startup and operations that free space still succeed.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use timberline_storage::{EntryKind, Error, Log, LogConfig, ReplicaId};
 use crate::regressions::Bench;
 use crate::sim::DIR;
 
-/// Kept back.
+/// The reserved space in bytes.
 const SPARE: u64 = 512 << 10;
 const DISK: u64 = 8 << 20;
 
@@ -26,7 +26,7 @@ fn ballast() -> PathBuf {
     PathBuf::from(format!("{DIR}/something-else"))
 }
 
-/// Somebody else takes all the space there is.
+/// Fills the disk with an unrelated file.
 fn fill(bench: &Bench) {
     let file = bench.disk.open(&ballast(), OpenMode::CreateOrOpen);
     let file = file.expect("a name needs no space");
@@ -70,7 +70,7 @@ fn a_full_disk_is_started_on_and_emptied() {
     let (deletions, other) = (bench.log(), bench.store().log(ReplicaId(2)));
     let other = other.expect("it was made");
     assert_eq!(deletions.last_index(), 5);
-    // What its file has reserved is its own.
+    // Appends succeed until the segment's preallocated space is used up.
     let mut refused = command(&other);
     while refused.is_ok() {
         refused = command(&other);
@@ -113,7 +113,7 @@ fn recovery_takes_what_was_kept_back() {
     bench.append(1, 5);
     bench.settle();
     fill(&bench);
-    // The file was never synced, and the journal makes it again.
+    // The segment was never synced, so recovery recreates it from the journal.
     bench.stop(false);
     fill(&bench);
     let opened = bench.try_open().expect("there is space for it");

@@ -1,8 +1,8 @@
-//! Snapshots on their way in: another replica, on a disk without faults, has gone on from what is committed here.
+//! Simulates incoming snapshots from a fault-free replica that is ahead of the receiver.
 //!
-//! Its store is made when a snapshot begins and holds the committed entries and some more; what it offers is shipped
-//! in pieces in any order, beside everything else that happens to the receiver. While that lasts nothing more is
-//! committed here, as with a follower that gets no entries; what is appended is a tail that the snapshot does not have.
+//! The sender is created for each snapshot, with the committed entries and some more. Chunks arrive
+//! in any order, interleaved with other operations. The receiver commits nothing during the
+//! transfer, and its appends form a tail that the snapshot lacks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::oracle::{Check, Node, Payload, Replica, ensure};
 use crate::sim::{DIR, Sim};
 use crate::workload::batch;
 
-/// Snapshots on their way in, at most.
+/// Maximum number of concurrent incoming snapshots.
 const INCOMING_MAX: usize = 2;
 
-/// One snapshot on its way in.
+/// An incoming snapshot.
 pub(crate) struct Incoming {
     snapshot: Snapshot,
     install: Install,
-    /// Committed here when it began.
+    /// The receiver's commit index when the transfer began.
     fork: u64,
-    /// What the sender has behind that.
+    /// The sender's entries after `fork`.
     nodes: Vec<Node>,
     _sender: Store,
 }
 
 impl Sim {
-    /// Another replica offers what it has.
+    /// Starts a snapshot transfer.
     pub(crate) fn begin_install(&mut self, id: u64) -> Check {
         if self.installs.len() >= INCOMING_MAX || self.installs.contains_key(&id) {
             return Ok(());
@@ -74,7 +74,7 @@ impl Sim {
         Ok(())
     }
 
-    /// A store that holds what is committed here, and more.
+    /// Creates a sending store with this replica's committed entries and additional entries.
     fn sender(&mut self, id: u64) -> Check<(Store, Arc<Log>, Vec<Node>)> {
         let fault = |what: &str, error: Error| format!("the sender, {what}: {error}");
         let options = StoreOptions {
@@ -145,7 +145,7 @@ impl Sim {
             store.run_seal(seal).map_err(|e| fault("sealing", e))?;
         }
         for _ in 0..self.rng.below(3) {
-            // What is below the log start goes.
+            // Delete the segments below the log start.
             store
                 .checkpoint_now(false)
                 .map_err(|e| fault("a checkpoint", e))?;
@@ -153,7 +153,7 @@ impl Sim {
         Ok((store, log, nodes))
     }
 
-    /// Some bytes arrive, or all are there.
+    /// Transfers a chunk, or installs a complete snapshot.
     pub(crate) fn step_install(&mut self) -> Check {
         let at = self.rng.below(self.installs.len() as u64) as usize;
         let Some(id) = self.installs.keys().nth(at).copied() else {
@@ -182,7 +182,7 @@ impl Sim {
             .ranges
             .get(self.rng.below(pick.ranges.len() as u64) as usize)
         else {
-            // Complete, and there was no space for its footer.
+            // The segment is complete, but there was no space for its footer.
             return match incoming.install.finish() {
                 Ok(()) => Ok(()),
                 Err(Error::Refused(_)) if missing.len() > 1 => Ok(()),
@@ -209,7 +209,7 @@ impl Sim {
         }
     }
 
-    /// All bytes are there.
+    /// Installs a fully received snapshot.
     fn make_live(&mut self, id: u64) -> Check {
         let Some(incoming) = self.installs.get_mut(&id) else {
             return Ok(());
@@ -237,7 +237,7 @@ impl Sim {
         replica.check_membership(&log)
     }
 
-    /// One snapshot from beginning to end, with nothing beside.
+    /// Transfers and installs one snapshot without interleaving other steps.
     pub(crate) fn install_whole(&mut self, id: u64) -> Check {
         let before = self.stats.installs;
         self.begin_install(id)?;
@@ -253,7 +253,7 @@ impl Sim {
         Ok(())
     }
 
-    /// What is on its way in is given up.
+    /// Abandons all incoming snapshots.
     pub(crate) fn drop_installs(&mut self) {
         self.installs.clear();
     }
@@ -280,7 +280,7 @@ fn settle(store: &Store) -> Check {
     }
 }
 
-/// The frame's header of an entry that somebody has.
+/// Builds the frame header of an oracle entry.
 fn header_of(node: &Node) -> FrameHeader {
     let payload_crc = match node.kind {
         EntryKind::Data => BatchHeader::decode(&node.stored).map_or(0, |b| b.crc),

@@ -1,12 +1,12 @@
-//! Files of a directory that are gone when it is opened: the store opens with all that is left, and says which logs may lack
-//! their ends.
+//! A store with missing files opens with the remaining data and reports which logs may have lost
+//! their tails.
 
 use std::path::PathBuf;
 
 use crate::regressions::Bench;
 use crate::sim::DIR;
 
-/// What is lost, and whether the ends of logs are then known after a clean stop, and after another one.
+/// The lost files, and whether log ends are still known after a clean and an unclean shutdown.
 const LOST: &[(&[&str], bool, bool)] = &[
     (&["table.0"], true, true),
     (&["table.1"], true, true),
@@ -21,7 +21,7 @@ fn path(name: &str) -> PathBuf {
     PathBuf::from(format!("{DIR}/{name}"))
 }
 
-/// A store with a log of several files, some of them sealed, and more entries than its last checkpoint tells of.
+/// A store with several segments, some sealed, and entries after its last checkpoint.
 fn bench(alone: bool, clean: bool) -> (Bench, (u64, u64, i64)) {
     let mut bench = Bench::new(11);
     bench.options.alone = alone;
@@ -33,7 +33,7 @@ fn bench(alone: bool, clean: bool) -> (Bench, (u64, u64, i64)) {
     bench.checkpoint();
     bench.append_data(2, 10);
     bench.settle();
-    // The journal tells of files that are cut off.
+    // Leave journal records for truncated segments.
     bench.log().truncate_after(22).expect("not committed");
     bench.append_data(3, 10);
     bench.settle();
@@ -64,12 +64,12 @@ fn a_directory_opens_without_some_of_its_files() {
             let log = opened.logs[0].clone();
             let found = (log.last_index(), log.last_chain(), log.end_offset());
             assert_eq!(found, end, "{case}: {:?}", opened.report);
-            // Others may have more than is here.
+            // Other replicas may have more entries.
             assert_eq!(log.broken().is_some(), !known && !alone, "{case}");
             assert!(log.quarantined().is_empty(), "{case}");
             drop((opened, log));
             bench.stop(true);
-            // What was found out is known from now on.
+            // The recovered state is now persistent.
             let opened = bench.try_open().unwrap();
             assert!(!opened.report.ends_lost, "{case}");
             assert_eq!(opened.report.damage, Vec::<String>::new(), "{case}");
@@ -99,7 +99,7 @@ fn a_start_that_is_cut_short_forgets_no_loss() {
             let opened = bench.try_open().unwrap();
             let log = &opened.logs[0];
             assert!(log.broken().is_some(), "{names:?}, {ops}");
-            // What was in the page cache alone goes with the power.
+            // A power loss discards data that was only in the page cache.
             assert!(log.last_index() == end.0 || !kill, "{names:?}, {ops}");
         }
     }

@@ -1,5 +1,5 @@
-//! Crash points: seeded histories of a store over a disk that loses power, fails, fills and rots, each checked
-//! against an oracle that forgets nothing.
+//! Crash points: seeded histories of a store over a disk that loses power, fails, fills and rots,
+//! each checked against an oracle that forgets nothing.
 //!
 //! ```text
 //! cargo test -p timberline-tests --test crash                                   a few thousand crash points
@@ -27,7 +27,7 @@ use std::time::Instant;
 use harness::rng;
 use sim::{Settings, Stats};
 
-/// Seeds of a plain test run.
+/// The number of seeds in a default test run.
 const SEEDS: u64 = 120;
 
 fn env(name: &str) -> Option<u64> {
@@ -68,7 +68,7 @@ fn seeds() {
     );
     for (name, value) in stats.lines() {
         eprintln!("  {name:20} {value}");
-        // Broken logs are rare: they are looked for in long runs, and in a test of their own.
+        // Broken logs are rare, so only long runs and a dedicated test require them.
         let rare = name == "broken_logs";
         assert!(
             value > 0 || rare || count < SEEDS || settings.damage.is_some(),
@@ -88,7 +88,8 @@ fn a_seed_is_a_history() {
     }
 }
 
-/// Rare in long histories: what only the journal held is lost, and told of.
+/// Data that existed only in the journal is lost, and the loss is reported. Long histories rarely
+/// reach this case.
 #[test]
 fn histories_that_end_with_a_damaged_journal() {
     let settings = Settings {

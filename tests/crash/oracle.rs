@@ -1,10 +1,11 @@
-//! What must be true: every entry ever appended, what was acknowledged of it, and the checks of a log against it.
+//! The reference model: every appended entry, its acknowledgement status, and the checks of a log
+//! against them.
 //!
-//! A replica's entries form a tree: a truncation leaves a branch behind. The chain of an entry names its whole
-//! prefix, so one lookup of a recovered log's last index and chain tells which history it holds. The oracle
-//! computes chains, offsets, stored bytes and producer state itself; it takes nothing from the log but its answers.
+//! A replica's entries form a tree, in which each truncation leaves a branch. A chain hash
+//! identifies an entry's whole prefix, so a recovered log's last index and hash identify its
+//! history. The oracle computes hashes, offsets, stored bytes and producer state independently.
 //!
-//! Not here: what happens to a log (`workload`), and how a store is driven and crashed (`sim`).
+//! `workload` generates operations, and `sim` drives and crashes the store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use timberline_storage::{
 
 use crate::transactions::Part;
 
-/// A finding: what rule was broken, in words.
+/// The result of a check. The error describes the violation.
 pub(crate) type Check<T = ()> = Result<T, String>;
 
 /// Fails a check.
@@ -31,14 +32,14 @@ macro_rules! ensure {
 }
 pub(crate) use ensure;
 
-/// What must be found again after a stop.
+/// The data that recovery must preserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promise {
-    /// All that was acknowledged.
+    /// All acknowledged entries.
     All,
-    /// What was acknowledged before the last cycle: its damage looks like a torn tail.
+    /// Entries acknowledged before the last group commit, whose corruption looks like a torn write.
     BeforeLastCycle,
-    /// Nothing: the store says that it is damaged, and takes no more writes.
+    /// No guarantee: the store reports damage and rejects writes.
     Nothing,
 }
 
@@ -59,14 +60,14 @@ pub(crate) struct Node {
     /// The payload as it must be stored.
     pub(crate) stored: Bytes,
     pub(crate) producer: Option<(ProducerStamp, i32)>,
-    /// Of its producer's transaction.
+    /// The entry's role in its producer's transaction.
     pub(crate) part: Option<Part>,
     pub(crate) log_start: Option<i64>,
     /// Timestamps of its records.
     pub(crate) timestamps: Vec<i64>,
 }
 
-/// What is remembered of one batch of a producer.
+/// The state retained for one producer batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) first: i32,
@@ -75,7 +76,8 @@ pub(crate) struct Mark {
     pub(crate) index: u64,
 }
 
-/// Producers by id: epoch and the last batches, oldest first, with the number of batches there were before them.
+/// Producers by ID: epoch and the last batches, oldest first, with the number of batches there were
+/// before them.
 pub(crate) type Producers = BTreeMap<i64, (i16, VecDeque<Mark>, usize)>;
 
 /// One replica.
@@ -86,28 +88,28 @@ pub(crate) struct Replica {
     by_chain: BTreeMap<(u64, u64), NodeId>,
     /// The log as it is now: `path[i]` is the entry with index `i`.
     pub(crate) path: Vec<NodeId>,
-    /// Entries up to here were reported durable.
+    /// Entries up to this index were reported durable.
     pub(crate) acked: u64,
-    /// What was before the last cycle that was acknowledged.
+    /// The acknowledged index before the last group commit.
     pub(crate) before_last_cycle: u64,
     pub(crate) committed: u64,
     /// Terms and votes by version: what recovery found, and all that were set since.
     hard_versions: Vec<(u64, u64)>,
     /// The version that was reported durable.
     hard_acked: usize,
-    /// The commit index that was reported to outlive a restart.
+    /// The commit index that was reported durable.
     commit_acked: u64,
     /// The highest log start that was durable, by a finished recovery.
     pub(crate) log_start_floor: i64,
-    /// It must exist after a crash.
+    /// Whether the replica must exist after a crash.
     pub(crate) born: bool,
     /// Removal was begun.
     pub(crate) removed: bool,
-    /// It must not exist after a crash.
+    /// Whether the replica must be absent after a crash.
     pub(crate) gone: bool,
     /// Damage was done: entries may be unreadable.
     pub(crate) damaged: bool,
-    /// The log said that its last entry can't be proven.
+    /// Whether the log reported that its last entry cannot be verified.
     pub(crate) broken: bool,
     pub(crate) producers: Producers,
 }
@@ -162,12 +164,12 @@ impl Replica {
         self.at(self.last())
     }
 
-    /// Next offset behind the committed entries.
+    /// The first offset after the committed entries.
     pub(crate) fn high_watermark(&self) -> i64 {
         self.at(self.committed).next_offset
     }
 
-    /// The log start that the committed entries ask for.
+    /// The log start offset set by the committed entries.
     pub(crate) fn log_start(&self) -> i64 {
         let committed = self.path[..=self.committed as usize].iter();
         committed
@@ -176,7 +178,7 @@ impl Replica {
             .fold(0, i64::max)
     }
 
-    /// Notes an entry that is appended now. The log's answer is compared by the caller.
+    /// Records an appended entry. The caller compares the log's result.
     pub(crate) fn append(
         &mut self,
         term: u64,
@@ -258,7 +260,7 @@ impl Replica {
         (header, node)
     }
 
-    /// Another replica's entry is next here, too.
+    /// Appends an entry from another replica.
     pub(crate) fn adopt_node(&mut self, node: &Node) {
         let id = self.nodes.len();
         let parent = self.path[self.path.len() - 1];
@@ -272,7 +274,7 @@ impl Replica {
         self.committed = node.index;
     }
 
-    /// A snapshot took the place of all that is behind `fork`, where nothing more was committed.
+    /// Replaces the uncommitted entries after `fork` with a snapshot's entries.
     pub(crate) fn adopt(&mut self, fork: u64, nodes: Vec<Node>) {
         self.truncate(fork);
         for node in &nodes {
@@ -294,7 +296,8 @@ impl Replica {
         self.recount();
     }
 
-    /// Entries up to here are committed. With a membership among them the log has a new hard state to write.
+    /// Commits entries up to `to`. If they include a membership change, the log must write a new
+    /// hard state.
     pub(crate) fn commit(&mut self, to: u64) {
         let news = self.committed as usize + 1..to as usize + 1;
         let is_config = |&id: &NodeId| self.nodes[id].kind == EntryKind::Config;
@@ -309,7 +312,7 @@ impl Replica {
         self.hard_versions[self.hard_versions.len() - 1]
     }
 
-    /// Term and vote were set, and the log called that a version.
+    /// Records a new term and vote, and checks the version that the log returned.
     pub(crate) fn set_hard(&mut self, term: u64, vote: u64, version: u64) -> Check {
         if (term, vote) != self.hard() {
             self.hard_versions.push((term, vote));
@@ -323,7 +326,7 @@ impl Replica {
         Ok(())
     }
 
-    /// A start: what it found is version 0.
+    /// Records the recovered hard state as version 0.
     fn hard_is_found(&mut self, log: &Log) {
         let HardState { term, vote, .. } = log.hard_state();
         self.hard_versions = vec![(term, vote)];
@@ -342,7 +345,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Takes what the log says is durable by now; returns how many entries that adds.
+    /// Records the log's reported durability. Returns the number of newly durable entries.
     pub(crate) fn is_acked_by(&mut self, log: &Log) -> Check<u64> {
         let told = log.durability();
         let durable = told.index;
@@ -392,7 +395,7 @@ impl Replica {
         of == node
     }
 
-    /// Compares a recovered log with all that was promised (INV-1, 2, 4, 5), and takes it for the log from here on.
+    /// Checks a recovered log against all guarantees (INV-1, 2, 4, 5), then adopts its history.
     pub(crate) fn recovered(&mut self, log: &Arc<Log>, promise: Promise) -> Check {
         let id = self.spec.replica;
         let (last, chain, term) = (log.last_index(), log.last_chain(), log.last_term());
@@ -498,7 +501,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The numbers that a log tells at any time.
+    /// Checks the log's reported indexes and offsets.
     pub(crate) fn check_figures(&self, log: &Log) -> Check {
         let id = self.spec.replica;
         let told = (
@@ -517,7 +520,7 @@ impl Replica {
             self.committed,
             self.high_watermark(),
             if self.damaged {
-                // The entry that moved it may be unreadable.
+                // The entry that advanced the log start offset may be unreadable.
                 log.log_start()
             } else {
                 self.log_start()
@@ -530,7 +533,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The term of every entry, and of none else.
+    /// Checks that exactly the existing entries have terms.
     pub(crate) fn check_terms(&self, log: &Log) -> Check {
         let id = self.spec.replica;
         let (first, stored, last) = (
@@ -538,7 +541,7 @@ impl Replica {
             log.first_stored_index(),
             log.last_index(),
         );
-        // Damage may take terms; then the log says so.
+        // Damage may destroy terms, which the log must report.
         let unproven = self.damaged && log.unproven().is_some();
         ensure!(
             first == stored || unproven && first > stored,
@@ -556,7 +559,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The memberships as the last config entries say.
+    /// Checks that the log's memberships match the latest config entries.
     pub(crate) fn check_membership(&self, log: &Log) -> Check {
         if self.damaged && log.unproven().is_some() {
             return Ok(());
@@ -580,7 +583,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Frames from an index to another, read in pieces, byte for byte as a leader would have sent them.
+    /// Reads a range of frames in chunks and compares them byte for byte with the frames a leader
+    /// would send.
     pub(crate) fn check_frames(
         &self,
         log: &Arc<Log>,
@@ -632,8 +636,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Every readable record from an offset on, byte for byte (INV-2, 3, 11). Ranges that the log calls damaged are
-    /// skipped where damage was done; returns the entries so skipped.
+    /// Checks every readable record from an offset, byte for byte (INV-2, 3, 11). If damage was
+    /// injected, skips ranges reported as damaged and returns the skipped entries.
     pub(crate) fn check_reads(
         &self,
         log: &Arc<Log>,
@@ -688,7 +692,7 @@ impl Replica {
         }
     }
 
-    /// The first batch that a reader gets at each of some offsets: where it begins depends on an index.
+    /// Checks the first batch returned at sampled offsets, which exercises the sparse index.
     pub(crate) fn check_seeks(&self, log: &Arc<Log>, every: usize) -> Check {
         if self.damaged {
             return Ok(());
@@ -717,7 +721,7 @@ impl Replica {
             .collect()
     }
 
-    /// Committed entries by index, as a state log reads them.
+    /// Checks the replay of committed entries by index, as used by a state log.
     pub(crate) fn check_replay(&self, log: &Arc<Log>, from: u64) -> Check {
         let id = self.spec.replica;
         let mut next = from;
@@ -759,7 +763,7 @@ impl Replica {
         }
     }
 
-    /// What is outside the readable range is refused.
+    /// Checks that reads outside the readable range are rejected.
     pub(crate) fn check_bounds(&self, log: &Arc<Log>) -> Check {
         for offset in [log.log_start() - 1, self.high_watermark() + 1] {
             let outcome = log.read_blocking(&mut log.cursor(offset), 1 << 20);
@@ -774,7 +778,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The first record at or after a time.
+    /// Checks the lookup of the first record at or after a timestamp.
     pub(crate) fn check_time(&self, log: &Arc<Log>, time: i64) -> Check {
         let start = log.log_start();
         let records = self.data_from(start).into_iter().flat_map(|n| {
@@ -796,7 +800,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Every producer is remembered as its batches in the log say (INV-8).
+    /// Checks that each producer's state matches its batches in the log (INV-8).
     pub(crate) fn check_producers(&self, log: &Log, template: &BatchHeader) -> Check {
         for (&producer, (epoch, marks, before)) in &self.producers {
             for mark in marks {
@@ -841,7 +845,7 @@ impl Replica {
     }
 }
 
-/// What an entry carries.
+/// An entry's payload.
 pub(crate) enum Payload<'a> {
     Batch(&'a Batch, Vec<i64>),
     Plain(Bytes),
@@ -873,7 +877,7 @@ fn apply(producers: &mut Producers, node: &Node) {
     }
 }
 
-/// A header as the producer would send it again.
+/// Builds the header that the producer would send on a retry.
 fn probe(template: &BatchHeader, id: i64, epoch: i16, first: i32, last: i32) -> BatchHeader {
     BatchHeader {
         producer_id: id,

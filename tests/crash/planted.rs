@@ -1,13 +1,13 @@
-//! Deliberate mistakes in the store: a net that misses one proves nothing.
+//! Checks that the crash tests detect every injected bug.
 
 use timberline_storage::bugs::Bug;
 
 use crate::sim::{self, Settings};
 
-/// Histories within which a mistake must be found.
+/// The number of histories within which a bug must be detected.
 const SEEDS: u64 = 1_500;
 
-/// The first seed that finds it, and how it shows.
+/// Returns the first seed that detects the bug, and its failure message.
 fn find(bug: Bug) -> Option<(u64, String)> {
     let settings = Settings {
         bug: Some(bug),

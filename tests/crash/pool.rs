@@ -1,4 +1,5 @@
-//! The pool of segments: what a reader holds never changes, old bytes never come back as records, and the space is there when it is needed.
+//! Segment pool tests: bytes held by readers never change, stale records never reappear, and space
+//! is released on demand.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -85,7 +86,7 @@ impl Pooled {
             .try_for_each(|seal| self.store.run_seal(seal))
     }
 
-    /// Deletes all but the last record, and lets the pool come to rest.
+    /// Deletes all but the last record and runs the pool until it is idle.
     fn trim(&self, log: &Arc<Log>) -> Result<()> {
         log.append_log_start(1, log.end_offset() - 1, 1)?;
         self.commit(log)?;
@@ -202,7 +203,7 @@ fn a_full_disk_takes_the_pool_back_before_a_record_is_refused() {
     disk.set_capacity(Some(used));
     pooled.write(&needs, b'b', FULL).unwrap();
     assert!((1..4).contains(&files_in_pool(&disk)), "as many as needed");
-    // Others on the same disk need space, too.
+    // Other users of the disk also need space.
     while pooled.store.step_pool() {}
     assert_eq!(files_in_pool(&disk), 0);
 }
@@ -222,13 +223,13 @@ fn a_start_removes_what_the_pool_had() {
     assert_eq!((pooled.pool_bytes(), files_in_pool(&disk)), (0, 0));
 }
 
-/// On the real disk: only there a slice shows what is written to its file.
+/// Uses the real disk, because only real maps reflect later writes to the file.
 fn held_bytes_stay(bug: Option<Bug>) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let pooled = Pooled::open(RealDisk::new(), dir.path(), bug).unwrap();
     let log = pooled.create(1, 0);
     pooled.write(&log, b'a', 3 * FULL).unwrap();
-    // Its file is overwritten and not cut, also by the mistake.
+    // Even with the injected bug, this batch's file is overwritten but not truncated.
     let held = batches(&log).unwrap().swap_remove(1);
     let copy = held.to_vec();
     pooled.trim(&log).unwrap();
@@ -243,8 +244,8 @@ fn a_file_that_a_reader_holds_is_not_reused() {
     assert!(!held_bytes_stay(Some(Bug::ReuseHeld)), "a planted mistake");
 }
 
-/// A log that is behind another one of its topic begins a file, and the directory loses all that tells where logs end. Returns what the
-/// log has then, and how many files were reused.
+/// A lagging log starts a segment, then the directory loses all records of where logs end. Returns
+/// the recovered records and the number of reused files.
 fn after_the_ends_are_lost(records: u64, bug: Option<Bug>) -> (Result<Vec<u8>>, u64) {
     let disk = FaultDisk::new(records);
     let pooled = Pooled::on(&disk, bug);

@@ -1,4 +1,4 @@
-//! What the simulator found, each as the smallest scenario that shows it, named after its cause.
+//! Minimal reproductions of bugs that the simulator found, named after their causes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Bench {
         Store::open(disk, Path::new(DIR), self.options.clone())
     }
 
-    /// Opens the store; no damage may be met.
+    /// Opens the store and asserts that recovery finds no damage.
     pub(crate) fn open(&mut self) {
         let opened = self.try_open().expect("the directory opens");
         assert_eq!(opened.report.damage, Vec::<String>::new());
@@ -212,7 +212,7 @@ fn what_only_the_cache_showed_is_durable_after_recovery() {
         let mut bench = Bench::new(seed);
         bench.append(1, 3);
         bench.settle();
-        // The file, its directory and the data directory itself: known to the cache alone.
+        // The segment, its directory and the data directory exist only in the cache.
         bench.stop(true);
         bench.open();
         bench.append(2, 2);
@@ -354,7 +354,7 @@ fn a_file_that_is_gone_on_in_after_a_crash_keeps_its_entries_without_the_newer_t
             let mut bench = Bench::new(7);
             bench.append(1, 3);
             bench.settle();
-            // The journal tells of a file behind the entries, and no entry was written to it.
+            // Journal an empty segment after the entries.
             bench.log().close_active(3).expect("there is space");
             bench.settle();
             for _ in 0..starts {
@@ -540,7 +540,7 @@ fn a_lost_membership_is_told_of_until_somebody_repairs_it() {
     bench.settle();
     bench.checkpoint();
     bench.stop(false);
-    // In the fourth frame's payload: its header still tells what it was.
+    // Corrupt the fourth frame's payload and leave its header intact.
     let at = FIRST_FRAME + frame_len(5) + 2 * frame_len(200) + 64;
     let file = bench.segments().remove(0);
     let rotten = bench.disk.overwrite_outside(&file, at, b"x");
@@ -564,7 +564,7 @@ fn a_hole_behind_the_table_takes_the_terms_before_it() {
     bench.settle();
     bench.log().commit_to(3);
     bench.checkpoint();
-    // Behind the table: directly synced, so that the journal has no copy.
+    // These entries follow the checkpoint and are synced directly, so the journal has no copy.
     for term in 2..6 {
         let payload = Bytes::from(vec![term as u8; 90_000]);
         let appended = bench.log().append(term, EntryKind::Command, payload, 1);
@@ -590,8 +590,8 @@ fn a_hole_behind_the_table_takes_the_terms_before_it() {
     assert_eq!(known, right);
 }
 
-/// An install was dropped and its file removed; that was not durable, so a power loss brought the file back. Its id was that
-/// of a new file of another replica by then.
+/// A snapshot installation was abandoned and its file removed. The removal was not durable, so a
+/// power loss restored the file after its ID had been reused by another replica.
 #[test]
 fn a_removed_file_comes_back_under_the_id_of_another() {
     let outcome = crate::sim::run(1382, &crate::sim::Settings::default());

@@ -1,9 +1,9 @@
-//! The simulator: one seed, one history of a store over a fault disk, with crashes wherever the seed says.
+//! The simulator, which runs one seeded history of a store on a fault disk.
 //!
-//! The disk's work is taken from the store as values and done step by step, in any order that the product's threads
-//! could do it in; between the steps the environment acts, the disk writes back, runs full, or fails. A crash is the
-//! disk's fuse, a kill or a power loss at any operation, recovery's own included. After each recovery every log is
-//! compared with the oracle.
+//! Disk work runs step by step, in any order that the production threads allow. Between steps the
+//! workload runs, and the disk writes back, fills up or fails. A kill or power loss can occur at
+//! any operation, including during recovery. After each recovery, every log is compared with the
+//! oracle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -33,16 +33,17 @@ const TRACE_MAX: usize = 400;
 const RECOVERY_CRASHES_MAX: u64 = 4;
 /// Every other history has a pool of segments.
 const POOL_BYTES: u64 = 256 << 10;
-/// Steps that settling may take: more means that something never ends.
+/// Maximum steps for draining pending work. Exceeding it indicates a livelock.
 const SETTLE_STEPS_MAX: u32 = 10_000;
 
-/// What a run is to do.
+/// The settings of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     /// Steps of a history.
     pub(crate) steps: u32,
     pub(crate) bug: Option<Bug>,
-    /// Which damage ends the history: `None` for any, otherwise an index into the kinds there are.
+    /// The damage injected at the end of the history, as an index into the kinds of damage. `None`
+    /// allows any kind.
     pub(crate) damage: Option<usize>,
 }
 
@@ -59,7 +60,7 @@ impl Default for Settings {
 /// Defines the counters of a run, with their sum and their printed form.
 macro_rules! stats {
     ($($name:ident),* $(,)?) => {
-        /// What histories met.
+        /// Coverage counters.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub(crate) struct Stats { $(pub $name: u64),* }
 
@@ -82,27 +83,27 @@ stats! {
     tables_lost, files_deleted, installs_begun, installs, transactions, reused_segments,
 }
 
-/// The end of a run.
+/// The result of a run.
 pub(crate) struct Outcome {
     pub(crate) stats: Stats,
-    /// Of everything that happened, and of the disk at the end.
+    /// A hash of the trace and the final disk state.
     pub(crate) hash: u64,
     pub(crate) failure: Option<String>,
     pub(crate) trace: VecDeque<String>,
 }
 
-/// How a seed's history differs from another's.
+/// Workload parameters that vary by seed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Profile {
-    /// Percent of the occasions on which a fuse is lit.
+    /// The probability of scheduling a crash, in percent.
     fuse: u64,
-    /// Weight of a crash out of the blue.
+    /// The weight of an immediate crash.
     crash: u64,
-    /// Weight of the beginning of a checkpoint: low, and the ring runs full.
+    /// The weight of starting a checkpoint. A low value lets the journal fill up.
     checkpoint: u64,
-    /// Weight of a checkpoint's steps: low, and it lasts for laps of the ring.
+    /// The weight of checkpoint steps. A low value makes checkpoints span journal laps.
     linger: u64,
-    /// Weight of each step of a cycle: high, and the ring goes round fast.
+    /// The weight of group commit steps. A high value makes the journal wrap quickly.
     cycles: u64,
     /// Weights of small, medium, large and huge batches.
     pub(crate) sizes: [u64; 4],
@@ -121,7 +122,7 @@ impl Profile {
     }
 }
 
-/// One history under way.
+/// A running simulation.
 pub(crate) struct Sim {
     pub(crate) rng: Rng,
     pub(crate) profile: Profile,
@@ -130,37 +131,38 @@ pub(crate) struct Sim {
     store: Option<Store>,
     pub(crate) logs: BTreeMap<u64, Arc<Log>>,
     pub(crate) replicas: BTreeMap<u64, Replica>,
-    /// The cycle in flight, and whether it was run.
+    /// The group commit in flight, and whether it has run.
     cycle: Option<(Cycle, bool)>,
     directs: Vec<(DirectSync, bool)>,
-    /// Write-back ahead of a checkpoint: it may run whenever, or never.
+    /// Write-backs ahead of a checkpoint, which may run at any time or never.
     write_backs: Vec<WriteBack>,
-    /// So may zeros ahead of the journal's head.
+    /// Whether an optional journal prewrite is pending.
     prewrite: bool,
     checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,
     seals: Vec<SealDue>,
-    /// Snapshots on their way in, by replica.
+    /// Incoming snapshots, by replica.
     pub(crate) installs: BTreeMap<u64, Incoming>,
-    /// Removed when the checkpoint under way began.
+    /// Replicas that were already removed when the current checkpoint began.
     going: BTreeSet<u64>,
     pub(crate) now_ms: i64,
     pub(crate) next_replica: u64,
     pub(crate) template: BatchHeader,
-    /// The disk has a limit.
+    /// Whether the disk's capacity is limited.
     full: bool,
     /// Writes and syncs that had failed when the store was opened: one more may poison it.
     failures_before: u64,
     /// The last stop was clean.
     clean: bool,
-    /// The recovery before the one that ended did not.
+    /// Whether the previous recovery attempt was interrupted.
     recovery_cut: bool,
     /// Damage was done to the directory.
     pub(crate) damaged: bool,
-    /// The journal's own bytes were damaged: its last cycle looks torn then.
+    /// Whether the journal was damaged. Damage to its last group commit looks like a torn write.
     pub(crate) journal_damaged: bool,
     /// The last recovery could not tell where logs end.
     pub(crate) ends_lost: bool,
-    /// A start that was cut short may have met that, and the next one need not.
+    /// Whether an interrupted recovery may have handled the loss, so that the next one need not
+    /// report it.
     pub(crate) loss_was_met: bool,
     pub(crate) stats: Stats,
     hasher: DefaultHasher,
@@ -177,7 +179,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         Err(panic) => Some(panic_text(&*panic)),
     };
     if failure.is_some() {
-        // What is left of a broken store may panic again: it is not dropped.
+        // Leak a failed store, because dropping it may panic again.
         sim.stats.failed_writes = sim.failures();
         let outcome = Outcome {
             stats: sim.stats,
@@ -220,7 +222,7 @@ impl Sim {
             pool_step_bytes: 2 << 10,
             follower_cache_bytes: (seed % 4 == 3).then_some(1 << 10),
             directory_id: Some(Uuid::from_u128(1)),
-            // Several would sync the files of a recovery in any order.
+            // Multiple threads would make the order of recovery syncs nondeterministic.
             sync_threads: 1,
             bug: settings.bug,
             ..StoreOptions::default()
@@ -343,7 +345,7 @@ impl Sim {
         }
     }
 
-    /// After each step: has the disk crashed, is the store poisoned, what became durable?
+    /// Checks after each step for a disk crash, a poisoned store and newly durable entries.
     fn look_around(&mut self) -> Check {
         if self.disk.crashed() {
             return self.crash();
@@ -368,7 +370,7 @@ impl Sim {
         stats.failed_syncs + stats.write_errors
     }
 
-    /// Whether an error may be, as things stand.
+    /// Checks that the injected faults explain the error.
     pub(crate) fn judge(&mut self, what: &str, error: Error) -> Check {
         let allowed = self.disk.crashed()
             || match &error {
@@ -467,7 +469,7 @@ impl Sim {
         Ok(())
     }
 
-    /// What the store does ahead of need.
+    /// Runs optional write-back or prewriting.
     fn step_ahead(&mut self) -> Check {
         if self.prewrite && self.rng.chance(50) {
             self.prewrite = false;
@@ -621,7 +623,7 @@ impl Sim {
         self.full = false;
     }
 
-    /// Does all that waits, in order; then everything must be durable.
+    /// Runs all pending work, then checks that everything is durable.
     pub(crate) fn settle(&mut self) -> Check {
         self.note("settle".into());
         for _ in 0..SETTLE_STEPS_MAX {
@@ -679,7 +681,7 @@ impl Sim {
         Ok(())
     }
 
-    /// A clean stop; false when something came in between.
+    /// Shuts down cleanly. Returns false if a fault interrupts the shutdown.
     pub(crate) fn try_close(&mut self) -> Check<bool> {
         self.settle()?;
         if self.rng.chance(50) {
@@ -717,7 +719,7 @@ impl Sim {
         }
     }
 
-    /// The process ends, or the power fails; then recovery, which may be stopped the same way.
+    /// Simulates a process kill or power loss and runs recovery, which may also be interrupted.
     pub(crate) fn crash(&mut self) -> Check {
         self.end_process();
         self.open()
@@ -728,7 +730,7 @@ impl Sim {
         let kill = self.rng.chance(50);
         let evict = self.rng.chance(20);
         self.note(if kill { "kill" } else { "power loss" }.to_owned());
-        // Nobody is left to tidy up what is staged.
+        // A crashed process cannot clean up staged files.
         self.disk.crash_after(0);
         self.installs.clear();
         if kill {
@@ -774,7 +776,7 @@ impl Sim {
                 self.maybe_arm_fuse();
             }
             if attempt == 0 && self.write_failed() && self.rng.chance(50) {
-                // What recovery makes of a failed sync must survive recovery's own end.
+                // Recovery from a failed sync must survive a crash during recovery.
                 let ops = self.rng.below(60);
                 self.note(format!("fuse {ops}"));
                 self.disk.crash_after(ops);
@@ -821,7 +823,7 @@ impl Sim {
         let uncut = !std::mem::take(&mut self.recovery_cut);
         self.ends_lost = report.ends_lost | std::mem::take(&mut self.loss_was_met);
         if self.ends_lost {
-            // Cuts that the lost cycles told of are not known.
+            // Truncations recorded in the lost group commits are unknown.
             for replica in self.replicas.values_mut() {
                 replica.damaged = true;
             }
@@ -848,7 +850,7 @@ impl Sim {
         Ok(())
     }
 
-    /// When everything waits for nothing, two checkpoints leave no file that is not in use.
+    /// Checks that two checkpoints of an idle store leave no unused files.
     fn check_leaks(&mut self) -> Check {
         self.drop_installs();
         for _ in 0..2 {
@@ -879,7 +881,7 @@ impl Sim {
         files
     }
 
-    /// Which replicas there must be, and what of them.
+    /// Checks the set of recovered replicas and their contents.
     fn check_replicas(&mut self, clean: bool) -> Check {
         for id in self.logs.keys() {
             ensure!(
@@ -920,7 +922,7 @@ impl Sim {
             let cut = replica.last() < before.0;
             let after = (replica.last(), replica.committed);
             ensure!(
-                // The table that was lost knew of a later commit.
+                // The lost checkpoint table had a later commit index.
                 !clean || after == before || damaged,
                 "r{id}: a clean stop changed (last, commit) from {before:?} to {after:?}"
             );
@@ -935,7 +937,7 @@ impl Sim {
         Ok(())
     }
 
-    /// Reads everything, asks everything.
+    /// Runs all checks on all logs.
     pub(crate) fn check_all(&mut self, fresh: bool) -> Check {
         let template = self.template;
         let ids: Vec<u64> = self.logs.keys().copied().collect();

@@ -1,4 +1,4 @@
-//! Transactions: producers begin and end them, and the log must know what is stable and which records are void, whatever a crash took.
+//! Checks the last stable offset and aborted transactions across crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use timberline_storage::{AbortedOutcome, AbortedTransaction, EntryKind, Error, L
 use crate::oracle::{Check, Node, Payload, Replica, ensure};
 use crate::sim::Sim;
 
-/// The first id of producers that write in transactions alone.
+/// The first ID of the transactional producers.
 const FIRST_PRODUCER: i64 = 100;
 const PRODUCERS: u64 = 3;
 
-/// What an entry does to its producer's transaction.
+/// An entry's effect on its producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Record,
@@ -79,7 +79,8 @@ impl Replica {
         path.iter().map(|&id| &self.nodes[id])
     }
 
-    /// The stable offset, and what a reader of committed transactions leaves out.
+    /// Checks the last stable offset and the aborted transactions that a `read_committed` consumer
+    /// skips.
     pub(crate) fn check_transactions(&self, log: &Arc<Log>) -> Check {
         if self.damaged {
             return Ok(());
@@ -94,7 +95,8 @@ impl Replica {
             log.stable_offset()
         );
         if start == stable {
-            // Nothing can be read. Where a trim went over an open transaction, its uncommitted abort may be told.
+            // Nothing is readable. If a trim passed an open transaction, its uncommitted abort may
+            // be reported.
             return Ok(());
         }
         for (from, to) in [(start, stable), (start.midpoint(stable), stable)] {
@@ -162,7 +164,7 @@ impl Sim {
         self.appended(id, term, EntryKind::Data, payload, outcome)
     }
 
-    /// The newer epoch shuts out what the producer sent before.
+    /// Ends a transaction with a new epoch, which fences the producer's earlier batches.
     fn end_transaction(&mut self, id: u64, producer: i64, open: &BTreeMap<i64, i64>) -> Check {
         let term = self.leader_term(id)?;
         let epoch = self.replicas[&id].producers[&producer].0 + 1;
@@ -176,7 +178,7 @@ impl Sim {
         let stable = others.map(|(_, first)| *first).min();
         let stable = stable.unwrap_or(self.replicas[&id].tip().next_offset + 1);
         let batch = marker_batch(&marker, open[&producer], stable, self.now_ms)?;
-        // Nobody looks for a marker by its time.
+        // Markers are excluded from timestamp lookups.
         let payload = Payload::Batch(&batch, Vec::new());
         let outcome = match self.rng.chance(50) {
             true => self.send(id, term, EntryKind::Data, &payload)?,
@@ -187,7 +189,7 @@ impl Sim {
     }
 }
 
-/// The batch that Kafka's readers and ours expect.
+/// Builds the marker batch that Kafka and Timberline consumers expect.
 fn marker_batch(marker: &Marker, first: i64, stable: i64, now_ms: i64) -> Check<Batch> {
     let mut builder = BatchBuilder::with_options(BatchOptions {
         transactional: true,

@@ -1,8 +1,8 @@
-//! What happens to the logs: an environment that plays Raft and its clients.
+//! A workload that simulates Raft and its clients.
 //!
-//! Each step does one thing to one replica, tells the oracle, and compares the log's answer with it at once. It
-//! keeps Raft's rules (a term is set before an entry of it is appended, nothing committed is truncated, a commit
-//! may run ahead of what is durable here), since the store may rely on them.
+//! Each step applies one operation to a replica and the oracle, and compares the results. The
+//! workload follows Raft's rules: a term is set before its entries are appended, and committed
+//! entries are never truncated. A commit may precede local durability.
 
 use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, BatchHeader, Codec, ProducerStamp, TimestampType};
@@ -20,7 +20,7 @@ use crate::sim::Sim;
 const REPLICAS_MAX: usize = 4;
 /// Producers that write to a replica.
 const PRODUCERS: u64 = 3;
-/// Percent of the steps in which a log turns over, where there is a pool.
+/// With a segment pool, the percentage of steps in which a log fills and deletes segments.
 const TURN_OVER: u64 = 2;
 
 /// A batch of random records.
@@ -51,7 +51,7 @@ pub(crate) fn batch(
     (batch, timestamps)
 }
 
-/// Any valid header, for questions about producers.
+/// A valid header for producer sequence checks.
 pub(crate) fn template() -> BatchHeader {
     *batch(&mut Rng::new(0), &[1, 0, 0, 0], 0, None).0.header()
 }
@@ -93,7 +93,8 @@ impl Sim {
         }
     }
 
-    /// A log fills files and deletes them, as one at its retention limit: by single steps, the next crash comes before a file is reused.
+    /// Fills and deletes segments in one step, like a log at its retention limit. With separate
+    /// steps, a crash would come before any reuse.
     fn turn_over(&mut self, id: u64) -> Check {
         type Step = fn(&mut Sim, u64) -> Check;
         let append: Step = Sim::append_batch;
@@ -183,7 +184,7 @@ impl Sim {
             "r{id}: the next batch of {producer:?} is answered {verdict:?} (INV-8)"
         );
         if self.rng.chance(4) && !self.replicas[&id].damaged {
-            // A client that retries what it had acknowledged, or jumps ahead.
+            // Simulate a client that retries acknowledged batches or skips sequence numbers.
             let template = self.template;
             self.replicas[&id].check_producers(&log, &template)?;
         }
@@ -197,7 +198,7 @@ impl Sim {
     }
 
     fn next_batch_of_producer(&mut self, id: u64) -> Option<ProducerStamp> {
-        // What an unreadable batch did to its producer is not known.
+        // The effect of an unreadable batch on producer state is unknown.
         if self.rng.chance(50) || self.replicas[&id].damaged {
             return None;
         }
@@ -232,7 +233,7 @@ impl Sim {
         self.appended(id, term, kind, payload, outcome)
     }
 
-    /// The entry comes as a frame from another replica; now and then a wrong one comes before it.
+    /// Appends the entry as a replicated frame, occasionally after an invalid frame.
     pub(crate) fn send(
         &mut self,
         id: u64,
@@ -249,7 +250,8 @@ impl Sim {
         Ok(log.append_frame(&header, node.stored))
     }
 
-    /// Frames that must be refused, each in its way, and change nothing.
+    /// Sends invalid frames, each of which must be rejected with its specific error and change
+    /// nothing.
     fn send_wrong(&mut self, id: u64, right: &FrameHeader, payload: &Bytes) -> Check {
         let log = self.log(id);
         if log.broken().is_some() || self.store().poisoned().is_some() {
@@ -315,7 +317,7 @@ impl Sim {
         self.appended(id, term, kind, payload, outcome)
     }
 
-    /// Compares the answer to an append with the oracle's; a refused one must have changed nothing.
+    /// Compares an append's result with the oracle. A rejected append must change nothing.
     pub(crate) fn appended(
         &mut self,
         id: u64,
@@ -381,7 +383,7 @@ impl Sim {
         self.replicas[&id].check_figures(&log)
     }
 
-    /// A term that entries can be appended in: one that was set.
+    /// Returns a term that is valid for appends, setting the first term if necessary.
     pub(crate) fn leader_term(&mut self, id: u64) -> Check<u64> {
         if self.replicas[&id].hard().0 == 0 {
             self.set_term(id, 1)?;
@@ -494,7 +496,7 @@ impl Sim {
         Ok(())
     }
 
-    /// Some frames, as a leader sends them to one that lags.
+    /// Reads frames as a leader does for a lagging follower.
     fn read_frames(&mut self, id: u64) -> Check {
         let log = self.log(id);
         let (first, last) = (log.first_index(), log.last_index());

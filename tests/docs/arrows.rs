@@ -1,11 +1,11 @@
-//! Who may use whom: crates in one order, and modules without circles. `docs/architecture.md` draws it.
+//! Enforces crate layering and the absence of module cycles. See `docs/architecture.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use syn::visit::{self, Visit};
 
-/// Each crate of the product, and the ones of ours that it may name. Who is named stands above.
+/// Each crate and its allowed dependencies, in dependency order.
 const CRATES: &[(&str, &[&str])] = &[
     ("record", &[]),
     ("proto", &[]),
@@ -29,7 +29,7 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("kafka", &[]),
-    // What is on disk and what is agreed on is named for callers of the library, and for what the console shows.
+    // The broker uses storage and replicated-state types in its library API and in the console.
     (
         "broker",
         &[
@@ -46,7 +46,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Crates whose modules are looked at.
+/// Crates that are checked for module cycles.
 const WITHOUT_CIRCLES: &[&str] = &["replica", "state", "node", "broker"];
 
 fn root() -> PathBuf {
@@ -78,14 +78,14 @@ fn crates_name_only_those_below_them() {
     assert_eq!(count, CRATES.len(), "a crate is missing above");
 }
 
-/// A module's place below its crate's root.
+/// A module path relative to the crate root.
 type Place = Vec<String>;
 
-/// What one file names by `crate`, `self` and `super`.
+/// The paths that a file references through `crate`, `self` and `super`.
 #[derive(Default)]
 struct Names {
     paths: Vec<Vec<String>>,
-    /// Those that it passes on, by their last part.
+    /// Re-exports, by final path segment.
     passed_on: BTreeMap<String, Vec<String>>,
 }
 
@@ -149,7 +149,7 @@ impl<'a> Visit<'a> for Names {
     }
 }
 
-/// All modules of a crate that are no tests, by their place.
+/// Collects a crate's non-test modules, keyed by module path.
 fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<Place, Names>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -173,7 +173,7 @@ fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<Place, Names>) {
     }
 }
 
-/// The module that a path leads to, through what others pass on.
+/// Resolves a path to a module, following re-exports.
 fn resolve(all: &BTreeMap<Place, Names>, from: &[String], path: &[String], depth: usize) -> Place {
     let mut rest = path;
     let mut at = match rest[0].as_str() {
@@ -213,7 +213,7 @@ fn resolve(all: &BTreeMap<Place, Names>, from: &[String], path: &[String], depth
     }
 }
 
-/// Everything that can be reached from a module.
+/// Returns a module's transitive dependencies.
 fn reached<'a>(arrows: &'a BTreeMap<Place, BTreeSet<Place>>, from: &Place) -> BTreeSet<&'a Place> {
     let mut seen = BTreeSet::new();
     let mut next: Vec<&Place> = arrows[from].iter().collect();
@@ -247,7 +247,7 @@ fn modules_use_each_other_in_one_direction() {
                 .copied()
                 .filter(|other| reached[other].contains(at))
                 .collect();
-            // A parent may share things with its children, and they with each other through it.
+            // Cycles are allowed among a parent module and its descendants.
             let parent = circle.iter().min_by_key(|place| place.len());
             let is_family =
                 parent.is_none_or(|parent| circle.iter().all(|place| place.starts_with(parent)));

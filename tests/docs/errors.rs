@@ -40,7 +40,7 @@ pub(crate) fn page() -> String {
     out
 }
 
-/// The code as gRPC's documents spell it, `NOT_FOUND` for `NotFound`.
+/// The canonical gRPC status name, such as `NOT_FOUND` for `NotFound`.
 fn code_name(reason: Reason) -> String {
     let mut name = String::new();
     for (at, letter) in format!("{:?}", reason.code()).char_indices() {

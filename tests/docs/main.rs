@@ -1,7 +1,6 @@
-//! Reference pages that are generated from the code, and the arrows between its parts: they fail here when code and pages drift
-//! apart.
+//! Checks that the generated reference pages and the documented dependency rules match the code.
 //!
-//! `UPDATE_DOCS=1 cargo test -p timberline-tests --test docs` rewrites them.
+//! `UPDATE_DOCS=1 cargo test -p timberline-tests --test docs` regenerates the pages.
 #![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 mod arrows;
@@ -9,7 +8,7 @@ mod errors;
 
 use std::path::Path;
 
-/// Compares a page of `docs/` with what it should be, or rewrites it when asked to.
+/// Compares a page in `docs/` with the generated text, or rewrites it if `UPDATE_DOCS` is set.
 fn check(name: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../docs")

@@ -1,9 +1,9 @@
-//! Producers as Kafka's clients behave: five batches under way, and none waits for the one before it.
+//! Producers that keep five batches in flight, like Kafka clients.
 //!
-//! Requests and refusals travel: batches follow a refused one before the client hears of that. They reach a broker that leads no more, or one that stood still and goes on long after the client has given its
-//! connection up. When a batch is refused, or its answer is lost, the client sends nothing until everything under way has an answer or
-//! is given up; then all of it goes again, in order, to whoever leads by then. Such a client did nothing wrong: whoever tells it that a
-//! sequence is out of order, or that a batch was there before that never was, has made a mistake.
+//! Batches may follow a rejected one, and may reach a deposed or stalled broker after the client
+//! has disconnected. After a rejection or lost response, the client waits for all in-flight batches
+//! to finish or time out, then resends them in order to the current leader. Such a client must
+//! never get an out-of-order error or a false duplicate.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -16,17 +16,17 @@ use crate::checker::{Check, ensure};
 use crate::outside::Waiter;
 use crate::world::{Event, World};
 
-/// Batches without an answer.
+/// Maximum batches in flight.
 const UNDER_WAY_MAX: usize = 5;
-/// A connection that says nothing for so long is given up, ms.
+/// Connection timeout in ms.
 const TIMEOUT_MS: u64 = 500;
-/// The ids of these producers begin here.
+/// The first ID of these producers.
 const FIRST_ID: i64 = 1_000;
 
-/// A request under way, by its number, and since when.
+/// An in-flight request's number and send time.
 type Request = (u64, u64);
 
-/// Where requests go: a replica, its broker, and which of its lives.
+/// The destination of requests: a replica, its broker and the broker's incarnation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Connection {
     broker: usize,
@@ -34,7 +34,7 @@ pub(crate) struct Connection {
     node: NodeId,
 }
 
-/// Whose request it is: group, producer and number.
+/// Identifies a request by group, producer and number.
 pub(crate) type Of = (usize, usize, u64);
 
 struct Unanswered {
@@ -43,18 +43,18 @@ struct Unanswered {
     request: Option<Request>,
 }
 
-/// One of them.
+/// A pipelining producer.
 pub(crate) struct Ahead {
     id: i64,
     next: i32,
     batches: VecDeque<Unanswered>,
-    /// Nothing is sent before all that is under way has its answer.
+    /// Sending is paused until all in-flight batches have a response.
     drains: bool,
-    /// Whom it takes for the leader.
+    /// The presumed leader.
     leader: Option<Connection>,
-    /// What goes over one connection arrives in order: the last of it then.
+    /// Arrival time of the last request, which keeps the connection ordered.
     arrives: u64,
-    /// Requests that have not arrived, by the broker's life and their numbers.
+    /// Requests in transit, by broker, incarnation and request number.
     travelling: BTreeSet<(usize, u64, u64)>,
 }
 
@@ -89,7 +89,7 @@ impl Ahead {
         self.batches.iter().position(is_it)
     }
 
-    /// It was refused, or its connection ended.
+    /// Marks a batch for retry after a rejection or disconnect.
     fn comes_again(&mut self, number: u64) {
         if let Some(at) = self.at(number) {
             self.batches[at].request = None;
@@ -99,11 +99,11 @@ impl Ahead {
 }
 
 impl World {
-    /// Something new is to be written, whatever became of the rest.
+    /// Produces a new batch regardless of pending ones.
     pub(crate) fn produce_ahead(&mut self, group: usize) -> Check {
         let at = self.rng.below(self.groups[group].ahead.len() as u64) as usize;
         if self.groups[group].ahead[at].is_done() && self.rng.chance(20) {
-            // Another process, whose first batches nobody knows.
+            // Simulate a new process, whose first batches are unknown to every broker.
             let others = self.groups[group].ahead.len() as i64;
             let producer = &mut self.groups[group].ahead[at];
             producer.id += others;
@@ -134,7 +134,7 @@ impl World {
         Ok(())
     }
 
-    /// Puts what is not under way on the wire, if it may go.
+    /// Sends the batches that are not in flight, if allowed.
     pub(crate) fn send_ahead(&mut self, group: usize, at: usize) {
         let now = self.now;
         let producer = &mut self.groups[group].ahead[at];
@@ -143,7 +143,7 @@ impl World {
             since.is_some_and(|since| since + TIMEOUT_MS < now)
         };
         if producer.batches.iter().any(timed_out) {
-            // With the connection all of its answers are gone.
+            // Losing the connection loses all of its pending responses.
             for one in &mut producer.batches {
                 one.request = None;
             }
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// A request reaches a broker: the one that led when it was sent.
+    /// Delivers a request to the broker that was the leader when it was sent.
     pub(crate) fn arrive(
         &mut self,
         to: Connection,
@@ -202,7 +202,7 @@ impl World {
         let travelling = &mut self.groups[group].ahead[at].travelling;
         let first = travelling.range((broker, life, 0)..).next();
         if first.is_some_and(|first| *first < (broker, life, number)) {
-            // One that waits for a broker which stood still holds up those behind it.
+            // A request that waits for a paused broker blocks later requests.
             self.after(1, Event::Request(to, (group, at, number), batch));
             return Ok(());
         }
@@ -233,7 +233,7 @@ impl World {
         self.write(broker, node, batch, rules, waiter)
     }
 
-    /// The client hears that its batch is written.
+    /// Delivers a batch's acknowledgement to the client.
     pub(crate) fn acked_ahead(&mut self, group: usize, at: usize, number: u64) {
         let producer = &mut self.groups[group].ahead[at];
         if let Some(done) = producer.at(number) {
@@ -241,18 +241,18 @@ impl World {
         }
     }
 
-    /// The client will hear that a request was refused, or that its connection is gone.
+    /// Schedules a rejection or connection loss for delivery to the client.
     pub(crate) fn refused_ahead(&mut self, group: usize, at: usize, number: u64) {
         let travels = self.rng.within(0, 2 * self.profile.latency_ms);
         self.after(travels, Event::Refused((group, at, number)));
     }
 
-    /// It hears that.
+    /// Delivers a rejection to the client.
     pub(crate) fn hear_refusal(&mut self, (group, at, number): Of) {
         self.groups[group].ahead[at].comes_again(number);
     }
 
-    /// What a replica says of a sequence reaches a client only where a majority confirms the leader. Then it must be true.
+    /// Checks a sequence error, which must be correct if a majority confirms the leader.
     pub(crate) fn judge_sequence(
         &mut self,
         (broker, node): (usize, NodeId),
@@ -270,7 +270,7 @@ impl World {
         let stamp = header.producer();
         let stamp = stamp.map(|p| (p.id, p.epoch, p.base_sequence));
         if self.groups[group].ahead[at].at(number).is_none() {
-            // An old copy: nobody hears this.
+            // A stale request whose response no client receives.
             return Ok(());
         }
         ensure!(
@@ -278,12 +278,12 @@ impl World {
                 && stamp.is_some_and(|stamp| self.checker.history(group).has(stamp)),
             "n{node}: a client that sent everything in order is told {check:?} of {stamp:?}"
         );
-        // Taken for an acknowledgement.
+        // The client treats this as an acknowledgement.
         self.acked_ahead(group, at, number);
         Ok(())
     }
 
-    /// Whether a majority is in no later term.
+    /// Whether a majority has not advanced to a later term.
     fn is_still_led(&self, broker: usize, node: NodeId) -> bool {
         let running = |broker: usize| {
             let there = &self.brokers[broker];

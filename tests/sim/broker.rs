@@ -1,4 +1,4 @@
-//! One broker: its disk, and while it runs its store, its replicas, and the work that is under way.
+//! A simulated broker: its disk and, while it runs, its store, replicas and pending work.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use crate::transfer::Transfers;
 /// The data directory.
 pub(crate) const DIR: &str = "/data";
 
-/// What the simulator knows of a replica that takes part.
+/// The simulator's state for an active replica.
 pub(crate) struct Watched {
     pub(crate) of: usize,
-    /// Counts openings, of all replicas together.
+    /// The sequence number of this opening, counted across all replicas.
     pub(crate) opening: u64,
     /// Commit index that was shown to the checkers.
     pub(crate) shown: u64,
@@ -33,27 +33,27 @@ pub(crate) type Shard = Replicas<Surroundings>;
 /// Shards of a broker. One thread drives them here, but each ticks in its own phase.
 pub(crate) const SHARDS: usize = 2;
 
-/// A process.
+/// A running broker process.
 pub(crate) struct Running {
     pub(crate) store: Store,
     pub(crate) watched: BTreeMap<NodeId, Watched>,
     pub(crate) shards: Vec<Shard>,
     pub(crate) outside: Surroundings,
-    /// It learns nothing of the metadata until then.
+    /// The broker receives no metadata until this time.
     pub(crate) deaf_until: u64,
-    /// The cycle in flight, and whether it was run.
+    /// The group commit in flight, and whether it has run.
     pub(crate) cycle: Option<(Cycle, bool)>,
     pub(crate) directs: BTreeMap<u64, (DirectSync, bool)>,
-    /// With what is to be synced before it ends.
+    /// The checkpoint in progress, with the syncs that it needs to complete.
     pub(crate) checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,
-    /// Snapshots on their way.
+    /// Snapshot transfers in progress.
     pub(crate) transfers: Transfers,
     pub(crate) passes: BTreeMap<NodeId, Pass>,
     pub(crate) turn_due: bool,
-    /// Shards that look soon whether there is room for more entries.
+    /// The shards that have a send capacity check scheduled.
     pub(crate) room_due: [bool; SHARDS],
     pub(crate) flush_due: bool,
-    /// A write or a sync failed: nothing takes part any more, reads go on.
+    /// A write or sync failed. Replication has stopped, but reads continue.
     pub(crate) poisoned: bool,
 }
 
@@ -78,18 +78,18 @@ impl Running {
         }
     }
 
-    /// A replica's part in its group.
+    /// A replica's Raft state.
     pub(crate) fn group(&self, node: NodeId) -> Option<&LogGroup> {
         let shard = &self.shards[place(node, SHARDS)];
         shard.get(ReplicaId(node)).map(|replica| replica.group())
     }
 
-    /// Replicas that take part.
+    /// The active replicas.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         self.watched.keys().copied().collect()
     }
 
-    /// The replica has something to work off.
+    /// Schedules the replica.
     pub(crate) fn touch(&mut self, node: NodeId) {
         self.shards[place(node, SHARDS)].touch(ReplicaId(node));
     }
@@ -98,16 +98,16 @@ impl Running {
 pub(crate) struct Broker {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
-    /// Counts starts; events of an earlier life mean nothing.
+    /// Counts starts, so that events of earlier processes are ignored.
     pub(crate) life: u64,
     pub(crate) running: Option<Running>,
-    /// It does nothing until then, as if stopped by a signal.
+    /// The broker is paused until this time, as if stopped by a signal.
     pub(crate) paused_until: u64,
-    /// Its syncs take long until then.
+    /// The broker's syncs are slow until this time.
     pub(crate) slow_until: u64,
-    /// The disk has a limit.
+    /// Whether the disk's capacity is limited.
     pub(crate) full: bool,
-    /// It is kept down.
+    /// Whether the broker is prevented from restarting.
     pub(crate) kept_down: bool,
     pub(crate) skew_ms: i64,
     /// Writes and syncs that had failed when the store was opened.
@@ -140,7 +140,7 @@ impl Broker {
         self.failures() > self.failures_before
     }
 
-    /// Whether an error may be, as things stand.
+    /// Whether the injected faults explain this error.
     pub(crate) fn may_fail(&self, error: &Error) -> bool {
         self.disk.crashed()
             || match error {
@@ -150,7 +150,7 @@ impl Broker {
             }
     }
 
-    /// Takes part: up, and its disk in order.
+    /// Whether the broker is running with a healthy disk.
     pub(crate) fn works(&self) -> bool {
         self.running.as_ref().is_some_and(|r| !r.poisoned)
     }

@@ -1,5 +1,4 @@
-//! Clients: producers that retry the same batch until it is acknowledged, readers, trims, and now and then an order
-//! from the cluster's management.
+//! Simulated clients: retrying producers, consumers, trims and occasional admin requests.
 
 use std::collections::VecDeque;
 
@@ -13,12 +12,12 @@ use crate::checker::{Check, ensure};
 use crate::outside::{Waiter, Waiting};
 use crate::world::{Event, World};
 
-/// Batches of one producer that wait for an answer; a broker remembers so many.
+/// Maximum in-flight batches per producer, which is the number that a broker tracks.
 const OUTSTANDING_MAX: usize = 5;
-/// A producer that was not answered for so long asks again, ms.
+/// A producer's request timeout in ms.
 const PATIENCE_MS: u64 = 400;
 
-/// Whoever waits does not care.
+/// A waiter that ignores the response.
 const NOBODY: Waiting = Waiting {
     waiter: Waiter::Nobody,
     stamp: None,
@@ -88,7 +87,7 @@ impl Producer {
 }
 
 impl World {
-    /// Whoever waits at a replica will not be answered.
+    /// Handles a request that will get no response.
     pub(crate) fn unanswered(&mut self, node: NodeId, waiter: Waiter) {
         let Some(place) = self.replicas.get(&node) else {
             return;
@@ -139,7 +138,7 @@ impl World {
         }
     }
 
-    /// Where a client turns to: whoever says to lead, or anybody.
+    /// Picks a replica that claims leadership, or any replica.
     pub(crate) fn leader(&mut self, group: usize) -> Option<(usize, NodeId)> {
         let mut leaders = Vec::new();
         for (&node, place) in self.replicas.iter().filter(|(_, p)| p.group == group) {
@@ -176,7 +175,7 @@ impl World {
         builder.build(stamp).expect("it holds a record")
     }
 
-    /// A producer sends something new, and what was not answered.
+    /// Sends a new batch and retries unacknowledged ones.
     fn produce(&mut self, group: usize) -> Check {
         let at = self.rng.below(self.groups[group].producers.len() as u64) as usize;
         let producer = &mut self.groups[group].producers[at];
@@ -222,7 +221,7 @@ impl World {
             && self.rng.chance(5)
             && let Some(last) = &self.groups[group].producers[at].last
         {
-            // A client that did not believe its answer.
+            // Resend a batch that was already acknowledged.
             due.push((last.header().base_sequence, last.clone()));
         }
         if due.is_empty() {
@@ -244,7 +243,7 @@ impl World {
                 one.sent = Some(now);
             }
             self.write(broker, node, batch, WriteRules::default(), waiter)?;
-            // One that was refused at once is sent again, and those behind it.
+            // A rejected batch is retried along with those after it.
             let producer = &self.groups[group].producers[at];
             let mut all = producer.outstanding.iter();
             if all.any(|o| o.sequence == sequence && o.sent.is_none()) {
@@ -254,7 +253,7 @@ impl World {
         Ok(())
     }
 
-    /// A broker takes a batch, or refuses it.
+    /// Submits a batch to a broker, which accepts or rejects it.
     pub(crate) fn write(
         &mut self,
         broker: usize,
@@ -283,7 +282,7 @@ impl World {
         self.look(broker)
     }
 
-    /// A producer without an id: sent once, whatever becomes of it.
+    /// Sends a batch without a producer ID. The batch is never retried.
     fn plain_batch(&mut self, group: usize) -> Check {
         let now_ms = self.clock(0);
         let batch = self.build(None, now_ms);
@@ -310,7 +309,8 @@ impl World {
         self.look(broker)
     }
 
-    /// Any replica is read, the follower below its high watermark; a poisoned broker goes on serving.
+    /// Reads from a random replica. A follower serves up to its high watermark, and a poisoned
+    /// broker still serves reads.
     fn read(&mut self, group: usize) -> Check {
         let here: Vec<(NodeId, usize)> = self
             .replicas
@@ -383,7 +383,7 @@ impl World {
         self.look(broker)
     }
 
-    /// The topic is to keep everything from now on, or little.
+    /// Switches the topic between unlimited and short retention.
     fn reconfigure(&mut self, group: usize) -> Check {
         if self.profile.groups[group].trims {
             let now = self.now;
@@ -415,7 +415,7 @@ impl World {
         Ok(())
     }
 
-    /// Somebody stands without being asked.
+    /// Forces a replica to campaign.
     fn campaign(&mut self, group: usize) -> Check {
         let here: Vec<(NodeId, usize)> = self
             .replicas

@@ -1,17 +1,17 @@
-//! Histories of wall clocks: they jump by seconds, days and decades, run fast or slow, begin in 1970 after a start, and are set right,
-//! or never. What brokers make of them is the product's comparison of clocks, and its retention by age on the product's logs.
+//! Simulates wall clocks that jump by seconds to decades, drift, or reset to 1970, and may never be
+//! corrected. Uses the real clock comparison and time-based retention.
 //!
 //! ```text
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture clocks::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture clocks::seeds        one seed, its trace printed
+//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture clocks::seeds   # traced
 //! ```
 //!
-//! A history lasts for days, in steps of seconds, or for weeks: then everything is kept for as long as brokers keep it when nobody says
-//! otherwise, records and offsets for a week and producers for a day (`remembered`). Of several brokers, more than half have a right clock
-//! at any time; a broker by itself has one at a start, or soon after.
+//! A history lasts days, or weeks with default retention: a week for records and offsets, a day for
+//! producers (`expiry`). A majority of clocks is always correct; a single broker's is correct at or
+//! soon after startup.
 //!
-//! **Checked.** No record goes that is younger than the topic keeps it, by a clock that is always right. Where a majority agrees,
-//! records are stamped with the right time. In the end, all that is too old is gone.
+//! **Checked.** No record is deleted early in true time. Timestamps are correct when a majority
+//! agrees. All expired records are eventually deleted.
 
 mod remembered;
 
@@ -33,10 +33,10 @@ use crate::checker::{Check, ensure};
 use crate::life::settle;
 use remembered::Remembered;
 
-/// Histories of a plain test run: of days, and of weeks.
+/// The default numbers of seeds, for runs that simulate days and weeks.
 const SEEDS: u64 = 60;
 const SEEDS_OF_WEEKS: u64 = 8;
-/// Histories within which a planted mistake must be found.
+/// Seeds within which an injected bug must be detected.
 const SEEDS_PLANTED: u64 = 60;
 
 const SECOND: i64 = 1_000;
@@ -44,24 +44,26 @@ const MINUTE: i64 = 60 * SECOND;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 const YEAR: i64 = 365 * DAY;
-/// What a right clock shows when a history begins.
+/// The true time at the start of a run.
 const EPOCH: i64 = 56 * YEAR;
 
-/// How long a history lasts, and what is kept in it. Clocks that differ by less than a minute count as agreed.
+/// A run's duration and retention settings. Clocks within a minute of each other are considered to
+/// agree.
 #[derive(Debug)]
 struct Calendar {
-    /// Between two looks at the clocks.
+    /// Interval between clock checks.
     step: i64,
-    /// While clocks go wrong.
+    /// Duration of the fault phase.
     faults: i64,
-    /// Between two faults, about.
+    /// The approximate interval between faults.
     fault_every: i64,
     log: fn() -> LogConfig,
-    /// For as long records are kept.
+    /// Record retention time.
     kept: i64,
-    /// After the faults: by then everything from before is gone, and ages after a start are believed.
+    /// The fault-free period, long enough for all earlier data to expire and for ages after a
+    /// restart to be trusted.
     calm: i64,
-    /// Producers and groups are looked at, too.
+    /// Whether producer and group expiry are checked too.
     remembers: bool,
 }
 
@@ -78,7 +80,7 @@ const DAYS: Calendar = Calendar {
     calm: 8 * HOUR,
     remembers: false,
 };
-/// A file is closed after a week and goes after another one.
+/// A segment is closed after a week and deleted after another week.
 const WEEKS: Calendar = Calendar {
     step: MINUTE,
     faults: 10 * DAY,
@@ -89,18 +91,18 @@ const WEEKS: Calendar = Calendar {
     remembers: true,
 };
 
-/// How far off the right time a record's may be where a majority agrees.
+/// The maximum error of a record's timestamp when a majority of clocks agree.
 const NEAR: i64 = 65 * SECOND;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Stats {
     jumps: u64,
     restarts: u64,
-    /// Jumps that a broker went by in the end.
+    /// Jumps that a broker eventually accepted.
     followed: u64,
     records: u64,
     gone: u64,
-    /// Producers and groups that were forgotten in time.
+    /// Producers and groups that expired on time.
     forgotten: u64,
 }
 
@@ -108,22 +110,22 @@ struct Running {
     store: Store,
     log: Arc<Log>,
     clocks: Comparison,
-    /// Its steady clock begins here.
+    /// The origin of the broker's monotonic clock.
     since: i64,
 }
 
 struct Broker {
     disk: FaultDisk,
     running: Option<Running>,
-    /// How far its wall clock is off.
+    /// The error of the broker's wall clock.
     off: i64,
-    /// When somebody sets it right.
+    /// When the clock is corrected.
     right_at: Option<i64>,
-    /// Parts of a million that its clocks are too fast.
+    /// How fast the broker's clocks run ahead, in parts per million.
     fast: i64,
-    /// It hears nobody until then.
+    /// The broker is isolated until this time.
     alone_until: i64,
-    /// When each record was written by the right clock; its place is its offset.
+    /// The true write time of each record, by offset.
     written: Vec<i64>,
     remembered: Remembered,
 }
@@ -160,7 +162,7 @@ impl Broker {
         self.off == 0
     }
 
-    /// What it takes for the time.
+    /// The broker's view of the time.
     fn time(&self, now: i64) -> Now {
         let steady = self.steady(now);
         let clocks = self.running.as_ref().map(|running| &running.clocks);
@@ -269,7 +271,7 @@ impl History {
         }
     }
 
-    /// More than half of the clocks stay right, or it is the only one.
+    /// A clock may jump if a majority of the clocks stay correct, or if it is the only clock.
     fn may_jump(&self, at: usize) -> bool {
         let others = self.brokers.iter().enumerate().filter(|(of, _)| *of != at);
         let right = others.filter(|(_, broker)| broker.is_right()).count();
@@ -305,7 +307,7 @@ impl History {
         });
     }
 
-    /// Whether a broker goes by the right time.
+    /// Whether a broker uses the correct time.
     fn is_right(&self, at: usize) -> bool {
         let broker = &self.brokers[at];
         let steady = broker.steady(self.now);
@@ -315,7 +317,7 @@ impl History {
 
     fn restart(&mut self, at: usize) -> Check {
         if self.brokers.len() == 1 && !(self.brokers[at].is_right() && self.is_right(at)) {
-            // A clock that is set while a broker is down can't be told from the time that it was down.
+            // A clock change while a broker is down is indistinguishable from downtime.
             return Ok(());
         }
         self.stats.restarts += 1;
@@ -377,7 +379,7 @@ impl History {
         Ok(())
     }
 
-    /// One look at the clocks, and what a leader does then.
+    /// Compares clocks and performs the leader's work.
     fn step(&mut self, at: usize) -> Check {
         let now = self.now;
         if self.brokers[at].right_at.is_some_and(|then| then <= now) {
@@ -413,7 +415,7 @@ impl History {
             self.stats.followed += 1;
             self.note(|| format!("b{at} follows a jump of {} s", by / SECOND));
         }
-        // Whoever leads has a majority.
+        // A leader always has a majority.
         if leads && self.rng.chance(3) {
             self.write(at)?;
         }
@@ -440,7 +442,7 @@ impl History {
                 "b{at}: a record is stamped {off} ms off the right time"
             );
         }
-        // Some producers leave the time to the broker.
+        // Some producers let the broker set the timestamp.
         let time = match of > 1 && self.rng.chance(50) {
             true => EPOCH + now,
             false => stamp,
@@ -448,7 +450,7 @@ impl History {
         let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
         let appended = builder.append(time, None, Some(b"a record"), &[]);
         appended.map_err(|error| error.to_string())?;
-        // Each is of another producer.
+        // Each batch has a different producer.
         let stamp_of = |id| ProducerStamp {
             id,
             epoch: 0,
@@ -535,7 +537,7 @@ fn run(
     (history.stats, failure)
 }
 
-/// Runs histories of one kind; how often each thing happened that should.
+/// Runs simulations of one kind, and returns the counts of expected events.
 fn run_all(calendar: &'static Calendar, seeds: u64) -> Stats {
     if let Some(seed) = crate::env("SIM_SEED") {
         let (stats, failure) = run(calendar, seed, None, true);
@@ -571,7 +573,7 @@ fn seeds() {
     run_all(&DAYS, SEEDS);
 }
 
-/// Records and offsets are kept for a week and producers for a day, as brokers do it when nobody says otherwise.
+/// Uses default retention: a week for records and offsets, a day for producers.
 #[test]
 fn weeks() {
     assert!(run_all(&WEEKS, SEEDS_OF_WEEKS).forgotten > 0);

@@ -1,6 +1,7 @@
-//! Compaction in whole clusters: leaders plan on what they hear of the others, replicas make passes step by step with room for a few
-//! keys, and readers that build a table move between replicas. All else goes on meanwhile: elections, crashes, snapshots, new members,
-//! trims. Transactions, damage and older copies of a directory are in `tests/crash`, which also finds the other planted mistakes.
+//! Cluster-wide compaction during elections, crashes, snapshots, membership changes and trims.
+//! Replicas compact incrementally with a small key map, while table-building readers move between
+//! them. `tests/crash` covers transactions, corruption, older directory copies and the other
+//! injected bugs.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use timberline_storage::{Ages, CompactionPolicy, Error, Log, OtherReplica, Repli
 use crate::checker::{Check, ensure};
 use crate::world::{self, Planted, Settings, World};
 
-/// Keys of a partition.
+/// The number of keys per partition.
 pub(crate) const KEYS: u64 = 24;
 /// How long a reader may take, ms.
 const READ_MS_MAX: u64 = 2_000;
@@ -25,10 +26,10 @@ const POLICY: CompactionPolicy = CompactionPolicy {
     // The brokers' clocks differ.
     tombstone_ms: READ_MS_MAX + 100,
 };
-/// Histories of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 20;
 
-/// The reader of each group, and what a history met.
+/// Each group's reader, and counts of the situations that a run covered.
 #[derive(Default)]
 pub(crate) struct Compaction {
     readers: BTreeMap<usize, TableReader>,
@@ -47,7 +48,7 @@ impl World {
         running.group(member.node).map(|group| group.log().clone())
     }
 
-    /// A broker's round, and some steps of its passes.
+    /// Runs a broker's compaction scheduling and a few steps of its passes.
     pub(crate) fn compact(&mut self, broker: usize) -> Check {
         let running = self.brokers[broker]
             .running
@@ -68,7 +69,7 @@ impl World {
     }
 
     fn decide(&mut self, broker: usize, node: NodeId) -> Check {
-        // Whoever is taken for away may need a snapshot then.
+        // A replica presumed offline may need a snapshot afterward.
         let waits = self.rng.chance(70);
         let group = self.brokers[broker]
             .running
@@ -134,7 +135,7 @@ impl World {
         Ok(())
     }
 
-    /// The group's reader goes on at this replica.
+    /// Continues the group's reader on this replica.
     pub(crate) fn read_table(&mut self, group: usize, broker: usize, log: &Arc<Log>) -> Check {
         let reader = self
             .compaction
@@ -161,7 +162,7 @@ impl World {
         self.look(broker)
     }
 
-    /// At rest each member has exactly what stays, and their digests say so.
+    /// Checks that all members converged to exactly the retained records and to matching digests.
     pub(crate) fn check_compacted(&mut self, group: usize) -> Check {
         let members = self.groups[group].members.1.members();
         let logs: Vec<_> = members

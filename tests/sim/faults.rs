@@ -1,4 +1,5 @@
-//! What goes wrong from outside: crashes, power, partitions, pauses, and disks that are slow, full or fail.
+//! Injected faults: crashes, power loss, network partitions, pauses, and slow, full or failing
+//! disks.
 
 use std::path::Path;
 
@@ -14,7 +15,8 @@ impl World {
         if self.calm {
             return Ok(());
         }
-        // A history that goes on because hardly anything succeeded gets more time between its faults.
+        // A run that is extended because few operations succeeded gets longer intervals between
+        // faults.
         let rounds = 1 + self.stats.operations / OPERATIONS;
         let pause = rounds * self.rng.within(1, self.profile.fault_ms * 2);
         self.after(pause, Event::Fault);
@@ -23,7 +25,7 @@ impl World {
         if self.rng.chance(50)
             && let Some((leaders, _)) = self.leader(group)
         {
-            // It hurts more where somebody leads.
+            // Prefer brokers that lead.
             broker = leaders;
         }
         let faults = self.profile.faults;
@@ -56,7 +58,7 @@ impl World {
         self.after(delay, Event::Heal);
     }
 
-    /// A broker hears nothing, is not heard, or both.
+    /// Blocks a broker's inbound traffic, outbound traffic, or both.
     fn cut_off(&mut self, broker: usize) -> Check {
         let way = self.rng.below(3);
         for other in 0..self.brokers.len() {
@@ -79,7 +81,7 @@ impl World {
         Ok(())
     }
 
-    /// Any directed links.
+    /// Cuts random directed links.
     fn cut_links(&mut self) -> Check {
         let percent = self.rng.pick(&[15, 40]);
         for from in 0..self.brokers.len() {
@@ -98,7 +100,7 @@ impl World {
         Ok(())
     }
 
-    /// The disk stops by itself, in the middle of whatever it does.
+    /// Schedules a disk crash after a random number of operations.
     fn light_fuse(&mut self, broker: usize) -> Check {
         if self.brokers[broker].running.is_some() && self.profile.fuse > 0 {
             let ops = self.rng.below(60);
@@ -155,7 +157,7 @@ impl World {
         Ok(())
     }
 
-    /// The process stands still, and goes on as if nothing had been.
+    /// Pauses the process temporarily.
     fn pause(&mut self, broker: usize) -> Check {
         if self.brokers[broker].running.is_some() {
             self.stats.pauses += 1;

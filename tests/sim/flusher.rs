@@ -1,4 +1,4 @@
-//! What a broker's disk threads do, step by step and as slowly as the seed says.
+//! Simulates a broker's disk threads step by step, with seeded delays.
 
 use timberline_consensus::Membership;
 use timberline_storage::{Ages, ReplicaId};
@@ -7,13 +7,13 @@ use crate::broker::SHARDS;
 use crate::checker::{Check, ensure};
 use crate::world::{Event, World};
 
-/// Between two looks of the upkeep, ms.
+/// Maintenance interval in ms.
 const UPKEEP_MS: u64 = 60;
-/// Files that are sealed between two looks while there are faults: others wait, hundreds of them where files are small.
+/// Segments sealed per maintenance pass during faults. Hundreds may queue up.
 const SEALS: usize = 2;
-/// How long a broker may hear nothing of the metadata, ms: it goes on to lead meanwhile.
+/// How long a broker may keep leading without metadata updates, in ms.
 const DEAF_MS: u64 = 4_500;
-/// A slow sync, ms at most.
+/// The maximum duration of a slow sync, in ms.
 const SLOW_MS: u64 = 900;
 
 impl World {
@@ -100,7 +100,7 @@ impl World {
         self.look(broker)
     }
 
-    /// Runs the cycle in flight, then ends it.
+    /// Runs or completes the group commit in flight.
     pub(crate) fn step_cycle(&mut self, broker: usize) -> Check {
         let at = &mut self.brokers[broker];
         let life = at.life;
@@ -216,7 +216,8 @@ impl World {
         self.look(broker)
     }
 
-    /// Checkpoints, seals, the pool, rolls, writeback, and what the metadata wants gone.
+    /// Runs maintenance: checkpoints, sealing, the file pool, rolling, writeback and deletions
+    /// required by the metadata.
     pub(crate) fn upkeep(&mut self, broker: usize) -> Check {
         let life = self.brokers[broker].life;
         self.after(UPKEEP_MS, Event::Upkeep(broker, life));
@@ -243,7 +244,8 @@ impl World {
         let Some(running) = &at.running else {
             return Ok(());
         };
-        // A broker's thread seals as long as a file waits. That it is slow is a fault, and ends with the others.
+        // A real broker seals until no segment is waiting. Slow sealing is a fault, and stops with
+        // the other faults.
         let seals = match self.calm {
             true => usize::MAX,
             false => SEALS,
@@ -268,7 +270,7 @@ impl World {
         self.look(broker)
     }
 
-    /// A log that could not be read for a fault of its disk is tried again.
+    /// Retries opening logs that could not be read because of a disk fault.
     fn open_closed(&mut self, broker: usize) -> Check {
         let Some(running) = &self.brokers[broker].running else {
             return Ok(());
@@ -283,7 +285,7 @@ impl World {
         Ok(())
     }
 
-    /// The broker learns the metadata, now and then: what topics retain.
+    /// Occasionally refreshes the broker's view of the topics' retention settings.
     fn confirm(&mut self, broker: usize) {
         let now = self.now;
         let goes_deaf = self.rng.chance(2).then(|| self.rng.below(DEAF_MS));
@@ -303,7 +305,8 @@ impl World {
         }
     }
 
-    /// What a broker's replicas do about age, retention, and groups that had no space.
+    /// Has a broker's replicas roll by age, apply retention and reopen groups that ran out of
+    /// space.
     fn housekeep(&mut self, broker: usize) -> Check {
         let ages = Ages::at(self.clock(broker));
         for shard in 0..SHARDS as u64 {
@@ -315,8 +318,8 @@ impl World {
         Ok(())
     }
 
-    /// Replicas that left their group's membership go, once a leader of the others says that they may. It has the newest
-    /// membership: in the product the metadata's revision tells one that was deposed and doesn't know.
+    /// Deletes removed replicas once a leader with the newest membership allows it. A real broker
+    /// detects stale leaders by the metadata revision.
     fn retire(&mut self, broker: usize) -> Check {
         let leaves = |world: &World, node: u64| {
             let place = world.replicas[&node];

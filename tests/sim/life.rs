@@ -1,4 +1,4 @@
-//! Brokers begin, end and come back.
+//! Starting, crashing and restarting brokers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use crate::world::{Event, Planted, World};
 const RECOVERY_CRASHES_MAX: u64 = 3;
 /// Entries behind the commit index that are compared after most recoveries.
 const COMPARED: u64 = 40;
-/// How old the metadata may be that a broker finds when it starts, ms.
+/// The maximum age of the metadata that a broker finds at startup, in ms.
 const KNOWN_MS: u64 = 6_000;
-/// How long a follower has to come for a snapshot, or for its next piece.
+/// The timeout for a follower to request a snapshot or its next chunk.
 const OFFERED_FOR: Duration = Duration::from_millis(1_200);
-/// Cycles that settling may take.
+/// Maximum group commits needed to make everything durable.
 const SETTLE_MAX: u32 = 1_000;
 
-/// How a broker ends.
+/// The way a broker crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum End {
     /// The process dies; the page cache survives.
@@ -35,7 +35,7 @@ pub(crate) enum End {
 }
 
 impl World {
-    /// Starts the brokers and founds the groups, undisturbed.
+    /// Starts the brokers and bootstraps the groups without faults.
     pub(crate) fn found(&mut self) -> Check {
         for broker in 0..self.brokers.len() {
             self.start(broker)?;
@@ -75,7 +75,7 @@ impl World {
         Ok(())
     }
 
-    /// Makes what waits durable, at once.
+    /// Makes all pending writes durable immediately.
     fn settle(&mut self, broker: usize) -> Check {
         match &self.brokers[broker].running {
             Some(running) => settle(&running.store),
@@ -137,7 +137,7 @@ impl World {
         Ok(())
     }
 
-    /// A replica takes part no more.
+    /// Deactivates a replica.
     pub(crate) fn release(&mut self, broker: usize, node: NodeId) -> Check {
         self.drive(broker, node, |shard, outside| {
             shard.release(ReplicaId(node), outside);
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Starts a broker: recovery, which may be stopped as anything else, and all its replicas.
+    /// Starts a broker: runs recovery, which may itself crash, and opens all replicas.
     pub(crate) fn start(&mut self, broker: usize) -> Check {
         let founding = self.replicas.is_empty();
         for attempt in 0.. {
@@ -215,7 +215,7 @@ impl World {
         for log in opened.logs {
             let node = log.spec().replica.0;
             if !self.replicas.contains_key(&node) {
-                // Its tombstone came while it was down.
+                // The replica got a tombstone while the broker was down.
                 let removed = opened.store.remove_replica(ReplicaId(node));
                 removed.map_err(|e| format!("b{broker}: removing n{node}: {e}"))?;
                 continue;
@@ -311,7 +311,7 @@ impl World {
         })
     }
 
-    /// A broker ends, in this way or any, and will come back.
+    /// Crashes a broker in the given way, or a random way, and schedules its restart.
     pub(crate) fn crash(&mut self, broker: usize, end: Option<End>) -> Check {
         if self.brokers[broker].running.is_none() {
             return Ok(());
@@ -332,7 +332,7 @@ impl World {
         Ok(())
     }
 
-    /// The process is gone; whoever waits for it is not answered.
+    /// Ends the process. Pending requests get no response.
     fn end(&mut self, broker: usize) {
         let at = &mut self.brokers[broker];
         at.life += 1;
@@ -391,7 +391,7 @@ impl World {
             .note(now, (broker, end), || format!("b{broker}: {end:?}"));
     }
 
-    /// Connections are reset: others may notice at once, or not.
+    /// Resets a broker's connections. Peers may or may not notice immediately.
     fn tell_others(&mut self, dead: usize) -> Check {
         for other in 0..self.brokers.len() {
             if !self.brokers[other].works() || !self.rng.chance(50) {
@@ -404,7 +404,7 @@ impl World {
         Ok(())
     }
 
-    /// A clean stop, if nothing is under way.
+    /// Shuts a broker down cleanly if no work is in progress.
     pub(crate) fn stop(&mut self, broker: usize) -> Check {
         let at = &self.brokers[broker];
         let Some(running) = at.running.as_ref().filter(|r| !r.poisoned) else {
@@ -420,7 +420,7 @@ impl World {
         self.crash(broker, None)
     }
 
-    /// After each step of a broker: has its disk stopped, is its store poisoned?
+    /// Checks after each step whether the broker's disk has stopped or its store is poisoned.
     pub(crate) fn look(&mut self, broker: usize) -> Check {
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {
@@ -474,7 +474,7 @@ pub(crate) fn is_full(error: &Error) -> bool {
     }
 }
 
-/// Makes what waits in a store durable, at once.
+/// Makes all of a store's pending writes durable immediately.
 pub(crate) fn settle(store: &Store) -> Check {
     for _ in 0..SETTLE_MAX {
         let work = store.begin_cycle(false);

@@ -1,16 +1,16 @@
-//! Histories of networks that carry less than clients want, over round trips from nothing to 200 ms. What leaders send is the product's,
-//! from the product's logs; a connection is a queue of bytes in order (`network::Way`).
+//! Simulates saturated networks with round trips of up to 200 ms, using the real replication code.
+//! A connection is an ordered byte queue (`network::BulkLink`).
 //!
 //! ```text
 //! SIM_SEEDS=1000 cargo test --release -p timberline-tests --test sim -- --nocapture links::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture links::seeds        one seed, its figures printed
+//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture links::seeds   # figures
 //! ```
 //!
-//! Producers keep several partitions full. Beside them somebody writes a little, again and again, to one of its own. Now and then one
-//! follower has a link of a tenth.
+//! Producers saturate several partitions while a small writer uses its own. One follower sometimes
+//! has a tenth of the bandwidth.
 //!
-//! **Checked.** What is acknowledged is nearly as much as the link carries. Entries go to each follower once. Who writes little waits
-//! hardly longer than the link makes it. Nobody is elected.
+//! **Checked.** Throughput is close to link capacity, entries are sent once, small writes see
+//! little extra latency, and no election occurs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -38,38 +38,38 @@ use crate::life::settle;
 use crate::network::Way;
 use crate::outside::{Surroundings, Waiter, Waiting};
 
-/// Histories of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 12;
-/// Histories within which a planted mistake must be found.
+/// Seeds within which an injected bug must be detected.
 const SEEDS_PLANTED: u64 = 60;
 const BROKERS: usize = 3;
-/// The leader of everything.
+/// The broker that leads all partitions.
 const LEADER: usize = 0;
-/// Before anything counts, ms.
+/// Warm-up time in ms.
 const WARM_UP: u64 = 1_500;
-/// What counts, ms.
+/// Measurement time in ms.
 const MEASURED: u64 = 4_000;
-/// Between two records of who writes little, ms.
+/// Interval between the small writer's records, in ms.
 const SMALL_EVERY: u64 = 50;
-/// Batches of one partition that wait for an answer, as clients have it.
+/// Maximum in-flight batches per partition, as in real clients.
 const UNDER_WAY: usize = 5;
-/// Of one message, where a link is slow.
+/// Message size on a slow link.
 const MESSAGE_BYTES: usize = 16 << 10;
-/// What a sync takes, and what a shard does in between, ms.
+/// The allowance for a sync and the shard's other work, in ms.
 const SLACK: u64 = 15;
 
 /// One seed's network and load.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     bytes_per_ms: u64,
-    /// One way, ms.
+    /// One-way latency, in ms.
     latency: u64,
-    /// Partitions that producers keep full.
+    /// The number of partitions that producers saturate.
     large: usize,
     batch_bytes: usize,
-    /// The last broker's link carries a tenth.
+    /// Whether the last broker's link has a tenth of the bandwidth.
     has_slow_follower: bool,
-    /// Little entries may go beside others; otherwise that way is full.
+    /// Whether the priority connection has room.
     has_way_beside: bool,
 }
 
@@ -78,7 +78,7 @@ impl Plan {
         let bytes_per_ms = rng.pick(&[500, 1_000, 2_000]);
         let latency = rng.pick(&[0, 0, 1, 15, 50, 100]);
         let large = rng.pick(&[1, 3, 6]);
-        // As much is under way as fills the link, and no less than clients send.
+        // Keep enough data in flight to saturate the link, and at least as much as clients send.
         let filled = bytes_per_ms * (4 * latency + 2 * SLACK + 40);
         let each = filled as usize / (large * UNDER_WAY);
         Plan {
@@ -103,7 +103,7 @@ struct Broker {
     store: Store,
     replicas: Replicas<Surroundings>,
     outside: Surroundings,
-    /// The end of a sync that is under way, ms.
+    /// The time at which the current sync completes, in ms.
     synced_at: u64,
 }
 
@@ -113,7 +113,7 @@ struct History {
     epoch: Instant,
     brokers: Vec<Broker>,
     ways: BTreeMap<(usize, usize), Way>,
-    /// By arrival and order.
+    /// Messages in transit, by arrival time and sequence number.
     wire: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
     /// The highest entry that each follower was sent.
@@ -128,10 +128,10 @@ struct History {
 #[derive(Clone, Copy, Debug, Default)]
 struct Figures {
     acked_bytes: u64,
-    /// Of who writes little, ms.
+    /// The small writer's maximum latency in ms.
     longest_wait: u64,
     small_acked: u64,
-    /// Entries that were sent, and those that a follower had been sent before.
+    /// The number of entries sent, and how many of them were retransmissions.
     entries: u64,
     again: u64,
 }
@@ -261,7 +261,7 @@ impl History {
         Ok(self.figures)
     }
 
-    /// Of each partition, at its leader.
+    /// Each partition's term on its leader.
     fn terms(&self) -> Result<Vec<u64>, String> {
         let replicas = &self.brokers[LEADER].replicas;
         let term = |group| {
@@ -275,7 +275,7 @@ impl History {
         all.collect()
     }
 
-    /// A ms passes.
+    /// Advances time by one millisecond.
     fn step(&mut self) -> Check {
         while let Some(first) = self.wire.first_entry()
             && first.key().0 <= self.now
@@ -372,7 +372,7 @@ impl History {
         }
     }
 
-    /// Clients write what they may.
+    /// Has the clients write up to their in-flight limits.
     fn write(&mut self) -> Check {
         let now = self.time();
         for group in 0..=self.plan.large {
@@ -415,7 +415,7 @@ impl History {
         Ok(())
     }
 
-    /// What the replicas of a broker told.
+    /// Processes the output of a broker's replicas.
     fn hear(&mut self, at: usize) -> Check {
         let told = self.brokers[at].outside.take();
         for (node, _, outcome) in told.answers {
@@ -456,7 +456,8 @@ impl History {
             figures.again,
             figures.entries
         );
-        // There and back, a queue that one message may overrun, and those before and behind it.
+        // Allow for a round trip, a queue that one message may overrun, and the preceding and
+        // following messages.
         let message = plan.batch_bytes.max(MESSAGE_BYTES) as u64 / plan.bytes_per_ms;
         let bound = 2 * plan.latency + 20 + 4 * message + SLACK;
         ensure!(
@@ -468,7 +469,7 @@ impl History {
     }
 }
 
-/// A deliberate mistake.
+/// An injected bug.
 #[derive(Clone, Copy, Debug)]
 enum Planted {
     Nothing,
@@ -497,7 +498,7 @@ fn seeds() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// In histories that go well without them.
+/// Uses seeds that pass without the bugs.
 #[test]
 fn planted_mistakes_are_found() {
     let consensus = ConsensusBug::SLOW.iter().copied().map(Planted::Consensus);

@@ -1,5 +1,6 @@
-//! The second phase: faults stop, and within a bounded time every group has a leader, every batch is acknowledged,
-//! every replica is the same, and everything acknowledged can be read at every voter.
+//! The second phase: faults stop, and within a bounded time every group has a leader, every batch
+//! is acknowledged, every replica is the same, and everything acknowledged can be read at every
+//! voter.
 
 use timberline_consensus::NodeId;
 
@@ -7,15 +8,15 @@ use crate::checker::{Check, ensure};
 use crate::replicas::read_frames;
 use crate::world::World;
 
-/// Until a minority that is kept down comes back, ms.
+/// How long a minority of brokers is kept down, in ms.
 const MINORITY_MS: u64 = 8_000;
-/// Until everything has come to rest, ms: some forty election timeouts.
+/// The time allowed for the cluster to converge, in ms: about forty election timeouts.
 const REST_MS: u64 = 15_000;
-/// Groups in which nothing happens fall silent within, ms.
+/// Time within which idle groups must quiesce, in ms.
 const SILENCE_MS: u64 = 5_000;
-/// What a beat may take, ms.
+/// Allowed heartbeat delay in ms.
 const SLACK_MS: u64 = 15;
-/// Between two looks, ms.
+/// Polling interval in ms.
 const LOOK_MS: u64 = 100;
 
 impl World {
@@ -73,8 +74,7 @@ impl World {
         self.check_transactions()
     }
 
-    /// Nothing happens, and everybody is there: nobody says anything. Where clocks differ so much that a quick one misses a
-    /// slow one's beats, groups may be awake.
+    /// Checks that idle groups are quiescent, unless clock skew is large enough to miss heartbeats.
     fn check_silence(&self) -> Check {
         let ticks = &self.profile.tick_ms;
         let (quick, slow) = (ticks.iter().min(), ticks.iter().max());
@@ -90,7 +90,7 @@ impl World {
                 let running = self.brokers[member.broker as usize].running.as_ref();
                 let part = running.and_then(|running| running.group(member.node));
                 let is_quiet = part.is_some_and(|part| part.is_quiet());
-                // The leader may just be asking again.
+                // The leader may be renewing quiescence.
                 ensure!(
                     is_quiet || leader == Some(member.node),
                     "g{at}: n{} is awake, and nothing happens: {}",
@@ -109,7 +109,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets time pass until there is nothing left to wait for; `without` is a broker that is not waited for.
+    /// Lets time pass until there is nothing left to wait for; `without` is a broker that is not
+    /// waited for.
     fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
         let mut look = self.now + LOOK_MS;
         loop {
@@ -140,7 +141,7 @@ impl World {
         }
     }
 
-    /// What is not at rest yet.
+    /// Describes what has not converged yet.
     fn unrest(&self, without: Option<usize>) -> Option<String> {
         for group in 0..self.groups.len() {
             let members = &self.groups[group].members.1;
@@ -151,7 +152,7 @@ impl World {
                     let up = side.iter().filter(|m| is_up(m.broker)).count();
                     side.is_empty() || up > side.len() / 2
                 });
-            // Who does not know yet that the last change is committed needs the members before it.
+            // A replica unaware that the last change is committed needs the previous members.
             if !quorum || without.is_some() && !self.know_members(group) {
                 continue;
             }
@@ -242,7 +243,7 @@ impl World {
         nodes.map(of).collect::<Vec<_>>().join("; ")
     }
 
-    /// Everything acknowledged is there, and the same everywhere.
+    /// Checks that all acknowledged data is present and identical on every replica.
     fn check_rest(&mut self) -> Check {
         for running in self.brokers.iter().filter_map(|b| b.running.as_ref()) {
             self.stats.checkpoints += running.store.stats().checkpoints;

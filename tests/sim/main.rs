@@ -1,24 +1,23 @@
-//! The simulator: several brokers' replicas, consensus and storage, which are the product's, on disks that lose power, fail, fill and stall, and on a
-//! network that loses, doubles, delays, reorders and cuts. One seed, one history.
+//! A deterministic simulator that runs the real replica, consensus and storage code. Disks lose
+//! power, fail, fill and stall. The network drops, duplicates, delays, reorders and partitions.
 //!
 //! ```text
-//! cargo test -p timberline-tests --test sim                                      some hundred histories
+//! cargo test -p timberline-tests --test sim                                    a few hundred seeds
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture seeds     one seed, its trace printed
-//! SIM_BUG=TellCut cargo test --release … -- --nocapture planted                 one planted mistake, however rare
+//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture seeds   one seed, traced
+//! SIM_BUG=TellCut cargo test --release … -- --nocapture planted                one injected bug
 //! ```
 //!
-//! A history has two phases: *safety*, at least 2,000 client operations under faults without end, then *liveness*:
-//! faults stop, and the cluster must come to rest in a bounded time (`liveness`). The `checker` stands apart and sees
-//! only what clients, peers and disks could see.
+//! The *safety* phase runs at least 2,000 client operations under continuous faults. In the
+//! *liveness* phase, faults stop and the cluster must converge in bounded time (`liveness`). The
+//! independent `checker` sees only what clients, peers and disks could see.
 //!
-//! Some producers wait for an answer before they send a refused batch again, and others have five under way, as Kafka's clients do (`ahead`).
+//! Some producers wait for a response before retrying; others keep five batches in flight, like
+//! Kafka clients (`pipelined`). Lagging and new replicas receive snapshots over the same network
+//! (`transfer`).
 //!
-//! Log starts move over what members lack, and new replicas join long after: they get snapshots, in pieces over the same
-//! network (`transfer`).
-//!
-//! What brokers make of the cluster's metadata, and damage at rest, have histories of their own: `metadata`. So have disks that are lost and put
-//! back, `disks`, wall clocks that jump, `clocks`, networks that are slower than the load, `links`, `transactions`, `compaction`, and the `reuse` of segments.
+//! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
+//! `clocks`, slow `links`, `transactions`, `compaction` and segment `reuse`.
 
 mod ahead;
 mod broker;
@@ -58,7 +57,7 @@ use world::Settings;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 200;
 /// Threads that run seeds, one each.
 const THREADS: usize = 2;
@@ -67,7 +66,7 @@ fn env(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs seeds on all threads; the sums, and the failures by seed.
+/// Runs seeds on all threads. Returns the total statistics and the failures by seed.
 fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
     let next = AtomicU64::new(from);
     let sums = Mutex::new((Stats::default(), Vec::new()));
@@ -96,7 +95,7 @@ fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
     sums.into_inner().expect("no thread panicked")
 }
 
-/// Does work for each number on all threads; the results in their order.
+/// Runs `work` for each number on all threads, and returns the results in order.
 fn on_all_threads<T: Send>(all: Range<u64>, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
     std::panic::set_hook(Box::new(|_| {}));
     let (next, done) = (AtomicU64::new(all.start), Mutex::new(Vec::new()));

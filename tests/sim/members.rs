@@ -1,4 +1,5 @@
-//! Membership: learners join, get a vote, lose it, leave; several changes at once go through a joint configuration.
+//! Membership changes: learners join, are promoted, are demoted and leave. Simultaneous changes use
+//! a joint configuration.
 
 use timberline_consensus::{Change, Member, Membership, NodeId};
 use timberline_storage::ReplicaId;
@@ -6,9 +7,9 @@ use timberline_storage::ReplicaId;
 use crate::checker::{Check, ensure};
 use crate::world::World;
 
-/// Entries that a learner may be behind when it gets a vote.
+/// A learner's maximum lag at promotion, in entries.
 const NEAR: u64 = 30;
-/// Voters at most.
+/// Maximum number of voters.
 const VOTERS_MAX: usize = 5;
 
 impl World {
@@ -71,9 +72,9 @@ impl World {
         let learner = (!ready.is_empty()).then(|| self.rng.pick(ready));
         let voter = self.rng.pick(voters);
         Ok(match self.rng.weighted(&[30, 30, 20, 10, 10, 10]) {
-            // Give a learner its vote.
+            // Promote a learner.
             0 if voters.len() < VOTERS_MAX => learner.map(|l| vec![Change::AddVoter(l)]),
-            // A learner takes a voter's place.
+            // Replace a voter with a learner.
             1 => learner.map(|l| {
                 let out = match self.rng.chance(50) {
                     true => Change::Remove(voter.node),
@@ -94,14 +95,14 @@ impl World {
         })
     }
 
-    /// A replica that begins at nothing, on a broker that has none of the group. Where the log's beginning is gone it gets a
-    /// snapshot.
+    /// Creates an empty replica on a broker that has no replica of the group. It receives a
+    /// snapshot if the start of the log was deleted.
     fn newcomer(&mut self, group: usize, members: &Membership) -> Check<Option<Member>> {
         let member = |node: NodeId, broker: usize| Member {
             node,
             broker: broker as i32,
         };
-        // One that was made and never joined.
+        // Reuse a replica that was created but never joined.
         let waiting = self.replicas.iter().find(|(node, place)| {
             place.group == group
                 && !place.joined

@@ -1,5 +1,5 @@
-//! The network between brokers: it loses, doubles, delays and reorders, and cuts directed links. Entries have a way of their own
-//! from each broker to each other one, which carries so much and no more.
+//! A network that drops, duplicates, delays and reorders messages, and blocks directed links.
+//! Entries use a separate bandwidth-limited link per broker pair.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,32 +13,32 @@ use crate::stats::Stats;
 /// Delay of a straggler, ms at most.
 const STRAGGLE_MS: u64 = 1_500;
 
-/// Entries that wait for a way, ms of what it carries; one message may overrun.
+/// Queue capacity in ms of link time; one message may exceed it.
 const QUEUE_MS: u64 = 20;
 
-/// Of those who have little, beside them.
+/// Capacity of the priority connection.
 const BESIDE_BYTES: usize = 64 << 10;
 
-/// What carries entries from one broker to another, in order.
+/// An ordered link for entries between two brokers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Way {
-    /// When the last byte of those that wait has left, µs.
+    /// The time at which the last queued byte is sent, in µs.
     free_at: u64,
 }
 
 impl Way {
-    /// What it takes at this moment, ms, if it carries so many bytes in a ms.
+    /// The available capacity at `now` for the given bandwidth.
     pub(crate) fn room(&self, now: u64, bytes_per_ms: u64) -> Room {
         let waits = self.free_at.saturating_sub(now * 1_000);
         let left = (QUEUE_MS * 1_000).saturating_sub(waits);
         Room {
             bytes: (left * bytes_per_ms / 1_000) as usize,
-            // That way comes and goes, as when it is full at times.
+            // The priority connection is sometimes full.
             beside: if waits > 1_000 { BESIDE_BYTES } else { 0 },
         }
     }
 
-    /// It takes bytes; how long until they have left, ms.
+    /// Enqueues bytes and returns the ms until they are sent.
     pub(crate) fn take(&mut self, now: u64, bytes: usize, bytes_per_ms: u64) -> u64 {
         let from = self.free_at.max(now * 1_000);
         self.free_at = from + bytes as u64 * 1_000 / bytes_per_ms;
@@ -48,9 +48,9 @@ impl Way {
 
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    /// Nothing goes from the first broker to the second.
+    /// Blocked links, as (sender, receiver).
     blocked: BTreeSet<(usize, usize)>,
-    /// Those of entries.
+    /// The bulk links.
     ways: BTreeMap<(usize, usize), Way>,
     /// Faults are over.
     pub(crate) calm: bool,
@@ -92,7 +92,7 @@ impl Network {
         (0..copies).map(|_| delay(rng, stats)).collect()
     }
 
-    /// The way of entries from one broker to another.
+    /// The bulk link between two brokers.
     pub(crate) fn way(&mut self, from: usize, to: usize) -> &mut Way {
         self.ways.entry((from, to)).or_default()
     }
@@ -106,7 +106,7 @@ impl Network {
     }
 }
 
-/// For traces.
+/// Formats a message for the trace.
 pub(crate) fn line(envelope: &Envelope) -> String {
     let Envelope {
         from,

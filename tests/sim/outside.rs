@@ -1,4 +1,5 @@
-//! What surrounds the replicas of a simulated broker. What they tell is kept until the world looks at it, after each call.
+//! The replica host of a simulated broker. It buffers output, which the world inspects after each
+//! call.
 
 use timberline_consensus::NodeId;
 use timberline_replica::{Acked, Fault, Lead, Offered, Outside, Progress, Refusal};
@@ -6,48 +7,48 @@ use timberline_storage::{ColdRead, ReplicaId};
 
 use crate::checker::Stamp;
 
-/// How long metadata count as current after they were confirmed, ms; and for something to be destroyed on them.
+/// How long confirmed metadata stays current, and fresh enough for deleting data, in ms.
 const CURRENT_MS: u64 = 5_000;
 pub(crate) const FRESH_MS: u64 = 1_000;
 
-/// Who waits for an entry.
+/// The origin of a pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// A producer's batch, by its place in the group's list of producers.
+    /// A producer's batch. `at` is the index in the group's list of producers.
     Producer {
         at: usize,
         epoch: i16,
         sequence: i32,
     },
-    /// A request of a producer that sends ahead.
+    /// A pipelining producer's request.
     Ahead {
         at: usize,
         number: u64,
     },
-    /// A client that writes in transactions, by its number, and its record.
+    /// A transactional client's number and record value.
     Transactional {
         client: usize,
         value: u64,
     },
-    /// Who tells how a transaction ended.
+    /// A request to write a transaction marker.
     Marker(u64),
     Nobody,
 }
 
-/// Somebody who waits, and for what.
+/// A pending request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiting {
     pub(crate) waiter: Waiter,
     pub(crate) stamp: Option<Stamp>,
-    /// Of a batch.
+    /// The CRC, if the entry is a batch.
     pub(crate) crc: Option<u32>,
 }
 
-/// What a shard's replicas tell.
+/// The buffered output of a shard's replicas.
 #[derive(Default)]
 pub(crate) struct Surroundings {
     pub(crate) now: u64,
-    /// When the metadata here were confirmed last.
+    /// When the local metadata was last confirmed.
     pub(crate) confirmed_at: Option<u64>,
     pub(crate) answers: Vec<(NodeId, Waiting, Result<Acked, Refusal>)>,
     pub(crate) offered: Vec<Offered>,
@@ -58,7 +59,7 @@ pub(crate) struct Surroundings {
 }
 
 impl Surroundings {
-    /// What was told since the last time.
+    /// Takes the buffered output.
     pub(crate) fn take(&mut self) -> Surroundings {
         let kept = Surroundings {
             now: self.now,

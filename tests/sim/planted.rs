@@ -1,4 +1,4 @@
-//! Deliberate mistakes in consensus, in the store, and in what a replica makes of both: a net that misses one proves nothing.
+//! Verifies that the simulator detects bugs injected into consensus, storage and replicas.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,12 +9,13 @@ use timberline_storage::bugs::Bug as StorageBug;
 
 use crate::world::{self, Planted, Settings};
 
-/// Histories within which a mistake must be found.
+/// Seeds within which a bug must be detected.
 const SEEDS: u64 = 150;
-/// Histories, for those that take a rare coincidence and are looked for one by one, with `SIM_BUG`.
+/// Seeds for rare bugs, which run individually with `SIM_BUG`.
 const RARE_SEEDS: u64 = 600;
-/// They need, say, a tail cut under a slow sync, and then a crash or an old leader that listens; or a leader that refuses a producer's very
-/// first batch, and another one that gets the second before that comes again.
+/// Bugs that need a rare sequence of events. One example is a truncation during a slow sync,
+/// followed by a crash or a reachable old leader. Another is a leader rejecting a producer's first
+/// batch, and the next leader receiving the second batch before the retry.
 const RARE: &[Planted] = &[
     Planted::Consensus(ConsensusBug::AcceptAll),
     Planted::Consensus(ConsensusBug::TellCut),
@@ -22,7 +23,8 @@ const RARE: &[Planted] = &[
     Planted::Consensus(ConsensusBug::StandUnapplied),
     Planted::Replica(ReplicaBug::BeginAnywhere),
 ];
-/// Those of the store that a cluster shows soon, without damage at rest; `tests/crash` finds the others.
+/// Storage bugs that a cluster exposes quickly without damage at rest. `tests/crash` detects the
+/// others.
 const OF_STORAGE: &[StorageBug] = &[
     StorageBug::SkipJournalSync,
     StorageBug::SkipDirectSync,
@@ -42,7 +44,7 @@ const OF_STORAGE: &[StorageBug] = &[
     StorageBug::StagedLive,
 ];
 
-/// The first seed that finds it, and how it shows.
+/// Returns the first seed that detects the bug, and the failure message.
 fn find(planted: Planted) -> Option<(u64, String)> {
     let settings = Settings {
         planted: Some(planted),

@@ -1,16 +1,15 @@
-//! How a seed's history differs from another's: size of the cluster, what is wrong with network and disks, and how
-//! often.
+//! Per-seed parameters: cluster size, and the kinds and rates of faults.
 
 use harness::rng::Rng;
 use timberline_storage::{JOURNAL_BYTES_MIN, LogConfig, StoreOptions};
 use uuid::Uuid;
 
-/// A group as it is founded.
+/// A group's initial configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupPlan {
-    /// Brokers of the founding voters.
+    /// Brokers of the initial voters.
     pub(crate) brokers: Vec<usize>,
-    /// Its log start moves, also over what members lack.
+    /// Whether the log start advances, even past entries that members lack.
     pub(crate) trims: bool,
     pub(crate) producers: u64,
 }
@@ -24,22 +23,22 @@ pub(crate) struct Profile {
     pub(crate) duplication: u64,
     pub(crate) latency_ms: u64,
     pub(crate) stragglers: u64,
-    /// Entries that go from one broker to another in a ms.
+    /// The bandwidth for entries between two brokers, in bytes per ms.
     pub(crate) bytes_per_ms: u64,
     pub(crate) sync_ms: u64,
-    /// Between two client operations, about.
+    /// The approximate interval between client operations.
     pub(crate) pace_ms: u64,
-    /// Between two faults, about.
+    /// The approximate interval between faults.
     pub(crate) fault_ms: u64,
     /// Weights of the faults; see `faults`.
     pub(crate) faults: [u64; 11],
-    /// Percent of the occasions on which a starting broker's disk is set to stop by itself.
+    /// The probability, in percent, that a starting broker's disk is set to fail.
     pub(crate) fuse: u64,
     pub(crate) checkpoints: u64,
     /// Weights of small, medium and large batches.
     pub(crate) sizes: [u64; 3],
     pub(crate) answers_lost: u64,
-    /// How often a leadership is handed over, as a weight among what clients do.
+    /// The weight of leadership transfers among client operations.
     pub(crate) hand_overs: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) store: StoreOptions,
@@ -71,7 +70,7 @@ impl Profile {
             loss: rng.pick(&[0, 0, 1, 5, 15, 30]),
             duplication: rng.pick(&[0, 2, 20]),
             latency_ms: rng.pick(&[1, 5, 20]),
-            // Slow ways have histories of their own: `links`.
+            // `links` covers slow connections.
             bytes_per_ms: 1_000_000,
             stragglers: rng.pick(&[0, 1, 10]),
             sync_ms: rng.pick(&[1, 5, 20]),
@@ -102,7 +101,7 @@ impl Profile {
                 write_back_bytes: rng.pick(&[8 << 10, 64 << 10, 1 << 20]),
                 checkpoint_bytes: rng.pick(&[64 << 10, 256 << 10, 1 << 20]),
                 open_files_max: rng.pick(&[4, 1_000]),
-                // What is held for a snapshot may go under its hands.
+                // A low limit lets segments be deleted during a snapshot transfer.
                 pinned_bytes_max: rng.pick(&[8 << 10, 16 << 30]),
                 ..StoreOptions::default()
             },
@@ -113,7 +112,7 @@ impl Profile {
         self.tick_ms.len()
     }
 
-    /// `retains`: old records go.
+    /// `retains` enables the deletion of old records.
     pub(crate) fn log_config(&self, retains: bool) -> LogConfig {
         LogConfig {
             segment_bytes: self.segment_bytes,
@@ -127,7 +126,7 @@ impl Profile {
     pub(crate) fn store_options(&self, broker: usize) -> StoreOptions {
         StoreOptions {
             directory_id: Some(Uuid::from_u128(1 + broker as u128)),
-            // Several would sync a recovery's files in any order.
+            // Multiple threads would sync files in a nondeterministic order during recovery.
             sync_threads: 1,
             ..self.store.clone()
         }

@@ -1,5 +1,5 @@
-//! The follower's side of a snapshot: it asks one question at a time and repeats it a few times, stages what it gets, and
-//! has the result installed. One that gives up drops what it has, or keeps it for the next offer.
+//! The follower's side of a snapshot transfer. It sends one request at a time with retries, stages
+//! the data and installs it. An aborted pull may keep its data for the next offer.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::checker::{Check, ensure};
 use crate::transfer::{Body, Parcel};
 use crate::world::{Event, World};
 
-/// A question that was not answered for so long is asked again, ms.
+/// Request timeout in ms.
 const PATIENCE_MS: u64 = 150;
-/// Times in a row that a pull waits in vain.
+/// Maximum consecutive timeouts.
 const VAIN_MAX: u32 = 6;
-/// A snapshot on its way to a replica here.
+/// A snapshot that a local replica is pulling.
 #[derive(Debug)]
 pub(crate) struct Pull {
     /// The leader that offered it, its term, and where the offer ends.
@@ -23,16 +23,17 @@ pub(crate) struct Pull {
     term: u64,
     index: u64,
     install: Option<Install>,
-    /// The question whose answer holds the manifest; 0 for none yet.
+    /// The request that returned the manifest, or 0.
     of: u64,
-    /// What it waits for: an answer, or its own disk. 0: it was given up, and the next offer may go on with it.
+    /// Identifies the response or disk operation that the pull waits for. 0 means that the pull was
+    /// abandoned, and the next offer may resume it.
     step: u64,
     answered: bool,
-    /// Times in a row that it waited in vain.
+    /// Consecutive timeouts.
     vain: u32,
     /// Files, row and directory are durable.
     finished: bool,
-    /// It asks whether there is more before it installs.
+    /// Whether the pull requests a newer snapshot before installing.
     asks_further: bool,
     went_further: bool,
 }
@@ -43,7 +44,7 @@ impl World {
         running.transfers.pulls.get_mut(&node)
     }
 
-    /// A leader's offer arrives: one at a time.
+    /// Handles a leader's snapshot offer. Only one is processed at a time.
     pub(crate) fn offered(&mut self, broker: usize, offered: Offered) -> Check {
         let (node, index) = (offered.node, offered.mark.index);
         let (resumes, asks_further) = (self.rng.chance(70), self.rng.chance(30));
@@ -70,13 +71,13 @@ impl World {
         self.go_on(broker, node)
     }
 
-    /// Whether what is installed now ends behind the offer.
+    /// Whether the installed snapshot ends after the offered one.
     pub(crate) fn went_further(&mut self, broker: usize, node: NodeId) -> bool {
         self.pull(broker, node)
             .is_some_and(|pull| pull.went_further)
     }
 
-    /// Its patience is over, or its disk is done.
+    /// Handles a timeout or disk completion.
     pub(crate) fn step_pull(&mut self, broker: usize, node: NodeId, step: u64) -> Check {
         let Some(pull) = self.pull(broker, node).filter(|pull| pull.step == step) else {
             return Ok(());
@@ -84,7 +85,7 @@ impl World {
         if !pull.answered {
             pull.vain += 1;
             if pull.asks_further && pull.is_whole() {
-                // Then not.
+                // Continue without a newer snapshot.
                 pull.asks_further = false;
             } else if pull.vain > VAIN_MAX {
                 return self.give_up(broker, node, "nobody answers");
@@ -93,7 +94,7 @@ impl World {
         self.go_on(broker, node)
     }
 
-    /// The next thing to be done about a pull.
+    /// Performs the next step of a pull.
     fn go_on(&mut self, broker: usize, node: NodeId) -> Check {
         let (any, any_range) = (self.rng.below(1 << 20), self.rng.below(1 << 20));
         let len = self.rng.pick(&[700, 9_000, 64 << 10]);
@@ -143,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    /// The pull waits for so long: for an answer, or for its own disk.
+    /// Makes the pull wait `ms` for a response or for its own disk.
     fn wait_for(&mut self, broker: usize, node: NodeId, answered: bool, ms: u64) -> u64 {
         self.steps += 1;
         let step = self.steps;
@@ -155,7 +156,7 @@ impl World {
         step
     }
 
-    /// It breaks off: what is staged goes, or waits for the next offer.
+    /// Abandons a pull. Staged data is deleted or kept for the next offer.
     fn give_up(&mut self, broker: usize, node: NodeId, why: &str) -> Check {
         self.stats.snapshots_interrupted += 1;
         let now = self.now;
@@ -175,7 +176,7 @@ impl World {
         Ok(())
     }
 
-    /// An error of the receiver's disk breaks the pull off, and so does a snapshot that is of no use any more.
+    /// Abandons the pull after a disk error on the receiver, or when the snapshot is obsolete.
     fn judge(&mut self, broker: usize, node: NodeId, what: &str, error: &Error) -> Check {
         let at = &self.brokers[broker];
         ensure!(
@@ -186,7 +187,7 @@ impl World {
         self.look(broker)
     }
 
-    /// All is staged: it is made ready, and then the log. The disk may stop at any of that.
+    /// Finalizes a fully staged snapshot and installs it as the log. The disk may fail at any step.
     fn finish(&mut self, broker: usize, node: NodeId) -> Check {
         if !self.calm && self.rng.chance(self.profile.fuse) {
             let ops = self.rng.below(40);
@@ -253,7 +254,7 @@ impl World {
         self.look(broker)
     }
 
-    /// The follower's side: an answer. Late ones are of use, too, as long as they are of the same manifest.
+    /// Handles a response. Late ones are usable if they match the manifest.
     pub(crate) fn take(&mut self, broker: usize, parcel: Parcel) -> Check {
         let (node, question, delay) = (parcel.to, parcel.question, self.sync_ms(broker));
         let Some(running) = &mut self.brokers[broker].running else {
@@ -309,7 +310,7 @@ impl Pull {
         install.is_some_and(|install| install.missing().is_empty())
     }
 
-    /// A manifest: the first one, that of another sender, or one that goes further.
+    /// Adopts a manifest: the first one, one from another sender, or one that ends later.
     fn adopt(
         &mut self,
         log: &Arc<Log>,

@@ -1,5 +1,5 @@
-//! Seeds that found something, named after what it was. What a seed meets changes with the simulator, so the seed alone
-//! proves little: most causes also are a planted mistake, which must be found.
+//! Seeds that exposed bugs. Histories change with the simulator, so most causes are also covered by
+//! an injected bug.
 
 use crate::world::{self, Settings};
 
@@ -83,25 +83,27 @@ fn a_sole_voter_starts_with_a_learner_that_does_not_count_yet() {
     holds(1854);
 }
 
-/// The simulator's mistake: its brokers sealed on as slowly as under faults.
+/// Simulator bug: sealing stayed slow after faults ended.
 #[test]
 fn a_new_replicas_snapshot_waits_behind_hundreds_of_seals() {
     holds(2664);
 }
 
-/// The simulator's mistake: a fault of a disk that was planned before the calm struck in it.
+/// Simulator bug: a scheduled disk fault fired after faults ended.
 #[test]
 fn nothing_fails_any_more_when_faults_are_over() {
     holds(20046);
 }
 
-/// The checker's mistake: entries were trimmed before they were on stable storage, and a power loss took the trim back.
+/// A checker bug: entries were trimmed before they were on stable storage, and a power loss undid
+/// the trim.
 #[test]
 fn a_trim_that_a_power_loss_takes_back_shows_its_entries_again() {
     holds(23693);
 }
 
-/// The checker's mistake: a replica cut its log, found no room for what follows, and lost power.
+/// A checker bug: a replica truncated its log, had no space for the following entries, and lost
+/// power.
 #[test]
 fn a_replica_that_stops_for_want_of_space_has_cut_its_log_before() {
     holds(7898);

@@ -1,5 +1,4 @@
-//! Drives a broker's replicas, which are the product's: hands them messages, time and turns, and shows the checkers everything
-//! that they show.
+//! Drives a broker's real replicas with messages and time, and passes their output to the checkers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::outside::{FRESH_MS, Surroundings, Waiter, Waiting};
 use crate::stats::Stats;
 use crate::world::{Event, World};
 
-/// Bytes in one answer of the log.
+/// The size of one log read, in bytes.
 const READ_BYTES: usize = 64 << 10;
 
 /// Entries `from..=to`, verified where that is needed.
@@ -44,7 +43,7 @@ pub(crate) fn read_frames(
     Ok(all)
 }
 
-/// How a replica stood before its turn.
+/// A replica's state before an iteration.
 struct Before {
     log: Arc<Log>,
     members: Membership,
@@ -53,7 +52,7 @@ struct Before {
 }
 
 impl World {
-    /// The time as a broker has it. Its clock is as much too fast or too slow as its ticks are.
+    /// A broker's local time. Its clock drifts at the same rate as its ticks.
     pub(crate) fn time(&self, broker: usize) -> Now {
         let tick = TICK.as_micros() as u64;
         let micros = self.now * tick / self.profile.tick_ms[broker];
@@ -65,7 +64,7 @@ impl World {
         }
     }
 
-    /// Has the shard of a replica do something, unless its broker is down or poisoned.
+    /// Runs `work` on a replica's shard, unless its broker is down or poisoned.
     pub(crate) fn drive<T>(
         &mut self,
         broker: usize,
@@ -100,7 +99,7 @@ impl World {
         }
     }
 
-    /// Sends what a shard has for others: messages at once, entries as far as there is room.
+    /// Sends a shard's output: messages immediately, and entries as capacity allows.
     fn post(&mut self, broker: usize, shard: usize) -> Check {
         let at = &mut self.brokers[broker];
         let Some(running) = at.running.as_mut().filter(|_| !at.disk.crashed()) else {
@@ -157,7 +156,7 @@ impl World {
         Ok(())
     }
 
-    /// Shows the checkers a message of entries.
+    /// Reports an append message to the checkers.
     fn show_sent(&mut self, broker: usize, envelope: &Envelope) -> Check {
         let Some(running) = &self.brokers[broker].running else {
             return Ok(());
@@ -195,13 +194,13 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.step(ReplicaId(node), from as i32, [envelope], outside);
         })?;
-        // Only beats are answered before a turn.
+        // Only heartbeats get a response before an iteration.
         self.stats.pulses += self.stats.messages - sent;
         self.look(broker)
     }
 
     pub(crate) fn tick(&mut self, broker: usize, shard: usize) -> Check {
-        // The inbox before the clock.
+        // Process the inbox before ticking.
         self.turns(broker)?;
         let (now, life) = (self.time(broker), self.brokers[broker].life);
         let Some(running) = &mut self.brokers[broker].running else {
@@ -237,7 +236,7 @@ impl World {
         Ok(())
     }
 
-    /// A shard of a broker beats.
+    /// Sends a shard heartbeat.
     fn tell_shard(&mut self, broker: usize, shard: usize) {
         for to in (0..self.brokers.len()).filter(|to| *to != broker) {
             for delay in self.delays(broker, to) {
@@ -259,7 +258,7 @@ impl World {
         }
     }
 
-    /// Whoever has something to do works it off.
+    /// Runs all scheduled replicas.
     pub(crate) fn turns(&mut self, broker: usize) -> Check {
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
@@ -284,7 +283,7 @@ impl World {
         shards.find_map(|(at, shard)| Some((at, shard.next_turn()?.0)))
     }
 
-    /// One replica works off what it has.
+    /// Runs one replica's iteration.
     fn turn(&mut self, broker: usize, shard: usize, node: NodeId) -> Check {
         let now = self.time(broker);
         let at = &mut self.brokers[broker];
@@ -313,7 +312,7 @@ impl World {
         self.hear(broker)
     }
 
-    /// Shows the checkers what a turn has changed.
+    /// Reports an iteration's changes to the checkers.
     fn show_turn(&mut self, broker: usize, shard: usize, node: NodeId, before: &Before) -> Check {
         let at = &mut self.brokers[broker];
         let write_failed = at.write_failed();
@@ -343,12 +342,13 @@ impl World {
                 "b{broker} n{node}: the group stops: {why}"
             );
             self.stats.stopped_for_space += u64::from(full);
-            // It may have cut its log first, and what follows found no room.
+            // The replica may have truncated its log and then run out of space for the following
+            // entries.
             self.checker.cut(node, &terms);
             return Ok(());
         }
         if std::mem::take(&mut watched.is_stopped) {
-            // It was opened again.
+            // The replica was reopened.
             self.openings += 1;
             (watched.opening, watched.shown) = (self.openings, 0);
             self.stats.reopened += 1;
@@ -427,7 +427,7 @@ impl World {
         Ok(())
     }
 
-    /// Looks at what the replicas of a broker told.
+    /// Processes the output of a broker's replicas.
     pub(crate) fn hear(&mut self, broker: usize) -> Check {
         loop {
             let at = &mut self.brokers[broker];
@@ -436,7 +436,7 @@ impl World {
             };
             let told = running.outside.take();
             if at.disk.crashed() || told.is_empty() {
-                // Whoever waits is told nothing by a process that is gone.
+                // A crashed process sends no responses.
                 for (node, waiting, _) in told.answers {
                     self.unanswered(node, waiting.waiter);
                 }
@@ -491,7 +491,7 @@ impl World {
         }
     }
 
-    /// Somebody is told that an entry is committed.
+    /// Handles an acknowledgment.
     fn answered(&mut self, node: NodeId, waiting: Waiting, acked: &Acked) -> Check {
         let Some(of) = self.replicas.get(&node).map(|place| place.group) else {
             return Ok(());
@@ -503,7 +503,7 @@ impl World {
         self.stats.acks += 1;
         self.stats.duplicates += u64::from(acked.duplicate);
         let is_marker = matches!(waiting.waiter, Waiter::Marker(_));
-        // One that was there before is of any term.
+        // A duplicate may be from any term.
         let is_new = !acked.duplicate && !is_marker;
         let term = is_new.then_some(acked.leader_epoch as u64);
         let told = Told {
@@ -517,7 +517,7 @@ impl World {
         });
         let lost = self.rng.chance(self.profile.answers_lost) && !self.calm;
         if lost {
-            // Told, but not heard: the promise counts from the moment it is made.
+            // The response is lost, but its guarantee still applies.
             self.unanswered(node, waiting.waiter);
         } else if let Waiter::Ahead { at, number } = waiting.waiter {
             self.acked_ahead(of, at, number);
@@ -568,7 +568,8 @@ impl World {
                 });
                 let running = self.brokers[broker].running.as_ref();
                 let group = running.and_then(|running| running.group(node));
-                // A deposed leader knows less; one that leads at rest must not.
+                // A deposed leader may have stale state, but a caught-up leader in a fault-free
+                // cluster must not.
                 let knows = self.calm && group.is_some_and(|group| group.is_caught_up());
                 ensure!(
                     !knows || matches!(check, timberline_storage::SequenceCheck::OutOfOrder { .. }),
@@ -596,7 +597,8 @@ impl World {
                     u64::from(matches!(error, Error::StorageFull { .. }));
             }
             Refused::Stopped(why) => {
-                // One that stopped on a full disk goes on some time after there is space again.
+                // A replica that stopped on a full disk resumes some time after space becomes
+                // available.
                 let running = at.running.as_ref();
                 let watched = running.and_then(|running| running.watched.get(&node));
                 let was_judged = watched.is_some_and(|watched| watched.is_stopped);
@@ -645,7 +647,7 @@ impl World {
         Ok(())
     }
 
-    /// Retention may go by a configuration that was in force a moment ago, and by no older one.
+    /// Checks that retention uses only a configuration that was recently in effect.
     fn judge_retention(&mut self, node: NodeId, from: i64) -> Check {
         self.stats.retentions += 1;
         let Some(place) = self.replicas.get(&node) else {
@@ -660,7 +662,7 @@ impl World {
         Ok(())
     }
 
-    /// What a log says to be durable.
+    /// Reports a log's durable index to the checkers.
     pub(crate) fn show_durable(&mut self, broker: usize, node: NodeId) {
         let Some(running) = &self.brokers[broker].running else {
             return;

@@ -1,8 +1,9 @@
-//! Histories in which deleted segments become new ones: all groups are partitions of one topic that retains little, so files go from log to
-//! log.
+//! Simulates segment reuse. All groups belong to one topic with short retention, so files move
+//! between logs.
 //!
-//! **Checked**, beside all that other histories are checked for. What a slow reader holds does not change. And behind each reuse a copy of the
-//! disk loses its tables and its journal, so that recovery has only the frames to go by: it must find no damage in the logs that have grown.
+//! **Additional checks.** Data held by a slow reader never changes. After each reuse, a copy of the
+//! disk is recovered without checkpoint tables or journal, and logs that have grown must show no
+//! damage.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -16,19 +17,19 @@ use crate::broker::DIR;
 use crate::checker::{Check, ensure};
 use crate::world::{self, Planted, Settings, World};
 
-/// Histories of a plain test run, and within which a planted mistake must be found.
+/// The default number of seeds, within which an injected bug must also be detected.
 const SEEDS: u64 = 16;
-/// How long a slow reader holds what it has read, and the time between two of them at one broker, ms.
+/// How long a slow reader holds its data, and the interval between slow readers on a broker, in ms.
 const HELD_MS: u64 = 6_000;
 const READ_EVERY_MS: u64 = 3_000;
 
-/// What is watched in one life of a broker.
+/// The state tracked for one broker incarnation.
 #[derive(Default)]
 pub(crate) struct ReuseWatch {
     life: u64,
-    /// With the time of the read; oldest first.
+    /// Held slices with their read times, oldest first.
     held: VecDeque<(u64, HeldSlices)>,
-    /// At the last look: files that it had reused, and where its logs ended.
+    /// The number of reused files and the end of each log at the last check.
     reused: u64,
     ends: BTreeMap<ReplicaId, u64>,
 }
@@ -45,7 +46,7 @@ fn read_through(log: &Arc<Log>) -> Result<()> {
 }
 
 impl World {
-    /// Part of a broker's upkeep.
+    /// Runs during broker maintenance.
     pub(crate) fn watch_reuse(&mut self, broker: usize) -> Check {
         let at = &self.brokers[broker];
         let watch = self.reuse.entry(broker).or_default();
@@ -72,12 +73,13 @@ impl World {
         if !logs.is_empty() && newest.is_none_or(|(since, _)| self.now >= since + READ_EVERY_MS) {
             let log = &logs[self.rng.below(logs.len() as u64) as usize];
             let held = at.disk.hold_slices(|| {
-                // What fails is the business of the other readers.
+                // Other readers check for errors.
                 let _ = log.read_blocking(&mut log.cursor(log.log_start()), 2_000);
             });
             watch.held.push_back((self.now, held));
         }
-        // A log that was not written since a power loss may end in torn frames of its own, which pass for damage without the tables.
+        // A log not written since a power loss may end in its own torn frames, which look like
+        // damage without the checkpoint tables.
         let mut grown = Vec::new();
         for log in &logs {
             let (replica, end) = (log.spec().replica, log.last_index());

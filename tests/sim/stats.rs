@@ -1,4 +1,4 @@
-//! What histories met, and what happened in one.
+//! Event counters and traces.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,7 +9,7 @@ const TRACE_MAX: usize = 200_000;
 /// Defines the counters of a run, with their sum and their printed form.
 macro_rules! stats {
     ($($name:ident),* $(,)?) => {
-        /// What histories met.
+        /// Event counts.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub(crate) struct Stats { $(pub(crate) $name: u64),* }
 
@@ -36,7 +36,7 @@ stats! {
 }
 
 impl Stats {
-    /// What a history lacks that every one must have.
+    /// Describes required events that a history lacks.
     pub(crate) fn hollow(&self) -> Option<String> {
         let faults = [
             self.crashes,
@@ -57,7 +57,7 @@ impl Stats {
     }
 }
 
-/// What happened, as a digest and, where wanted, in words.
+/// The events of a run, as a digest and optionally as text.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hasher: DefaultHasher,
@@ -72,7 +72,7 @@ impl Trace {
         }
     }
 
-    /// Takes an event into the digest; `words` is called only when somebody reads.
+    /// Hashes an event. `words` is called only if tracing is enabled.
     pub(crate) fn note(&mut self, now: u64, event: impl Hash, words: impl FnOnce() -> String) {
         (now, event).hash(&mut self.hasher);
         if let Some(lines) = &mut self.lines {

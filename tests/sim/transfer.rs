@@ -1,12 +1,12 @@
-//! Snapshots on their way: a leader offers, the follower pulls in pieces, stages, and has the result installed.
+//! Snapshot transfer: the leader offers a snapshot, and the follower pulls, stages and installs it.
 //!
 //! ```text
-//! offer ─► manifest ─► piece … piece ─► further? ─► finish ─► Group::install ─► (a cycle) durable
+//! offer ─► manifest ─► piece … piece ─► newer? ─► finish ─► Group::install ─► durable
 //! ```
 //!
-//! The transport is the simulator's, beside the groups' messages and on the same bad network: questions and answers are lost,
-//! doubled, late and out of order. What stages and installs is the product's. Everything here dies with its process, and
-//! may at each step. Here are the wire and the leader's side; the follower's is in `pull`.
+//! The transport is simulated on the faulty network; staging and installation are real. A process
+//! may crash at any step. This module has the messages and the leader's side; `pull` has the
+//! follower's.
 
 use std::collections::BTreeMap;
 
@@ -19,34 +19,34 @@ use crate::checker::{Check, ensure};
 use crate::pull::Pull;
 use crate::world::{Event, World};
 
-/// A follower that asked nothing for so long has given up, ms.
+/// Idle time after which a transfer is abandoned, in ms.
 const SILENT_MS: u64 = 1_200;
 
-/// A question of a follower, or its answer.
+/// A follower's request or its response.
 #[derive(Clone, Debug)]
 pub(crate) struct Parcel {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
-    /// The question's number.
+    /// The request number.
     pub(crate) question: u64,
     pub(crate) body: Body,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
-    /// What does the snapshot up to this entry hold; or the newest, if it goes further?
+    /// Requests the manifest up to this entry, or a newer one if `further`.
     What {
         index: u64,
         further: bool,
     },
-    /// Bytes of a segment, of the manifest that answered that question.
+    /// Requests bytes of a segment in the manifest that was returned for request `of`.
     Piece {
         of: u64,
         segment: usize,
         from: u64,
         len: usize,
     },
-    /// It is installed.
+    /// The snapshot is installed.
     Installed,
     Manifest(SnapshotManifest),
     Bytes {
@@ -59,7 +59,7 @@ pub(crate) enum Body {
     Gone,
 }
 
-/// A snapshot that a leader here sends.
+/// A snapshot that a local leader is sending.
 #[derive(Debug)]
 struct Send {
     question: u64,
@@ -67,7 +67,8 @@ struct Send {
     used: u64,
 }
 
-/// What a broker pulls, by the replica here, and what it sends, by leader and follower.
+/// A broker's incoming snapshots by local replica, and its outgoing snapshots by leader and
+/// follower.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     pub(crate) pulls: BTreeMap<NodeId, Pull>,
@@ -75,7 +76,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// Pulls that are under way.
+    /// The number of pulls in progress.
     pub(crate) fn under_way(&self) -> u64 {
         self.pulls
             .values()
@@ -83,7 +84,7 @@ impl Transfers {
             .count() as u64
     }
 
-    /// The replica goes.
+    /// Drops the transfers of a removed replica.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.pulls.remove(&node);
         self.sends.retain(|(from, _), _| *from != node);
@@ -138,7 +139,7 @@ impl World {
         }
     }
 
-    /// The leader's side.
+    /// Handles a pull request on the leader.
     fn answer_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
         let (leader, follower, now) = (parcel.to, parcel.from, self.now);
         self.drive(broker, leader, |shard, _| {
@@ -188,7 +189,7 @@ impl World {
         }
     }
 
-    /// Lets go what nobody pulls any more: the follower is offered it again.
+    /// Drops idle transfers so that the snapshot is offered again.
     pub(crate) fn sweep(&mut self, broker: usize) -> Check {
         let now = self.now;
         let Some(running) = &mut self.brokers[broker].running else {
@@ -210,7 +211,7 @@ impl World {
 }
 
 impl Running {
-    /// Takes a snapshot to be sent; the same question is answered the same way.
+    /// Takes a snapshot to send. A repeated request gets the same response.
     fn begin_send(
         &mut self,
         key: (NodeId, NodeId),
@@ -237,7 +238,7 @@ impl Running {
                 .max(index),
             false => index,
         };
-        // One that is begun anew lets the old one go first.
+        // A restarted transfer first releases the old snapshot.
         sends.remove(&key);
         let Some(snapshot) = log.snapshot(index)? else {
             return Ok(Body::Gone);
@@ -254,7 +255,7 @@ impl Running {
 }
 
 impl Parcel {
-    /// For traces.
+    /// Formats the message for the trace.
     fn line(&self) -> String {
         let text = match &self.body {
             Body::Manifest(manifest) => format!("Manifest {:?}", manifest.segments),

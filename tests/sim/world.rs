@@ -1,4 +1,5 @@
-//! The simulated world: brokers, network, clients, a clock, and the events to come. One seed, one history.
+//! The simulated world: brokers, network, clients, a clock and the event queue. The seed determines
+//! the whole run.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,16 +28,16 @@ use crate::stats::{Stats, Trace};
 use crate::transactions::{Mistake, Step, Transactions};
 use crate::transfer::Parcel;
 
-/// Client operations of a history.
+/// The number of client operations per run.
 pub(crate) const OPERATIONS: u64 = 2_000;
-/// Acknowledgements that a history must have.
+/// The minimum number of acknowledgements per run.
 pub(crate) const ACKS: u64 = 100;
-/// Append times begin here, ms.
+/// The initial append time, in ms.
 const EPOCH_MS: i64 = 1_000_000;
-/// Events of a history: more means that something goes round in circles.
+/// Maximum number of events per run. Exceeding it indicates a livelock.
 const EVENTS_MAX: u64 = 3_000_000;
 
-/// A deliberate mistake.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Planted {
     Storage(StorageBug),
@@ -46,7 +47,7 @@ pub(crate) enum Planted {
     Calls(Mistake),
 }
 
-/// What a run is to do.
+/// Options for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) planted: Option<Planted>,
@@ -60,32 +61,32 @@ pub(crate) struct Settings {
     pub(crate) words: bool,
 }
 
-/// The end of a run.
+/// The result of a run.
 pub(crate) struct Outcome {
     pub(crate) stats: Stats,
-    /// Of everything that happened.
+    /// A hash of all events.
     pub(crate) hash: u64,
     pub(crate) failure: Option<String>,
     /// Transactions that were committed, and aborted.
     pub(crate) transactions: (usize, usize),
-    /// What compaction met.
+    /// Compaction event counts.
     pub(crate) compaction: BTreeMap<&'static str, u64>,
     pub(crate) trace: Vec<String>,
 }
 
-/// What is to happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// From the first broker to the second.
+    /// A message from the first broker to the second.
     Deliver(usize, usize, Envelope),
-    /// Part of a snapshot, or a question for it.
+    /// A snapshot chunk, or a request for one.
     Ship(Parcel),
-    /// A shard of the first, by number, is alive; the second hears.
+    /// A shard heartbeat: sender, shard, receiver.
     ShardBeat(usize, usize, usize),
-    /// The rest is for one broker's life.
+    /// Broker events apply to one incarnation only.
     Tick(usize, u64, usize),
     Turn(usize, u64),
-    /// There is room for entries of a shard.
+    /// A shard has capacity to send entries.
     Room(usize, u64, usize),
     Flush(usize, u64),
     Cycle(usize, u64),
@@ -97,9 +98,9 @@ pub(crate) enum Event {
     Crash(usize, u64),
     Start(usize, u64),
     Client,
-    /// A producer's request reaches the replica that it took for the leader.
+    /// A producer's request reaches the replica that the producer considered the leader.
     Request(ahead::Connection, ahead::Of, Batch),
-    /// It hears that a request was refused.
+    /// A rejection reaches the producer.
     Refused(ahead::Of),
     Fault,
     Heal,
@@ -115,36 +116,36 @@ pub(crate) struct Table {
     pub(crate) members: (u64, Membership),
     pub(crate) revision: u64,
     pub(crate) producers: Vec<Producer>,
-    /// Those that send ahead.
+    /// Pipelining producers.
     pub(crate) ahead: Vec<Ahead>,
-    /// Whether old records go, and since when.
+    /// Each change of whether retention is enabled, with its time.
     pub(crate) retentions: Vec<(u64, bool)>,
 }
 
 impl Table {
-    /// What was in force then.
+    /// Whether retention was enabled at `at`.
     pub(crate) fn retains_at(&self, at: u64) -> bool {
         let known = self.retentions.iter().rev().find(|(since, _)| *since <= at);
         known.is_some_and(|(_, retains)| *retains)
     }
 
-    /// Whether old records were to go at any time since then.
+    /// Whether retention was enabled at any time since `since`.
     pub(crate) fn retains_since(&self, since: u64) -> bool {
         let mut later = self.retentions.iter().filter(|(at, _)| *at >= since);
         self.retains_at(since) || later.any(|(_, retains)| *retains)
     }
 }
 
-/// Where a replica lies.
+/// A replica's location.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub(crate) group: usize,
     pub(crate) broker: usize,
-    /// It was a member once: it goes when it is none any more.
+    /// Whether the replica has been a member. If so, it is deleted when it leaves the group.
     pub(crate) joined: bool,
-    /// Last index when its broker ended.
+    /// The last index when the replica's broker stopped.
     pub(crate) last: u64,
-    /// Where the last snapshot ended that it installed.
+    /// The last index of the most recently installed snapshot.
     pub(crate) installed: u64,
 }
 
@@ -153,7 +154,7 @@ pub(crate) struct World {
     pub(crate) profile: Profile,
     pub(crate) settings: Settings,
     pub(crate) now: u64,
-    /// The moment that counts as 0.
+    /// The instant of simulated time 0.
     pub(crate) epoch: Instant,
     events: BTreeMap<(u64, u64), Event>,
     sequence: u64,
@@ -162,9 +163,9 @@ pub(crate) struct World {
     pub(crate) replicas: BTreeMap<NodeId, Place>,
     pub(crate) next_node: NodeId,
     pub(crate) openings: u64,
-    /// Counts what pulls of snapshots waited for.
+    /// Counts the steps that snapshot pulls have waited for.
     pub(crate) steps: u64,
-    /// Counts requests of producers that send ahead.
+    /// Counts the requests of pipelining producers.
     pub(crate) requests: u64,
     pub(crate) transactions: Transactions,
     pub(crate) compaction: Compaction,
@@ -173,7 +174,7 @@ pub(crate) struct World {
     pub(crate) checker: Checker,
     pub(crate) stats: Stats,
     pub(crate) trace: Trace,
-    /// The second phase: nothing new, no faults.
+    /// Set in the second phase, which has no new operations and no faults.
     pub(crate) calm: bool,
 }
 
@@ -199,7 +200,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         trace: world.trace.lines(),
     };
     if outcome.failure.is_some() {
-        // What is left of a broken store may panic again: it is not dropped.
+        // Dropping a broken store may panic again.
         std::mem::forget(world);
     }
     outcome
@@ -218,12 +219,12 @@ impl World {
             profile.store.bug = Some(bug);
         }
         if settings.transactions {
-            // What is trimmed can't be compared with what was written.
+            // Trimmed records cannot be compared with the written records.
             profile
                 .groups
                 .iter_mut()
                 .for_each(|group| group.trims = false);
-            // They take longer than a batch.
+            // Transactions take longer than a single batch.
             profile.fault_ms *= 2;
         }
         if settings.reuse {
@@ -287,7 +288,7 @@ impl World {
         self.begin_transactions();
         self.after(5, Event::Client);
         self.after(self.profile.fault_ms, Event::Fault);
-        // Where faults leave hardly anything to succeed, it goes on until something did.
+        // If faults let few operations succeed, extend the run until enough have.
         while self.stats.operations < OPERATIONS
             || self.stats.acks < ACKS && self.stats.operations < 8 * OPERATIONS
             || self.transactions.wants_more() && self.stats.operations < 4 * OPERATIONS
@@ -297,7 +298,7 @@ impl World {
         self.come_to_rest()
     }
 
-    /// The next event.
+    /// Processes the next event.
     pub(crate) fn step(&mut self) -> Check {
         let Some(((at, _), event)) = self.events.pop_first() else {
             return Err("nothing is to happen any more".into());
@@ -379,7 +380,7 @@ impl World {
         }
     }
 
-    /// Places a replica; its broker has to make it.
+    /// Assigns a replica to a broker, which must then create it.
     pub(crate) fn place(&mut self, group: usize, broker: usize) -> NodeId {
         let node = self.next_node;
         self.next_node += 1;
@@ -403,7 +404,7 @@ impl World {
         }
     }
 
-    /// When copies of what one broker sends another arrive, ms from now.
+    /// The delivery delay of each copy of a message between two brokers, in ms.
     pub(crate) fn delays(&mut self, from: usize, to: usize) -> Vec<u64> {
         self.network
             .send(&mut self.rng, &self.profile, &mut self.stats, (from, to))

@@ -1,5 +1,5 @@
-//! A model of a compacted partition that forgets nothing and shares no code with the product's compaction, and a reader that builds a
-//! table of its keys. The simulator and the crash tests hold logs against it.
+//! An independent full-history model of a compacted partition, and a reader that builds a key
+//! table. The simulator and crash tests check logs against them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use timberline_storage::{
 
 use crate::rng::Rng;
 
-/// The key of a marker that commits.
+/// The key of a commit marker.
 const COMMIT: [u8; 4] = [0, 0, 0, 1];
 
-/// Adds a record: most have one of so many keys, two of which are those of markers; some have no value, or no key.
+/// Appends a random record. Most use one of `keys` keys, two of which equal transaction marker
+/// keys; some have no value or no key.
 pub fn append_keyed(
     builder: &mut BatchBuilder,
     rng: &mut Rng,
@@ -43,14 +44,14 @@ enum Status {
     Marker,
 }
 
-/// All that was ever committed to a partition.
+/// The complete committed history of a partition.
 #[derive(Debug, Default)]
 pub struct Model {
-    /// By offset.
+    /// Records indexed by offset.
     records: Vec<(Record, Status)>,
     /// Offsets of each key.
     offsets: BTreeMap<Bytes, Vec<i64>>,
-    /// Of all decisions together.
+    /// The combined goal of all compaction decisions.
     pub goal: Goal,
 }
 
@@ -67,7 +68,7 @@ fn records_of(batch: &Bytes) -> Result<(Batch, Vec<Record>), String> {
 }
 
 impl Model {
-    /// The next entry is committed.
+    /// Applies the next committed entry.
     pub fn commit(&mut self, header: &FrameHeader, payload: &[u8]) -> Result<(), String> {
         if header.kind == EntryKind::Decision {
             let goal = Decision::decode(payload)
@@ -110,7 +111,7 @@ impl Model {
         Ok(())
     }
 
-    /// Whether the decisions so far let this record go.
+    /// Whether the decisions so far allow this record to be removed.
     fn goes(&self, offset: i64) -> bool {
         let (record, status) = &self.records[offset as usize];
         let replaces = |other: &i64| {
@@ -128,8 +129,8 @@ impl Model {
         }
     }
 
-    /// A reader at `from` was given these batches: each record is as it was written, and a decision explains each one that is missing.
-    /// Returns the offsets of the records.
+    /// Validates batches read from offset `from`: each record must be unchanged, and each missing
+    /// record must be covered by a compaction decision. Returns the record offsets.
     pub fn check_read(&self, mut from: i64, batches: &[Bytes]) -> Result<Vec<i64>, String> {
         let mut found = Vec::new();
         for batch in batches {
@@ -164,7 +165,8 @@ impl Model {
         Ok(found)
     }
 
-    /// A log that has done all that was decided has exactly the records that stay. Returns how many went.
+    /// Checks that a fully compacted log contains exactly the retained records. Returns the number
+    /// removed.
     pub fn check_at_rest(&self, log: &Arc<Log>) -> Result<u64, String> {
         let (mut cursor, mut gone) = (log.cursor(log.log_start()), 0);
         while cursor.offset() < self.records.len() as i64 {
@@ -188,10 +190,11 @@ impl Model {
     }
 }
 
-/// Reads committed records from the log start on, each time at any replica, and keeps the newest offset of each key that has a value.
+/// Reads committed records from the log start, possibly from a different replica each time, and
+/// tracks the latest offset of each key that has a value.
 #[derive(Debug)]
 pub struct TableReader {
-    /// When it began.
+    /// When the reader started.
     pub began_ms: u64,
     start: i64,
     offset: i64,
@@ -207,7 +210,7 @@ fn put(table: &mut BTreeMap<Bytes, i64>, record: &Record) {
 }
 
 impl TableReader {
-    /// One that begins at this offset.
+    /// Creates a reader that starts at offset `start`.
     pub fn new(start: i64, began_ms: u64) -> TableReader {
         TableReader {
             began_ms,
@@ -217,10 +220,11 @@ impl TableReader {
         }
     }
 
-    /// Reads on. True: it is at the end, and its table is right. The inner error says what is wrong.
+    /// Reads more records. Returns true once the reader has reached the end and its table is
+    /// correct. The inner error describes a mismatch with the model.
     ///
     /// # Errors
-    /// Those of the log.
+    /// Returns errors from reading the log.
     pub fn read(
         &mut self,
         log: &Arc<Log>,
@@ -263,7 +267,8 @@ impl TableReader {
         }))
     }
 
-    /// False: it is too early to say, since values that it has missed are replaced by later ones.
+    /// Checks the table. Returns false if the reader has not yet reached the records that supersede
+    /// the values it missed.
     fn check(&self, model: &Model) -> Result<bool, String> {
         if self.offset < model.goal.seen {
             return Ok(false);

@@ -1,11 +1,12 @@
-//! The simulators' own generator: xorshift64*, so that a seed means the same history everywhere and for ever.
+//! The simulators' random number generator (xorshift64*). A seed produces the same history on every
+//! platform and in every version.
 
-/// A seeded generator of choices.
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// Spreads the seed first, so that neighbouring seeds differ from the first draw on.
+    /// Mixes the seed so that adjacent seeds differ from the first output.
     pub fn new(seed: u64) -> Rng {
         let mut z = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5851_F42D_4C95_7F2D;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -27,22 +28,22 @@ impl Rng {
         (self.next() >> 11) % bound.max(1)
     }
 
-    /// A number of `from..=to`.
+    /// A number in `from..=to`.
     pub fn within(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to - from + 1)
     }
 
-    /// True in `percent` of a hundred draws.
+    /// Returns true with the given percentage probability.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of several.
+    /// Picks a random element.
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.below(of.len() as u64) as usize]
     }
 
-    /// An index, by weight.
+    /// Picks an index with probability proportional to its weight.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut left = self.below(weights.iter().sum());
         for (at, weight) in weights.iter().enumerate() {
@@ -54,7 +55,7 @@ impl Rng {
         0
     }
 
-    /// Random bytes, which no codec and no checksum can mistake for others.
+    /// Returns `len` random bytes, which are incompressible and have distinct checksums.
     pub fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(len + 8);
         while out.len() < len {

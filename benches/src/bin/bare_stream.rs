@@ -1,8 +1,8 @@
-//! A bare tonic stream of produce messages: the server writes them to a prewritten file and acknowledges after a
-//! grouped sync; nothing else. What gRPC and the disk allow on this machine, for `timberline bench produce` to be
-//! compared with.
+//! A minimal tonic stream of produce messages. The server only writes them to a prewritten file and
+//! acknowledges them after a group commit. This measures the limit set by gRPC and the disk, as a
+//! baseline for `timberline bench produce`.
 //!
-//! CRC-32C at both ends, as the broker and its client do. Prints one JSON object.
+//! Both ends compute CRC-32C, as the broker and its client do. Prints one JSON object.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
@@ -32,13 +32,13 @@ const FRAME: u32 = 1 << 20;
 
 #[derive(Parser)]
 struct Args {
-    /// Bytes of a message.
+    /// Message size in bytes.
     #[arg(long, default_value_t = 256 << 10)]
     batch: usize,
-    /// Bytes to send in all.
+    /// Total bytes to send.
     #[arg(long, default_value_t = 2_000_000_000)]
     bytes: u64,
-    /// Messages unacknowledged at a time.
+    /// Maximum number of unacknowledged messages.
     #[arg(long, default_value_t = 20)]
     in_flight: usize,
 }
@@ -97,7 +97,7 @@ impl ProducerService for Server {
     }
 }
 
-/// Writes what is there, syncs once, acknowledges all of it.
+/// Writes all queued messages, syncs once and acknowledges them.
 fn write_and_sync(mut jobs: mpsc::UnboundedReceiver<Job>, file: &File) -> std::io::Result<()> {
     let mut at = 0;
     while let Some(first) = jobs.blocking_recv() {

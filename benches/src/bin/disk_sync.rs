@@ -1,4 +1,5 @@
-//! The disk's own rate: 1 MiB into new extents of one file, `fdatasync` after each.
+//! Measures raw disk throughput: 1 MiB writes to new extents of one file, each followed by
+//! `fdatasync`.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
@@ -9,10 +10,10 @@ use timberline_benches::{MB, Spread, bench_dir, random_bytes, say, timed};
 
 const PIECE: usize = 1 << 20;
 
-/// Measure the disk's own rate: 1 MiB into new extents of one file, synced after each.
+/// Measure raw disk throughput: 1 MiB writes to new extents of one file, each followed by a sync.
 #[derive(Parser)]
 struct Args {
-    /// Files, one after the other; the median is printed.
+    /// Number of files to write in sequence; the median is printed.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
     /// Length of each file, MiB.

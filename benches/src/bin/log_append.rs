@@ -1,7 +1,9 @@
-//! Appending 16 KiB batches to the log, synced every 1 MiB, against plain sequential `pwrite` and `fdatasync`.
+//! Compares appending 16 KiB batches to the log, synced every 1 MiB, with plain sequential `pwrite`
+//! and `fdatasync`.
 //!
-//! Both keep at most one MiB unsynced behind the one being written: the log syncs on a thread of its own while the
-//! next MiB is appended, as the broker does, and an append counts when its sync is durable.
+//! Both leave at most 1 MiB unsynced in addition to the MiB being written. As in the broker, a
+//! separate thread syncs the log while the next MiB is appended. An append counts once it is
+//! durable.
 #![forbid(unsafe_code)]
 
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! A thousand writers with one 1 KiB append in flight each, synced before it counts: each to a partition of its own,
-//! against all to one partition.
+//! Compares one partition per writer with one shared partition, using 1,000 writers that each have
+//! one 1 KiB append in flight. An append counts once it is synced.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
-//! Reading sealed segments through the log, against reading the same mapped bytes with the same checks: every frame
-//! header's checksum and every batch's CRC-32C.
+//! Compares reading sealed segments through the log with reading the mapped bytes directly. Both
+//! verify every frame header's checksum and every batch's CRC-32C.
 #![forbid(unsafe_code)]
 
 use std::path::Path;
@@ -36,7 +36,7 @@ fn main() -> anyhow::Result<()> {
     let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options)?;
     let log = opened.logs[0].clone();
     log.commit_to(log.last_index());
-    // The first pass verifies what another process wrote; the comparison is about reading.
+    // The first read verifies data written by another process, so exclude it from the comparison.
     read(&log)?;
     let maps = map(dir.path())?;
     compare(

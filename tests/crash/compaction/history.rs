@@ -18,17 +18,17 @@ use uuid::Uuid;
 
 use super::replica::{DIR, Replica};
 
-/// Each takes a millisecond.
+/// Steps per history. Each step is one simulated millisecond.
 const STEPS: u64 = 2_500;
 const REPLICAS: usize = 3;
 const READERS: usize = 6;
-/// Rounds in which everything comes to rest.
+/// Iterations allowed for the replicas to converge.
 const REST_ROUNDS: usize = 30;
-/// How many different things histories count.
+/// The number of distinct coverage counters.
 pub(super) const KINDS_MET: usize = 12;
 
 enum Failure {
-    /// It may be excused by what was done to the disk.
+    /// A storage error, which an injected disk fault may explain.
     Storage(Error),
     Violation(String),
 }
@@ -48,9 +48,9 @@ impl From<String> for Failure {
 type Step = Result<(), Failure>;
 type Action = fn(&mut History, usize) -> Step;
 
-/// Actions of less weight are faults.
+/// Actions with a lower weight are faults.
 const RARE: u64 = 10;
-/// What may happen at a replica, and how often.
+/// The actions that a replica can perform, with their weights.
 const ACTIONS: [(&str, u64, Action); 17] = [
     ("write", 170, History::write),
     ("end a transaction", 30, History::end_transaction),
@@ -80,21 +80,22 @@ struct History {
     trims: bool,
     policy: CompactionPolicy,
     replicas: Vec<Replica>,
-    /// All that is committed, from index 1.
+    /// All committed entries, from index 1.
     entries: Vec<(FrameHeader, Bytes)>,
     model: Model,
     readers: [Option<TableReader>; READERS],
-    /// Only this replica is ever damaged, and whether it was: the others can repair it.
+    /// The only replica that may be damaged, so that the others can repair it, and whether it was.
     rotting: (usize, bool),
     older_copy: Option<(usize, FaultDisk)>,
-    /// The entry that each replica needs before readers come to it.
+    /// The index that each replica must reach before it serves readers.
     serves_from: [u64; REPLICAS],
-    /// What each had committed when it lost both tables. In the product it serves nobody before it knows that again.
+    /// Each replica's commit index when it lost both tables. In production it serves no reads until
+    /// it regains that index.
     forgotten_commit: [u64; REPLICAS],
     met: BTreeMap<&'static str, u64>,
 }
 
-/// Runs a seed; returns what it met.
+/// Runs one seed and returns its coverage counters.
 pub(super) fn run(
     seed: u64,
     bug: Option<Bug>,
@@ -107,7 +108,8 @@ pub(super) fn run(
             .append(1, EntryKind::Config, "members".into(), 0)?;
         all.commit(at, founded)
     })?;
-    // Each history leaves some faults out: tombstones go only while all replicas get on.
+    // Each history omits some faults, because tombstones are removed only while all replicas make
+    // progress.
     let weights = ACTIONS.map(|(_, weight, _)| {
         if weight < RARE && history.rng.chance(40) {
             0
@@ -191,7 +193,7 @@ impl History {
         *self.met.entry(what).or_default() += 1;
     }
 
-    /// Does something at a replica, and starts those again whose disks have stopped.
+    /// Runs an action on a replica, then restarts replicas whose disks have crashed.
     fn act(&mut self, at: usize, action: Action) -> Result<(), String> {
         let done = action(self, at);
         let has_stopped =
@@ -239,7 +241,8 @@ impl History {
         Ok(())
     }
 
-    /// Whether it has all entries. Then it may append; its disk does not stop before the others know the entry.
+    /// Whether the replica has all entries and may append. Its disk then does not crash before the
+    /// entry is shared.
     fn leads(&mut self, at: usize) -> Result<bool, Failure> {
         if self.rng.chance(50) {
             self.follow(at)?;
@@ -334,7 +337,7 @@ impl History {
 
     fn follow(&mut self, at: usize) -> Step {
         let log = &self.replicas[at].log;
-        // The last one is away at times, and needs snapshots.
+        // The last replica is periodically offline and then needs snapshots.
         let is_away = at + 1 == REPLICAS && self.now % 1_000 > 650;
         for (header, payload) in self
             .entries
@@ -421,7 +424,8 @@ impl History {
             self.replicas[at].log.clone(),
             self.rng.below(READERS as u64) as usize,
         );
-        // In the product only replicas serve that are in sync. Others may here, but for an older copy.
+        // In production only in-sync replicas serve reads. Here any replica may, except a restored
+        // older copy.
         if log.commit_index() < self.serves_from[at] {
             return Ok(());
         }
@@ -429,7 +433,7 @@ impl History {
             .take()
             .filter(|one| self.now - one.began_ms < self.policy.tombstone_ms);
         let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
-        // Half of them read something, sleep, and hurry at the last moment.
+        // Half of the readers pause after a few reads and catch up at the last moment.
         let (times, max_bytes) = match self.now - reader.began_ms {
             0 => (self.rng.within(1, 8), 2_000),
             age_ms if age_ms * 3 > self.policy.tombstone_ms * 2 => (100, 1 << 20),
@@ -452,7 +456,7 @@ impl History {
         Ok(())
     }
 
-    /// Installs the snapshot that another replica holds, or has that one take it.
+    /// Installs another replica's snapshot, or makes that replica take one.
     fn snapshot(&mut self, at: usize) -> Step {
         let from = self.any_replica();
         let source = &mut self.replicas[from];
@@ -470,7 +474,7 @@ impl History {
                 .map_or(Ok(None), |boundary| source.log.snapshot(boundary.index))?;
             return Ok(());
         };
-        // Its files are there, whatever was compacted since.
+        // The snapshot's segments still exist, regardless of later compaction.
         snapshot.verify(0)?;
         if snapshot.manifest().last().index > self.replicas[at].log.commit_index() {
             self.replicas[at].install(&snapshot)?;
@@ -479,7 +483,7 @@ impl History {
         Ok(())
     }
 
-    /// Some pieces of a repair, from any other replica.
+    /// Runs a few repair steps with a random other replica as the source.
     fn repair(&mut self, at: usize) -> Step {
         let source = self.replicas[(at + self.rng.within(1, 2) as usize) % REPLICAS]
             .log
@@ -512,7 +516,7 @@ impl History {
         Ok(())
     }
 
-    /// Leaves the disk little space, or all of them as much as they want.
+    /// Nearly fills one disk, or lifts the limit on all disks.
     fn fill(&mut self, at: usize) -> Step {
         let fills = self.now < STEPS && self.rng.chance(20);
         for (which, replica) in self.replicas.iter_mut().enumerate() {
@@ -530,7 +534,7 @@ impl History {
         Ok(())
     }
 
-    /// A kept file is damaged, or gone, at the next start; or its replica finds that others have other records.
+    /// Corrupts or deletes a compacted segment across a restart, or simulates a digest mismatch.
     fn rot(&mut self, _: usize) -> Step {
         let at = self.rotting.0;
         let replica = &self.replicas[at];
@@ -552,7 +556,7 @@ impl History {
             .find(|(path, _)| path.to_string_lossy().ends_with(&name));
         let (is_gone, any) = (self.rng.chance(20), self.rng.next());
         self.restart(at, |disk| {
-            // It may be gone already.
+            // The file may already be deleted.
             let _ = file.map(|(path, len)| match is_gone {
                 true => disk.delete_outside(&path),
                 false => disk.rot(&path, any % len.div_ceil(512).max(1), any),
@@ -564,7 +568,7 @@ impl History {
     fn lose_tables(&mut self, at: usize) -> Step {
         // Without tables a damaged file is a second fault, and the log start is not known.
         let both = self.rotting != (at, true) && !self.trims;
-        // Nor can a torn end be told from damage.
+        // Without tables, a torn tail is also indistinguishable from damage.
         let both = both && self.leads(at)?;
         if both {
             let last = self.replicas[at].log.append(
@@ -608,7 +612,7 @@ impl History {
                 self.count("older copies");
                 self.restart(at, |disk| *disk = copy)?;
                 self.serves_from[at] = self.entries.len() as u64;
-                // Readers begin there before it has compacted.
+                // Start readers on this replica before it has compacted.
                 self.readers = Default::default();
                 self.act(at, History::follow)?;
                 (0..READERS).try_for_each(|_| self.act(at, History::read))?;
@@ -622,7 +626,8 @@ impl History {
         Ok(())
     }
 
-    /// Without faults all replicas reach the last decision, have exactly what stays, and no file beside that.
+    /// Without faults, all replicas must reach the last decision, with exactly the expected records
+    /// and no extra files.
     fn come_to_rest(mut self) -> Result<BTreeMap<&'static str, u64>, String> {
         self.now = STEPS;
         self.replicas

@@ -1,9 +1,11 @@
-//! Compaction on three replicas whose disks stop at any operation, fill, rot, lose their tables and go back to older copies.
+//! Compaction on three replicas whose disks crash, fill up, corrupt data, lose checkpoint tables
+//! and revert to older copies.
 //!
-//! There is no Raft here: whoever has all entries appends the next, which is committed at once, and the others get it when they get it.
-//! Passes, checkpoints, snapshots and repairs go step by step between each other. Readers of committed records move between replicas.
+//! Raft is not simulated: any up-to-date replica may append an entry, which commits immediately and
+//! reaches the others later. Passes, checkpoints, snapshots and repairs are interleaved step by
+//! step, and readers move between replicas.
 //!
-//! `replica`: one store. `history`: what happens to the three.
+//! `replica` wraps one store, and `history` drives all three.
 
 mod history;
 mod replica;
@@ -14,9 +16,9 @@ use timberline_storage::bugs::Bug;
 
 use crate::env;
 
-/// Seeds of a plain test run.
+/// The number of seeds in a default test run.
 const SEEDS: u64 = 40;
-/// Histories within which a mistake must be found.
+/// The number of histories within which an injected bug must be detected.
 const FOUND_WITHIN: u64 = 400;
 
 #[test]
@@ -68,7 +70,7 @@ fn planted_mistakes_are_found() {
     let is_missed = |bug: &&Bug| {
         let found = (0..FOUND_WITHIN)
             .filter_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)))
-            // It counts only if the history is good without the mistake.
+            // A failure counts only if the history passes without the bug.
             .find(|(seed, _)| history::run(*seed, None, false).is_ok());
         eprintln!("  {bug:?}: {found:?}");
         found.is_none()

@@ -1,4 +1,4 @@
-//! One store with one log, and the work that is under way in it.
+//! A store with one log and its operations in progress.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Replica {
             .log(SPEC.replica)
             .map_or_else(|| store.create_replica(SPEC, config.clone()), Ok)?;
         log.set_config(config);
-        // What it may have lost comes again.
+        // Any lost entries will be sent again.
         log.refilled();
         Ok(Replica {
             disk,
@@ -57,7 +57,7 @@ impl Replica {
         })
     }
 
-    /// One cycle of the journal.
+    /// Runs one group commit.
     pub(super) fn flush(&mut self) -> Result<()> {
         let work = self.store.begin_cycle(false);
         for direct in work.direct {
@@ -78,7 +78,7 @@ impl Replica {
             .try_for_each(|seal| self.store.run_seal(seal))
     }
 
-    /// Begins a checkpoint, or ends the one that has begun.
+    /// Begins a checkpoint or finishes the checkpoint in progress.
     pub(super) fn step_checkpoint(&mut self) -> Result<()> {
         let Some(mut checkpoint) = self.checkpoint.take() else {
             self.checkpoint = self.store.begin_checkpoint();
@@ -91,7 +91,7 @@ impl Replica {
         self.store.finish_checkpoint(checkpoint)
     }
 
-    /// Some steps of passes; returns whether one ended.
+    /// Runs up to `steps` compaction steps and returns whether a pass finished.
     pub(super) fn compact(&mut self, steps: u64) -> Result<bool> {
         let mut has_ended = false;
         for _ in 0..steps {
@@ -104,7 +104,7 @@ impl Replica {
         Ok(has_ended)
     }
 
-    /// Reads all files, and tells whether damage is known then.
+    /// Scans all segments and returns whether any is damaged.
     pub(super) fn is_damaged(&self) -> Result<bool> {
         for file in self.log.file_ids() {
             self.log.check_file(file, |_| {})?;

@@ -1,4 +1,4 @@
-//! What is committed in one group, learnt from whichever replica calls it committed first; every other one must agree.
+//! A group's committed entries, as first reported by any replica. All others must agree.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,7 +11,7 @@ use timberline_storage::{EntryKind, FrameHeader};
 
 use super::{Check, Recovered, Seen, Told, ensure};
 
-/// Producer id, epoch and sequence of a batch.
+/// Producer ID, epoch and sequence of a batch.
 pub(crate) type Stamp = (i64, i16, i32);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ struct Entry {
     header: FrameHeader,
     digest: u64,
     stamp: Option<Stamp>,
-    /// Term of the replica that called it committed.
+    /// The term of the replica that reported the entry as committed.
     by: u64,
 }
 
@@ -36,9 +36,9 @@ pub(crate) struct History {
     starts: BTreeMap<u64, i64>,
     /// Acknowledged batches: index and offset.
     acked: BTreeMap<u64, i64>,
-    /// Highest committed index by the term in which that was said.
+    /// Highest commit index reported in each term.
     reach: BTreeMap<u64, u64>,
-    /// Of a group that is compacted: its records. It judges what readers get, and what may be missing.
+    /// For a compacted group, the model that determines which records reads may omit.
     pub(crate) compacted: Option<Model>,
 }
 
@@ -61,7 +61,8 @@ impl History {
         self.entries.len() as u64
     }
 
-    /// Whether what is committed rules this entry out for ever: it has a later term at that index, or before it.
+    /// Whether this entry can never be committed, because the committed log has a later term at or
+    /// before its index.
     pub(super) fn overrules(&self, index: u64, term: u64) -> bool {
         self.term_at(index.min(self.committed()))
             .is_some_and(|committed| committed > term)
@@ -101,7 +102,7 @@ impl History {
         self.start_at(u64::MAX)
     }
 
-    /// A replica calls these entries committed.
+    /// Records entries that a replica reports as committed.
     pub(super) fn commits(
         &mut self,
         node: NodeId,
@@ -172,7 +173,7 @@ impl History {
                 "n{node}: batch {stamp:?} is at {first} and at {} (INV-8)",
                 header.index
             );
-            // All of them have one record.
+            // Each of these batches has one record.
             let (id, epoch, sequence) = stamp;
             let before = self.sequences.insert((id, epoch), sequence).unwrap_or(-1);
             ensure!(
@@ -221,7 +222,7 @@ impl History {
         Ok(())
     }
 
-    /// What a replica says of itself.
+    /// Checks the indexes and offsets that a replica reports.
     pub(super) fn figures(&self, seen: &Seen<'_>) -> Check {
         let who = format!("g{} n{}", seen.group, seen.node);
         ensure!(
@@ -250,7 +251,7 @@ impl History {
         Ok(())
     }
 
-    /// INV-1, INV-8: what a client is told is committed, and is its own.
+    /// INV-1, INV-8: an acknowledged entry is committed and is the client's own.
     pub(super) fn acked(&mut self, index: u64, term: Option<u64>, told: &Told) -> Check {
         let Told { stamp, crc, offset } = *told;
         let entry = index
@@ -275,7 +276,7 @@ impl History {
         Ok(())
     }
 
-    /// INV-3: what a reader saw is committed, and whole.
+    /// INV-3: reads return only complete, committed batches.
     pub(crate) fn read(&self, node: NodeId, from: i64, batches: &[Bytes]) -> Check {
         if let Some(model) = &self.compacted {
             return model.check_read(from, batches).map(drop);
@@ -327,7 +328,8 @@ impl History {
         Ok(())
     }
 
-    /// Everything acknowledged from the log start on lies in these frames, and they are the committed ones.
+    /// Checks that these frames match the committed log and contain every acknowledged batch from
+    /// the log start on.
     pub(crate) fn holds_all(&self, node: NodeId, frames: &[(FrameHeader, Bytes)]) -> Check {
         for (header, payload) in frames {
             ensure!(
@@ -359,7 +361,7 @@ impl History {
 }
 
 fn stamp_of(batch: &BatchHeader) -> Option<Stamp> {
-    // A marker is the broker's own.
+    // Markers are written by the broker, not by the producer.
     let producer = batch.producer().filter(|_| !batch.is_control())?;
     Some((producer.id, producer.epoch, producer.base_sequence))
 }

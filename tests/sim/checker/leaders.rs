@@ -1,4 +1,4 @@
-//! Who led when: a leader is one that speaks as such, or has committed something in its term.
+//! Tracks each term's leader: a replica that sends leader messages or commits in that term.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use timberline_consensus::NodeId;
 
 use super::{Check, ensure};
 
-/// By group and term: the leader, and the life of its broker that it was elected in.
+/// The leader and the broker incarnation in which it was elected, by group and term.
 #[derive(Debug, Default)]
 pub(super) struct Leaders(BTreeMap<(usize, u64), (NodeId, u64)>);
 

@@ -1,10 +1,10 @@
-//! The checkers: apart from the simulator, they see observations only and know neither `Group` nor `Store`.
+//! Invariant checkers. They see only observations and do not use `Group` or `Store`.
 //!
-//! - `history`: what is committed in a group: agreement, offsets, producers, reads, acknowledgements
-//!   (INV-1 at the end, INV-2, INV-3, INV-4, INV-8, the log start).
-//! - `promises`: what a replica said on the wire and what it held on stable storage, against what it finds again
-//!   (INV-1 at the time, INV-5).
-//! - `leaders`: who led when, and with what (INV-7, leader completeness).
+//! - `history`: a group's committed entries: agreement, offsets, producers, reads, acknowledgments
+//!   and the log start (INV-1 at the end, INV-2, INV-3, INV-4, INV-8).
+//! - `promises`: compares a replica's messages and durable state with what it recovers (INV-1 at
+//!   the time, INV-5).
+//! - `leaders`: leaders by term (INV-7, leader completeness).
 
 mod history;
 mod leaders;
@@ -33,7 +33,7 @@ macro_rules! ensure {
 }
 pub(crate) use ensure;
 
-/// A replica's log at one moment, as far as terms go.
+/// The terms of a replica's log at one moment.
 pub(crate) struct Terms<'a> {
     pub(crate) first: u64,
     pub(crate) last: u64,
@@ -41,19 +41,19 @@ pub(crate) struct Terms<'a> {
 }
 
 impl Terms<'_> {
-    /// Whether the entry is there; what was trimmed counts as there.
+    /// Whether the log has the entry. Trimmed entries count as present.
     fn holds(&self, index: u64, term: u64) -> bool {
         index < self.first || index <= self.last && (self.at)(index) == Some(term)
     }
 }
 
-/// A replica after it worked.
+/// A replica's state after an iteration.
 pub(crate) struct Seen<'a> {
     pub(crate) group: usize,
     pub(crate) node: NodeId,
-    /// Tells the openings of a replica apart.
+    /// Distinguishes successive openings of a replica.
     pub(crate) life: u64,
-    /// Seen for the first time since then.
+    /// Whether this is the first observation since the replica was opened.
     pub(crate) fresh: bool,
     pub(crate) leads: bool,
     pub(crate) caught_up: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Seen<'a> {
     pub(crate) log_start: i64,
     /// Members before and after.
     pub(crate) members: [&'a Membership; 2],
-    /// Entries that it did not call committed before.
+    /// Newly committed entries.
     pub(crate) news: &'a [(FrameHeader, Bytes)],
     pub(crate) terms: Terms<'a>,
 }
@@ -80,17 +80,17 @@ pub(crate) struct Recovered<'a> {
     pub(crate) terms: Terms<'a>,
 }
 
-/// What a client is told of its entry.
+/// The acknowledgment sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Told {
     pub(crate) stamp: Option<Stamp>,
-    /// Of a batch.
+    /// The CRC, for a batch.
     pub(crate) crc: Option<u32>,
-    /// Of a batch.
+    /// The base offset, for a batch.
     pub(crate) offset: Option<i64>,
 }
 
-/// All that was seen.
+/// All observations.
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     histories: BTreeMap<usize, History>,
@@ -111,7 +111,7 @@ impl Checker {
         self.promises.entry(node).or_default()
     }
 
-    /// A replica worked; before its messages are seen.
+    /// Checks a replica after an iteration, before its messages are checked.
     pub(crate) fn seen(&mut self, seen: &Seen<'_>) -> Check {
         let node = seen.node;
         self.promises(node).truncated(&seen.terms);
@@ -128,7 +128,7 @@ impl Checker {
         if seen.leads && history.committed() > known {
             let index = history.committed();
             let of = history.term_at(index);
-            // Nobody else could have another entry there.
+            // With a sole voter, no other replica can have a different entry at that index.
             let alone = |members: &Membership| members.voters.len() == 1 && !members.is_joint();
             ensure!(
                 of == Some(seen.term) || seen.fresh || seen.members.into_iter().any(alone),
@@ -141,7 +141,8 @@ impl Checker {
         Ok(())
     }
 
-    /// INV-1: a majority of the voters has the entry on stable storage, of both sides while a change is under way.
+    /// INV-1: a majority of the voters has the entry on stable storage. A joint configuration
+    /// requires a majority of both sets.
     fn on_majority(&self, group: usize, index: u64, members: [&Membership; 2]) -> Check {
         let Some(term) = self.histories[&group].term_at(index) else {
             return Err(format!("g{group}: entry {index} is committed and unknown"));
@@ -166,7 +167,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A message leaves.
+    /// Checks an outgoing message.
     pub(crate) fn sent(
         &mut self,
         group: usize,
@@ -209,7 +210,7 @@ impl Checker {
         self.promises(node).durable(index, terms);
     }
 
-    /// Answered to a client.
+    /// Checks an acknowledgment sent to a client.
     pub(crate) fn acked(
         &mut self,
         group: usize,
@@ -221,12 +222,12 @@ impl Checker {
         history.acked(index, term, what)
     }
 
-    /// A replica ended its work; its log may have been cut before.
+    /// Records a possible truncation by a replica that stopped.
     pub(crate) fn cut(&mut self, node: NodeId, terms: &Terms<'_>) {
         self.promises(node).truncated(terms);
     }
 
-    /// A replica came back.
+    /// Checks a replica after recovery.
     pub(crate) fn recovered(&mut self, recovered: &Recovered<'_>) -> Check {
         let (group, node) = (recovered.group, recovered.node);
         let history = self.histories.entry(group).or_default();
@@ -236,7 +237,7 @@ impl Checker {
         history.recovered(recovered)
     }
 
-    /// A replica did not come back: it must have promised nothing.
+    /// Checks that a replica missing after recovery had made no promises.
     pub(crate) fn missing(&mut self, node: NodeId) -> Check {
         let promises = self.promises(node);
         ensure!(

@@ -1,4 +1,4 @@
-//! What one replica promised, and what it is known to hold.
+//! A replica's votes, acknowledgments and known durable entries.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +7,24 @@ use timberline_consensus::NodeId;
 use super::history::History;
 use super::{Check, Recovered, Terms, ensure};
 
-/// Terms whose votes are remembered; older ones can't be asked for again.
+/// The number of terms whose votes are retained. Votes for older terms cannot be requested again.
 const VOTES_MAX: usize = 64;
 /// Stands for the term of an entry that was trimmed before it was seen on stable storage.
 const TRIMMED: u64 = 0;
 
 #[derive(Debug, Default)]
 pub(super) struct Promises {
-    /// Highest term that it named as its own.
+    /// The highest term that the replica has reported as its own.
     term: u64,
     votes: BTreeMap<u64, NodeId>,
-    /// Highest entry that it told a leader to have, and the term of it.
+    /// Indexes and terms of entries acknowledged to a leader.
     accepted: Vec<(u64, u64)>,
     /// Terms of the entries on stable storage, from index 1.
     held: Vec<u64>,
 }
 
 impl Promises {
-    /// INV-5: one vote a term, also over restarts.
+    /// INV-5: one vote per term, even across restarts.
     pub(super) fn votes(&mut self, term: u64, candidate: NodeId) -> Check {
         let given = *self.votes.entry(term).or_insert(candidate);
         ensure!(
@@ -47,17 +47,18 @@ impl Promises {
         }
     }
 
-    /// The log may have been cut under a new leader: nobody counts on what is gone.
+    /// Drops promises for entries that a new leader truncated.
     pub(super) fn truncated(&mut self, terms: &Terms<'_>) {
         self.forget(|index, term| !terms.holds(index, term));
     }
 
-    /// Nobody counts on entries that can never be committed. A snapshot may have replaced them just before the broker died.
+    /// Drops promises for entries that can never be committed. A snapshot may have replaced them
+    /// just before the broker crashed.
     pub(super) fn overruled(&mut self, history: &History) {
         self.forget(|index, term| term != TRIMMED && history.overrules(index, term));
     }
 
-    /// Forgets the last entries, as far as they are gone.
+    /// Drops trailing entries for which `gone` returns true.
     fn forget(&mut self, gone: impl Fn(u64, u64) -> bool) {
         while self.accepted.last().is_some_and(|&(i, t)| gone(i, t)) {
             self.accepted.pop();
@@ -74,7 +75,7 @@ impl Promises {
         self.truncated(terms);
         while (self.held.len() as u64) < index {
             let next = self.held.len() as u64 + 1;
-            // What was trimmed has lost its term; it was committed.
+            // A trimmed entry's term is unknown, but the entry was committed.
             self.held.push((terms.at)(next).unwrap_or(TRIMMED));
         }
     }
@@ -87,7 +88,7 @@ impl Promises {
         self.term == 0 && self.votes.is_empty() && self.accepted.is_empty() && self.held.is_empty()
     }
 
-    /// Everything that was promised is found again.
+    /// Checks that all promised state was recovered.
     pub(super) fn recovered(&mut self, found: &Recovered<'_>) -> Check {
         let who = format!("g{} n{}", found.group, found.node);
         ensure!(
@@ -113,7 +114,7 @@ impl Promises {
         }
         if let Some(&term) = self.held.last() {
             let index = self.held.len() as u64;
-            // A trim may be lost with the power, and what it trimmed is there again.
+            // A power loss may undo a trim and restore the trimmed entries.
             let is_back = term == TRIMMED && index <= found.terms.last;
             ensure!(
                 is_back || found.terms.holds(index, term),
@@ -122,7 +123,7 @@ impl Promises {
                 found.terms.last
             );
         }
-        // Recovery ends in a checkpoint: all that it shows is on stable storage.
+        // Recovery ends with a checkpoint, so all recovered entries are on stable storage.
         self.durable(found.terms.last, &found.terms);
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! What a broker remembers for a day and for a week when nobody says otherwise: producers, and offsets of groups without members.
+//! Checks default expiry of producer state (one day) and of empty groups' offsets (one week).
 //!
-//! Each producer writes one batch, and each group commits once. By a clock that is always right, a batch that comes again within the day is
-//! known, and a group is there for the week; long after, neither is.
+//! Each producer writes one batch and each group commits once. Both must survive for their
+//! retention in true time and eventually expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,14 +29,14 @@ struct Sent {
     header: BatchHeader,
 }
 
-/// Of one broker, which coordinates groups of its own.
+/// The producers and groups of one broker.
 #[derive(Default)]
 pub(super) struct Remembered {
     sent: Vec<Sent>,
-    /// What the groups' log has.
+    /// The records in the group coordinator's log.
     records: Vec<Vec<u8>>,
     groups: Option<Groups>,
-    /// When each group committed, by the right clock.
+    /// The true time at which each group committed.
     committed: BTreeMap<Arc<str>, i64>,
 }
 
@@ -52,7 +52,8 @@ fn topics() -> Arc<Topics> {
 }
 
 impl Remembered {
-    /// The broker starts: the groups are read from their log, and what the other log lost was not sent.
+    /// Starts the broker: replays the groups from their log, and discards sent batches that the
+    /// partition log lost.
     pub(super) fn start(&mut self, log: &Log, now: Now) {
         self.sent.retain(|sent| sent.offset < log.end_offset());
         let mut replay = Replay::new(Arc::new(Settings::default()));
@@ -66,7 +67,7 @@ impl Remembered {
         self.take();
     }
 
-    /// The answers to what was asked since the last time. All records are committed at once.
+    /// Commits all records and returns the new responses.
     fn take(&mut self) -> Vec<Answer> {
         let Some(output) = self.groups.as_mut().map(Groups::take_output) else {
             return Vec::new();
@@ -88,7 +89,7 @@ impl Remembered {
         self.take()
     }
 
-    /// A producer that nobody had before wrote a batch, and a new group commits.
+    /// Records a batch from a new producer, and commits an offset for a new group.
     pub(super) fn write(&mut self, at: i64, header: &BatchHeader, offset: i64, now: Now) -> Check {
         self.sent.push(Sent {
             at,
@@ -122,7 +123,7 @@ impl Remembered {
         Ok(())
     }
 
-    /// Time has passed: what is young is known.
+    /// Checks that unexpired state still exists.
     pub(super) fn look(&mut self, at: i64, log: &Log, now: Now) -> Check {
         log.expire_producers(&now.ages);
         let young = |since: i64, kept: i64| at - since < kept - 2 * NEAR;
@@ -150,7 +151,7 @@ impl Remembered {
         Ok(())
     }
 
-    /// Groups that are there, once all were looked at.
+    /// The groups that remain after a full expiry sweep.
     fn there(&mut self, now: Now) -> Result<BTreeSet<Arc<str>>, String> {
         if let Some(groups) = &mut self.groups {
             groups.tick(now);
@@ -164,7 +165,7 @@ impl Remembered {
         }
     }
 
-    /// Long after `before`: nothing is known of who came until then. How many were forgotten.
+    /// Checks that all state older than `before` has expired, and returns the count.
     pub(super) fn has_forgotten(
         &mut self,
         before: i64,

@@ -1,4 +1,5 @@
-//! One broker: the disk that it has now and those that it had, and while it runs its store, the product's backend, and its replicas.
+//! A simulated broker: its current and previous disks and, while it runs, its store, the production
+//! backend and its replicas.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +17,7 @@ use crate::broker::DIR;
 use crate::checker::{Check, ensure};
 use crate::life::{End, settle};
 
-/// A partition: of a topic by id, its number.
+/// A topic ID and partition number.
 pub(super) type Place = (Uuid, i32);
 
 pub(super) struct Running {
@@ -25,7 +26,7 @@ pub(super) struct Running {
     pub(super) follower: Follower,
     pub(super) shard: Replicas<Surroundings>,
     pub(super) outside: Surroundings,
-    /// Replicas that take part.
+    /// The active replicas.
     pub(super) parts: BTreeMap<ReplicaId, Place>,
 }
 
@@ -35,9 +36,9 @@ pub(super) struct Broker {
     /// Disks that it had before.
     pub(super) old_disks: Vec<FaultDisk>,
     pub(super) running: Option<Running>,
-    /// It does nothing until then, as if stopped by a signal.
+    /// The broker is paused until this time, as if stopped by a signal.
     pub(super) hangs_until: u64,
-    /// It is started then.
+    /// The time at which the broker restarts.
     pub(super) down_until: u64,
     planted: Option<Bug>,
 }
@@ -65,7 +66,7 @@ impl Broker {
         Some(running.store.directory_id())
     }
 
-    /// `directory`: the id of the data directory, if it is made now.
+    /// Starts the broker. `directory` is the ID to use if the data directory is created.
     pub(super) fn start(&mut self, directory: Uuid, now: Now) -> Check {
         let disk = Arc::new(self.disk.clone()) as Arc<dyn Disk>;
         let options = StoreOptions {
@@ -115,7 +116,7 @@ impl Broker {
 }
 
 impl Running {
-    /// Does what the backend asks of the shard, and gives the replicas that begin to take part.
+    /// Handles the backend's requests to the shard, and returns the replicas that became active.
     pub(super) fn serve(&mut self) -> Vec<ReplicaId> {
         let mut began = Vec::new();
         loop {
@@ -142,7 +143,7 @@ impl Running {
         }
     }
 
-    /// One burst of the shard: messages, then the clock, then everybody's turn.
+    /// Runs one burst: messages, ticks, then each scheduled replica.
     pub(super) fn burst(&mut self, now: Now, messages: Vec<(i32, Envelope)>) -> Check {
         self.shard.begin(now);
         for (from, envelope) in messages {
@@ -154,7 +155,7 @@ impl Running {
         self.turns()
     }
 
-    /// What was appended gets to stable storage.
+    /// Syncs appended entries to stable storage.
     pub(super) fn sync(&mut self) -> Check {
         settle(&self.store)?;
         for replica in self.parts.keys() {

@@ -1,4 +1,4 @@
-//! What the cluster has agreed on: the metadata log, and its table after the last entry.
+//! The committed metadata log and its resulting table.
 
 use std::sync::Arc;
 
@@ -49,12 +49,13 @@ impl Decided {
         let payload = command.encode_to_vec().into();
         self.entries.push((EntryKind::Command, payload));
         let mut table = Table::clone(&self.table);
-        // One that does not fit has no effect, here as there.
+        // A rejected command has no effect, as on a real broker.
         let _ = table.apply(self.last(), &command);
         self.table = Arc::new(table);
     }
 
-    /// A broker runs on this data directory; whether the metadata know it by now.
+    /// Registers a broker with this data directory. Returns whether the metadata now has the
+    /// registration.
     pub(super) fn register(&mut self, broker: i32, directory: Uuid) -> bool {
         if self.table.has_directory(broker, directory) {
             return true;
@@ -80,7 +81,7 @@ impl Decided {
         }
     }
 
-    /// Entries arrive at a broker's metadata log, `count` at most, and are committed.
+    /// Appends up to `count` entries to a broker's metadata log and commits them.
     pub(super) fn tell(&self, log: &Arc<Log>, count: u64) -> Check {
         let until = self.last().min(log.last_index() + count);
         while log.last_index() < until {

@@ -1,4 +1,4 @@
-//! One history: rounds of faults, a lost disk among them, and what must hold.
+//! One simulation run: rounds of faults, including a lost disk, and the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Instant;
@@ -25,18 +25,18 @@ const ROUNDS: u64 = 4;
 const TOPICS: u128 = 2;
 const PARTITIONS: i32 = 3;
 const REPLICAS: usize = 3;
-/// Ticks of a round's faults.
+/// The duration of a round of faults, in ticks.
 const FAULTS: u64 = 240;
 /// Ticks within which each partition has a leader, once all brokers are there: 2 s.
 const LED_WITHIN: u64 = 80;
 /// Ticks within which everything is in sync again.
 const WHOLE_WITHIN: u64 = 4_000;
-/// Ticks between two looks of leaders and of the controller.
+/// Ticks between reconciliation passes of leaders and the controller.
 const LOOK_EVERY: u64 = 4;
-/// Bytes that are read at a time in the end.
+/// The read size for the final check, in bytes.
 const READ_BYTES: usize = 1 << 20;
 
-/// What histories met.
+/// Event counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stats {
     records: u64,
@@ -75,7 +75,7 @@ impl Stats {
     }
 }
 
-/// Who leads a partition, and can be reached.
+/// A reachable partition leader.
 struct Leader {
     broker: usize,
     replica: ReplicaId,
@@ -94,10 +94,10 @@ pub(super) struct History {
     network: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
     disks: u128,
-    /// Records that were acknowledged: where they are, by number.
+    /// The partition and offset of each acknowledged record, by record number.
     acked: BTreeMap<u64, (Place, i64)>,
     records: u64,
-    /// The one data directory that a replica was made in.
+    /// The data directory in which each replica was created.
     homes: BTreeMap<ReplicaId, Uuid>,
     /// No faults, and nothing is written.
     calm: bool,
@@ -231,13 +231,13 @@ impl History {
         let broker = &mut self.brokers[at];
         broker.end(end);
         broker.down_until = until;
-        // Connections to a host without power end when it is there again.
+        // Connections to a host that lost power are only reset when it returns.
         if matches!(end, End::Kill) {
             self.disconnect(at);
         }
     }
 
-    /// Connections to a broker end. Some find out that nobody listens there.
+    /// Closes the connections to a broker. Some peers detect that it is no longer listening.
     fn disconnect(&mut self, at: usize) {
         for other in &mut self.brokers {
             if let Some(running) = &mut other.running {
@@ -249,7 +249,7 @@ impl History {
         }
     }
 
-    /// A broker dies and has an empty disk, or one that it had before.
+    /// Kills a broker and replaces its disk with an empty disk or one of its previous disks.
     fn lose_disk(&mut self, at: usize) {
         let until = self.now + self.rng.pick(&[0, 1, 20, 200]);
         self.kill(at, until);
@@ -303,7 +303,7 @@ impl History {
         }
     }
 
-    // What brokers do.
+    // Broker actions.
 
     fn has_majority(&self) -> bool {
         let awake = self.brokers.iter().filter(|one| one.is_awake(self.now));
@@ -316,7 +316,7 @@ impl History {
         let now = self.time();
         self.brokers[at].start(new, now)?;
         self.note(|| format!("b{at} starts on {:?}", self.brokers[at].directory()));
-        // Streams of a new process take the place of those of the one before.
+        // The new process's streams replace those of the previous process.
         self.network.retain(|_, (from, _, _)| *from != at);
         for other in self
             .brokers
@@ -331,7 +331,8 @@ impl History {
         self.serve(at)
     }
 
-    /// Has the shard do what the backend asks for. No replica begins on two disks.
+    /// Handles the backend's requests to the shard, and checks that no replica is created on two
+    /// disks.
     fn serve(&mut self, at: usize) -> Check {
         let broker = &mut self.brokers[at];
         let Some(directory) = broker.directory() else {
@@ -359,7 +360,7 @@ impl History {
         Ok(())
     }
 
-    /// One tick of everybody's clock.
+    /// Advances all clocks by one tick.
     fn step(&mut self) -> Check {
         self.now += 1;
         for at in 0..self.brokers.len() {
@@ -381,7 +382,7 @@ impl History {
         }
     }
 
-    /// A broker hears of the metadata, and makes of them what it should.
+    /// Delivers metadata to a broker and applies it.
     fn follow(&mut self, at: usize) -> Check {
         if !self.brokers[at].is_awake(self.now) {
             return Ok(());
@@ -454,7 +455,7 @@ impl History {
                 Some((number, (*running.parts.get(&replica)?, offset)))
             });
             self.acked.extend(acked);
-            // Entries have a connection that loses nothing as long as it lasts.
+            // Entries use a connection that is lossless while it stays open.
             let entries = entries.into_iter().map(|(to, all)| (to, all, 100));
             let arriving = if self.calm { 100 } else { 98 };
             let messages = messages.into_iter().map(|(to, all)| (to, all, arriving));
@@ -481,7 +482,7 @@ impl History {
         Ok(())
     }
 
-    /// Leaders that can be reached: calls are answered from one replica of a partition on each broker.
+    /// The reachable leaders. Each broker serves requests from one replica per partition.
     fn leaders(&self) -> BTreeMap<Place, Leader> {
         let mut leaders: BTreeMap<Place, Leader> = BTreeMap::new();
         for (at, broker) in self.brokers.iter().enumerate() {
@@ -516,7 +517,7 @@ impl History {
         leaders
     }
 
-    /// Leaders take changes of replicas a step further.
+    /// Has the leaders advance their reassignments by one step.
     fn lead(&mut self) -> Check {
         let has_majority = self.has_majority();
         for ((topic, number), leader) in self.leaders() {
@@ -562,7 +563,8 @@ impl History {
         Ok(())
     }
 
-    /// The controller repairs what is lost, and hands leaderships to preferred leaders.
+    /// Runs the controller, which replaces lost replicas and transfers leadership to preferred
+    /// leaders.
     fn control(&mut self) {
         if !self.has_majority() {
             return;
@@ -615,7 +617,7 @@ impl History {
         }
     }
 
-    /// Records go to whoever leads.
+    /// Writes records to the leaders.
     fn write(&mut self) -> Check {
         for (_, leader) in self.leaders() {
             if !self.rng.chance(30) {
@@ -636,9 +638,9 @@ impl History {
         Ok(())
     }
 
-    // What must hold.
+    // Invariants.
 
-    /// Everybody is there: partitions have leaders, and then everything is in sync.
+    /// With all brokers up, waits for leaders and then for all replicas to be in sync.
     fn come_to_rest(&mut self) -> Check {
         let began = self.now;
         let mut led: BTreeSet<Place> = BTreeSet::new();
@@ -691,7 +693,7 @@ impl History {
         self.unreached()
     }
 
-    /// A replica that takes part where no call gets to it: it might lead, and nobody would know.
+    /// Finds an active replica that requests cannot reach, and that could lead unnoticed.
     fn unreached(&self) -> Option<String> {
         self.brokers.iter().find_map(|broker| {
             let running = broker.running.as_ref()?;

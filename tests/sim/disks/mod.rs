@@ -1,17 +1,18 @@
-//! Histories of lost disks: five brokers and more, whose disks are lost and put back, one at a time, while any others die, hang and come
-//! back, and replicas move. Replicas, groups, stores and what a broker makes of the metadata are the product's.
+//! Simulates five or more brokers whose disks are lost and restored one at a time, while others
+//! crash or stall and replicas move. Uses the real replica, consensus, storage and metadata code.
 //!
 //! ```text
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture disks::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture disks::seeds        one seed, its trace printed
+//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture disks::seeds   # traced
 //! ```
 //!
-//! A history has rounds. In each, one disk is lost, at any moment between other faults; then all brokers are there, and the next round
-//! begins when everything is in sync again. The metadata are agreed on by a majority that is awake, and never taken back (`decided`): that
-//! groups agree is what the other histories of this simulator are for. `broker` is one broker, `outside` what its replicas tell.
+//! Each round loses one disk and ends when all replicas are in sync. Metadata consensus is modeled
+//! (`decided`), since other scenarios test it. `broker` is one broker, and `host` collects its
+//! replicas' output.
 //!
-//! **Checked.** A replica is made once, on one disk, and takes no part once it counts as lost. When all brokers are there, every partition soon has a leader, and all replicas are
-//! in sync. In the end, each record that was acknowledged is where it was said to be.
+//! **Checked.** A replica is created once, on one disk, and never participates after being marked
+//! lost. With all brokers up, every partition soon has a leader and is in sync. Every acknowledged
+//! record is at its reported offset.
 
 mod broker;
 mod decided;
@@ -25,12 +26,12 @@ use timberline_node::simulated::Bug;
 
 use history::{History, Stats};
 
-/// Histories of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 40;
-/// Histories within which a planted mistake must be found.
+/// Seeds within which an injected bug must be detected.
 const SEEDS_PLANTED: u64 = 40;
 
-/// Runs one seed; how it failed, if it did.
+/// Runs one seed. Returns its statistics and its failure, if any.
 fn run(seed: u64, planted: Option<Bug>, speaks: bool) -> (Stats, Option<String>) {
     let mut history = History::new(seed, planted, speaks);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history.run()));
@@ -40,7 +41,7 @@ fn run(seed: u64, planted: Option<Bug>, speaks: bool) -> (Stats, Option<String>)
     };
     let stats = history.stats;
     if failure.is_some() {
-        // What is left of a broken store may panic again: it is not dropped.
+        // Dropping a broken store may panic again.
         std::mem::forget(history);
     }
     (stats, failure)

@@ -1,4 +1,4 @@
-//! What surrounds the replicas of a broker here: what they tell is kept until the history looks at it.
+//! A replica host that buffers output for the simulation to inspect.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use timberline_storage::{ColdRead, ReplicaId};
 
 #[derive(Default)]
 pub(super) struct Surroundings {
-    /// The metadata here were confirmed since the start.
+    /// Whether the local metadata has been confirmed since startup.
     pub(super) may_vote: bool,
-    /// They were confirmed lately.
+    /// Whether the local metadata was confirmed recently.
     pub(super) is_current: bool,
-    /// Records that were acknowledged: their number, and where they are.
+    /// The replica, number and offset of each acknowledged record.
     pub(super) acked: Vec<(ReplicaId, u64, i64)>,
     pub(super) leads: BTreeMap<ReplicaId, Lead>,
     pub(super) in_sync: BTreeMap<ReplicaId, Vec<i32>>,
     pub(super) cold: Vec<(ReplicaId, NodeId, ColdRead)>,
-    /// What must not be.
+    /// A snapshot was offered, which must not happen in this scenario.
     pub(super) offered: bool,
 }
 

@@ -1,4 +1,5 @@
-//! What the cluster has agreed on: the metadata log and its table after each entry, and the records of each partition.
+//! What the cluster has agreed on: the metadata log and its table after each entry, and the records
+//! of each partition.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,26 +17,26 @@ use timberline_state::topic::config::Defaults;
 use timberline_storage::EntryKind;
 use uuid::Uuid;
 
-/// Topics at a time.
+/// Maximum number of topics at a time.
 const TOPICS_MAX: usize = 5;
-/// Partitions of one.
+/// Maximum number of partitions per topic.
 const PARTITIONS_MAX: i32 = 4;
 
-/// A partition: of a topic by id, its number.
+/// A topic ID and partition number.
 pub(super) type Place = (Uuid, i32);
 
-/// The records of one partition, in its group's words.
+/// The entries of one partition.
 pub(super) struct Records {
-    /// Its first entry, and when that was made.
+    /// The partition's first entry and its creation time.
     pub(super) founding: (Bytes, i64),
-    /// The entries behind that.
+    /// The entries after the first.
     pub(super) batches: Vec<Batch>,
 }
 
 pub(super) struct Agreed {
     /// Entries of the metadata log; the first has index 1.
     pub(super) entries: Vec<(EntryKind, Bytes)>,
-    /// The table after as many entries.
+    /// The table after each number of entries.
     pub(super) tables: Vec<Arc<Table>>,
     pub(super) records: BTreeMap<Place, Records>,
     brokers: i32,
@@ -85,7 +86,7 @@ impl Agreed {
         agreed
     }
 
-    /// A broker has deleted replicas for good.
+    /// Records that a broker has permanently deleted replicas.
     pub(super) fn bury(&mut self, replicas: &[u64]) -> bool {
         let planned = plan::bury(self.table(), replicas);
         planned.map(|command| self.decide(command)).is_some()
@@ -109,7 +110,7 @@ impl Agreed {
         self.entries
             .push((EntryKind::Command, command.encode_to_vec().into()));
         let mut table = Table::clone(self.table());
-        // One that does not fit has no effect, here as there.
+        // A rejected command has no effect, as on a real broker.
         let _ = table.apply(self.last(), &command);
         for (topic, number, partition) in table.partitions() {
             let place = (topic.id, number);
@@ -128,7 +129,7 @@ impl Agreed {
         self.tables.push(Arc::new(table));
     }
 
-    /// Somebody wants something changed; false where that can't be.
+    /// Makes a random change. Returns false if it is not possible.
     pub(super) fn change(&mut self, rng: &mut Rng) -> bool {
         let table = Arc::clone(self.table());
         let topics: Vec<&Arc<Topic>> = {
@@ -183,7 +184,7 @@ impl Agreed {
         }
     }
 
-    /// Begins to move a partition, or ends that.
+    /// Starts or ends a partition reassignment.
     fn move_replicas(&mut self, rng: &mut Rng, table: &Table, topic: &Topic, number: i32) -> bool {
         let partition = &topic.partitions[number as usize];
         let now_ms = self.last() as i64;

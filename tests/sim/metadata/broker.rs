@@ -1,4 +1,4 @@
-//! One broker: its disk, its store, the product's backend, and the replicas that take part.
+//! A simulated broker: its disk, its store, the production backend and its active replicas.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,16 +18,16 @@ use crate::broker::DIR;
 use crate::checker::{Check, ensure};
 use crate::life::{End, settle};
 
-/// Small files: they go when an image says again what is in them.
+/// Small segments, so that snapshots allow deleting them.
 const METADATA_SEGMENT_BYTES: u64 = 4 << 10;
 
 pub(super) struct Running {
     pub(super) store: Store,
     pub(super) log: Arc<Log>,
     pub(super) follower: Follower,
-    /// Replicas that take part.
+    /// The active replicas.
     pub(super) parts: BTreeMap<ReplicaId, Box<LogGroup>>,
-    /// The metadata were followed to their end when they were looked at last.
+    /// All metadata was applied at the last check.
     pub(super) is_followed: bool,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Broker {
     pub(super) id: i32,
     pub(super) disk: FaultDisk,
     pub(super) running: Option<Running>,
-    /// Something of it may be damaged.
+    /// Whether the broker's data may be damaged.
     pub(super) damaged: bool,
     /// Index of the last entry of each replica that was on stable storage.
     durable: BTreeMap<ReplicaId, u64>,
@@ -115,7 +115,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether no tombstone was agreed on for a replica.
+    /// Whether the replica has no committed tombstone.
     fn is_wanted(&self, agreed: &Agreed, replica: ReplicaId) -> bool {
         let mut partitions = agreed.table().partitions();
         partitions.any(|(_, _, partition)| partition.all().any(|one| one.id == replica.0))
@@ -133,7 +133,7 @@ impl Broker {
         }
     }
 
-    /// Does what the backend asks of the shards.
+    /// Handles the backend's requests to the shards.
     pub(super) fn serve(&mut self) {
         let Some(running) = &mut self.running else {
             return;
@@ -155,7 +155,7 @@ impl Broker {
         }
     }
 
-    /// Entries of the metadata log arrive, `count` at most, and are committed.
+    /// Appends up to `count` entries to the metadata log and commits them.
     pub(super) fn hear(&mut self, agreed: &Agreed, count: u64) -> Check {
         let Some(running) = &self.running else {
             return Ok(());
@@ -175,7 +175,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Cuts the metadata log behind an image; whether files went.
+    /// Trims the metadata log up to a snapshot. Returns whether segments were deleted.
     pub(super) fn cut(&self) -> Check<bool> {
         let Some(running) = &self.running else {
             return Ok(false);
@@ -189,7 +189,7 @@ impl Broker {
         Ok(running.log.first_stored_index() > first)
     }
 
-    /// Records get to the replicas that take part.
+    /// Replicates records to the active replicas.
     pub(super) fn replicate(&mut self, agreed: &Agreed) -> Check {
         let Some(running) = &self.running else {
             return Ok(());
@@ -201,7 +201,7 @@ impl Broker {
             }
             let place = (log.spec().topic, log.spec().partition as i32);
             let records = agreed.records.get(&place);
-            // Nobody leads what was deleted.
+            // A deleted partition has no leader.
             let Some(records) = records.filter(|_| self.is_wanted(agreed, log.spec().replica))
             else {
                 continue;
@@ -233,13 +233,14 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether there may be something to mend. A start finds unproven again what was mended and not checkpointed.
+    /// Whether a repair may be needed. A repair without a checkpoint is unverified again after a
+    /// restart.
     pub(super) fn lacks_something(&self) -> bool {
         let logs = self.running.iter().flat_map(|running| running.store.logs());
         self.damaged || logs.into_iter().any(|log| log.unproven().is_some())
     }
 
-    /// What must hold at any time.
+    /// Checks the invariants.
     pub(super) fn check(&self, agreed: &Agreed) -> Check {
         let Some(running) = &self.running else {
             return Ok(());
@@ -271,7 +272,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Why it is not at rest with everything that was agreed on.
+    /// Describes how the broker differs from the committed state.
     pub(super) fn unrest(&self, agreed: &Agreed) -> Option<String> {
         let running = self.running.as_ref()?;
         if running.follower.applied() < agreed.last() {

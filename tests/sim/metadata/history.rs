@@ -1,4 +1,4 @@
-//! One history: four brokers live on while things go wrong, and are checked.
+//! One history of four brokers under faults.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::checker::{Check, ensure};
 use crate::life::End;
 
 const BROKERS: i32 = 4;
-/// What happens before everything comes to rest.
+/// Steps in the fault phase.
 const STEPS: u64 = 600;
-/// Rounds within which it does.
+/// Maximum passes to converge.
 const ROUNDS_MAX: usize = 20;
 
-/// What histories met.
+/// Event counts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stats {
     changes: u64,
@@ -27,14 +27,14 @@ pub(super) struct Stats {
     power_losses: u64,
     old_views: u64,
     damaged: u64,
-    /// Times that the metadata could not be followed for damage.
+    /// How often damage prevented metadata from being applied.
     held_up: u64,
     mended: u64,
-    /// Times that files of a metadata log went.
+    /// How often metadata log segments were deleted.
     cut: u64,
     /// Logs that came from another broker.
     shipped: u64,
-    /// Times that deleted replicas were forgotten.
+    /// How often the tombstones of deleted replicas were removed.
     buried: u64,
 }
 
@@ -171,7 +171,7 @@ impl History {
         self.follow(at)
     }
 
-    /// A majority confirms what this broker knows, if that is everything.
+    /// Simulates a majority confirming this broker's metadata, if it is up to date.
     fn confirm(&mut self, at: usize) {
         let is_current = self.applied(at) == self.agreed.last();
         if let Some(running) = self.brokers[at].running.as_mut().filter(|_| is_current) {
@@ -203,14 +203,14 @@ impl History {
         Ok(is_shipped)
     }
 
-    /// A broker tells which replicas it has deleted for good.
+    /// Has a broker report the replicas that it has permanently deleted.
     fn bury(&mut self, at: usize) {
         let running = self.brokers[at].running.as_ref();
         let buried = running.map_or_else(Vec::new, |running| running.follower.buried());
         self.stats.buried += u64::from(self.agreed.bury(&buried));
     }
 
-    /// A broker dies and comes back; what is on its disk may have changed meanwhile.
+    /// Crashes and restarts a broker, possibly damaging its disk in between.
     fn restart(&mut self, at: usize) -> Check {
         let end = self.rng.pick(&[End::Kill, End::PowerLoss]);
         match end {
@@ -219,14 +219,14 @@ impl History {
         }
         self.note(|| format!("b{at}: {end:?}"));
         self.brokers[at].end(end);
-        // One replica: others have everything that they ever had.
+        // Damage only one replica, so that the others keep all of their data.
         if self.brokers.iter().all(|broker| !broker.damaged) && self.rng.chance(50) {
             self.damage(at)?;
         }
         self.start(at)
     }
 
-    /// Bytes of a log go bad.
+    /// Corrupts bytes in a log.
     fn damage(&mut self, at: usize) -> Check {
         let broker = &mut self.brokers[at];
         let files = broker.disk.files().into_iter();
@@ -260,7 +260,7 @@ impl History {
         if !self.brokers[at].lacks_something() {
             return Ok(());
         }
-        // Somebody is up to date and has what is missing.
+        // Ensure that another broker is up to date and has the missing data.
         let other = (at + 1) % self.brokers.len();
         self.brokers[other].hear(&self.agreed, u64::MAX >> 1)?;
         self.follow(other)?;
@@ -293,7 +293,7 @@ impl History {
         if cut_off {
             all_whole &= self.ship(at)?;
         }
-        // A power loss takes back what was not synced, and shows the damage again.
+        // A power loss would undo an unsynced repair and expose the damage again.
         self.brokers[at].sync()?;
         self.note(|| format!("b{at} is mended: {all_whole}"));
         self.brokers[at].damaged = !all_whole;

@@ -1,4 +1,4 @@
-//! Damaged logs get what they lack from another broker's, as `cluster::mend` does it over the network.
+//! Repairs damaged logs from another broker's copy, as real brokers do over the network.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::life::settle;
 use crate::replicas::read_frames;
 use crate::stats::Stats;
 
-/// A log of another broker that has all of the same partition.
+/// Finds a complete log of the same partition on another broker.
 pub(super) fn whole(others: &[Arc<Log>], log: &Log, all: u64) -> Option<Arc<Log>> {
     let is_whole = |other: &&Arc<Log>| {
         let (one, two) = (other.spec(), log.spec());
@@ -22,7 +22,7 @@ pub(super) fn whole(others: &[Arc<Log>], log: &Log, all: u64) -> Option<Arc<Log>
     others.iter().find(is_whole).cloned()
 }
 
-/// Returns the entries that were missing; `None` when the other log has lost some of them to an image.
+/// Returns the number of missing entries, or `None` if the source has trimmed some of them.
 pub(super) fn mend(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Option<u64>> {
     let failed = |error: Error| format!("mending {}: {error}", log.spec().replica);
     let first = from.first_index();
@@ -60,7 +60,7 @@ pub(super) fn mend(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Opti
             log.mend(&mut gap, &frames, from.commit_index())
                 .map_err(failed)?;
         }
-        // Damage that is gone is forgotten by a look that finds none.
+        // A clean check clears the recorded damage.
         log.check_file(file, |_| {}).map_err(failed)?;
     }
     if log.unproven().is_some() && !log.prove().map_err(failed)? {

@@ -1,19 +1,17 @@
-//! Histories of the metadata: topics are made, grown, moved, configured and deleted; brokers hear of it late, die, and come back with
-//! an old view; a byte of one replica goes bad. What each broker makes of it is the product's backend, on the product's stores.
+//! Simulates topic creation, growth, moves, configuration and deletion while brokers lag, crash,
+//! restart with stale metadata and suffer corruption. Uses the real metadata backend and storage.
 //!
 //! ```text
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture metadata::seeds
-//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture metadata::seeds        one seed, its trace printed
+//! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture metadata::seeds   # traced
 //! ```
 //!
-//! What is agreed on is decided here and never taken back, and entries get to brokers in order: that groups agree is what the
-//! other histories of this simulator are for. `agreed` plans changes with the product's rules. `broker` is one broker, `mend` gets
-//! damaged logs what they lack, `ship` gets brokers that were away the log of another one, which was cut meanwhile, `history` has all of
-//! them live on and checks them.
+//! Consensus is modeled, since other scenarios test it. `agreed` plans changes, `broker` is one
+//! broker, `repair` repairs logs, `ship` transfers snapshots, and `history` runs the checks.
 //!
-//! **Checked.** Each broker's table is the agreed one of the entry that it is at. What it had on stable storage is there
-//! after every start, unless a tombstone says otherwise. Its logs are configured as its table says. In the end all have everything,
-//! nothing else is on any disk, and no replica waits for ever.
+//! **Checked.** Each broker's table and log configuration match its applied index. Durable data
+//! survives restarts unless tombstoned. Finally, every broker has exactly its data and no replica
+//! is stuck.
 
 mod agreed;
 mod broker;
@@ -28,12 +26,12 @@ use timberline_node::simulated::Bug;
 
 use history::{History, Stats};
 
-/// Histories of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 100;
-/// Histories within which a planted mistake must be found.
+/// Seeds within which an injected bug must be detected.
 const SEEDS_PLANTED: u64 = 100;
 
-/// Runs one seed; how it failed, if it did.
+/// Runs one seed. Returns its statistics and its failure, if any.
 fn run(seed: u64, planted: Option<Bug>, speaks: bool) -> (Stats, Option<String>) {
     let mut history = History::new(seed, planted, speaks);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history.run()));
@@ -43,7 +41,7 @@ fn run(seed: u64, planted: Option<Bug>, speaks: bool) -> (Stats, Option<String>)
     };
     let stats = history.stats;
     if failure.is_some() {
-        // What is left of a broken store may panic again: it is not dropped.
+        // Dropping a broken store may panic again.
         std::mem::forget(history);
     }
     (stats, failure)

@@ -1,4 +1,4 @@
-//! Another broker's metadata log in place of one's own, as `cluster::transfer` brings it over the network.
+//! Replaces a broker's metadata log with another's, like a real snapshot transfer.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use timberline_storage::{Error, Log, SNAPSHOT_READ_MAX, Store};
 use crate::checker::{Check, ensure};
 use crate::life::settle;
 
-/// Closes the newest file and seals it: there a snapshot can end.
+/// Closes and seals the active segment to create a snapshot boundary.
 fn bound(store: &Store, log: &Arc<Log>) -> Check<u64> {
     log.close_active(log.last_index())
         .map_err(|error| format!("closing a file: {error}"))?;
@@ -19,7 +19,7 @@ fn bound(store: &Store, log: &Arc<Log>) -> Check<u64> {
     boundary.ok_or_else(|| "a snapshot can end nowhere".to_owned())
 }
 
-/// Takes in all that `from` has; false where that is nothing new, or damaged.
+/// Installs a snapshot of `from`. Returns false if that log has nothing new or is damaged.
 pub(super) fn ship(
     (store, log): (&Store, &Arc<Log>),
     (sender, from): (&Store, &Arc<Log>),
@@ -30,7 +30,7 @@ pub(super) fn ship(
     }
     let failed = |error: Error| format!("shipping the metadata: {error}");
     let Some(snapshot) = from.snapshot(end).map_err(failed)? else {
-        // It can't be read as a whole.
+        // The log cannot be read in full.
         return Ok(false);
     };
     let manifest = snapshot.manifest().clone();
@@ -43,7 +43,7 @@ pub(super) fn ship(
                 let bytes = snapshot.read(missing.segment, at, len).map_err(failed)?;
                 ensure!(!bytes.is_empty(), "a snapshot ends too soon");
                 if let Err(error) = install.write(missing.segment, at, &bytes) {
-                    // Whoever sent it looks why.
+                    // The sender verifies its segment.
                     return match snapshot.verify(missing.segment) {
                         Err(Error::Damaged { .. }) => Ok(false),
                         _ => Err(failed(error)),

@@ -1,6 +1,7 @@
-//! Clients. Some are as the Rust client and Kafka 4's: each transaction has an epoch of its own, and its first batch adds the partition. Others are
-//! as Kafka's older ones: they keep their epoch, and add partitions themselves. What those ask must not come late or twice: no coordinator could
-//! tell it from something new.
+//! Transactional clients. New ones, like the Rust and Kafka 4 clients, bump the epoch per
+//! transaction and add partitions implicitly. Old ones keep their epoch and add partitions
+//! explicitly; their requests are never delayed or duplicated, since no coordinator could detect
+//! that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,25 +15,25 @@ use super::{Caller, IDS, Step};
 use crate::checker::Check;
 use crate::world::World;
 
-/// A client whose batch was not answered for so long sends it again, ms.
+/// Produce timeout in ms.
 const PATIENCE_MS: u64 = 300;
-/// The same of a question to the coordinator, which answers some after a second.
+/// Coordinator request timeout in ms. Some responses take a second.
 const LONG_PATIENCE_MS: u64 = 1_300;
-/// Records of a transaction, about.
+/// The approximate number of records per transaction.
 const RECORDS: u64 = 4;
-/// Once in so many times a client gives up that waits for its batches, dies in the middle of a transaction, or comes although another one has
-/// its id.
+/// One-in-N odds that a client abandons pending batches, crashes mid-transaction, or takes an ID in
+/// use.
 const GIVES_UP: u64 = 150;
 const DIES: u64 = 500;
 const COMES_TOO: u64 = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// It has no identity.
+    /// The client has no producer ID.
     New,
     Idle,
     Open,
-    /// It has asked for the end, and whether that is a commit.
+    /// The client has requested a commit (true) or an abort (false).
     Ending(bool),
 }
 
@@ -48,15 +49,15 @@ struct Unanswered {
 pub(super) struct Client {
     name: Arc<str>,
     pub(super) is_old: bool,
-    /// Of an old one: what it has added to the transaction, and what it is adding.
+    /// For an old client, the partitions added so far.
     added: BTreeSet<usize>,
     adding: usize,
     phase: Phase,
     producer: Identity,
-    /// Answers to older calls mean nothing.
+    /// The current call. Responses to older calls are ignored.
     call: u64,
     asked: Option<u64>,
-    /// The open transaction, in the history.
+    /// The index of the open transaction in the history.
     transaction: usize,
     sequences: BTreeMap<usize, i32>,
     batches: Vec<Unanswered>,
@@ -83,7 +84,7 @@ impl Client {
         matches!(self.phase, Phase::Open | Phase::Ending(_))
     }
 
-    /// Whether it is time to ask, or to ask again.
+    /// Whether it is time to send or retry the request.
     fn asks(&mut self, now: u64) -> bool {
         let is_due = self.asked.is_none_or(|at| at + LONG_PATIENCE_MS < now);
         if is_due {
@@ -103,7 +104,7 @@ impl Client {
 }
 
 impl World {
-    /// One of the clients does what comes next.
+    /// Runs the next step of one client.
     pub(super) fn act(&mut self) -> Check {
         let (now, calm) = (self.now, self.calm);
         let transactions = &mut self.transactions;
@@ -129,7 +130,7 @@ impl World {
                 });
             }
             Phase::Idle if !calm => {
-                // Another process, or the next transaction.
+                // Restart as a new process, or begin the next transaction.
                 if transactions.rng.chance(3) {
                     client.go_to(Phase::New);
                     return Ok(());
@@ -137,7 +138,7 @@ impl World {
                 client.transaction = transactions.history.transactions.len();
                 transactions.history.transactions.push(WrittenTransaction {
                     producer: at as u32,
-                    // It counts only once a commit was asked for.
+                    // The transaction counts as aborted until a commit is requested.
                     ending: Ending::Aborted,
                     ..WrittenTransaction::default()
                 });
@@ -164,7 +165,7 @@ impl World {
                     };
                     Step::Ask(caller, input)
                 });
-                // A process may die and leave its transaction to the time-out, or to the next one.
+                // A process may crash and leave its transaction to the timeout or to its successor.
                 if self.transactions.rng.chance(2) {
                     self.transactions.clients[at].go_to(Phase::New);
                 }
@@ -174,7 +175,7 @@ impl World {
         Ok(())
     }
 
-    /// More records, or the end.
+    /// Writes more records or ends the transaction.
     fn write_or_end(&mut self, at: usize) {
         let (now, calm) = (self.now, self.calm);
         let transactions = &mut self.transactions;
@@ -190,7 +191,8 @@ impl World {
                 }
                 client.go_to(Phase::Ending(commits));
             }
-            // It gives up, with batches on their way. An old one would not know the next sequence.
+            // Abandon the transaction with batches in flight. An old client would not know the next
+            // sequence number.
             (true, false) if transactions.rng.below(GIVES_UP) == 0 => {
                 client.go_to(match client.is_old {
                     true => Phase::New,
@@ -204,14 +206,14 @@ impl World {
         self.send_batches(at);
     }
 
-    /// One more record, to a partition where none is on its way.
+    /// Adds a record for a partition that has no batch in flight.
     fn add_record(&mut self, at: usize) {
         let (groups, now) = (self.groups.len() as u64, self.now);
         let now_ms = self.clock(0);
         let value = self.transactions.key();
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
-        // A few partitions each: the more there are, the likelier it is that one has no leader.
+        // Use few partitions per transaction: with more, one is more likely to have no leader.
         let first = client.transaction as u64;
         let group = ((first + transactions.rng.below(2)) % groups) as usize;
         if client.batches.iter().any(|one| one.group == group) {
@@ -292,7 +294,7 @@ impl World {
         }
     }
 
-    /// A batch is written, or it is to be sent again.
+    /// Marks a batch as written, or schedules a retry.
     pub(crate) fn transactional_batch_answered(&mut self, at: usize, value: u64, is_written: bool) {
         let batches = &mut self.transactions.clients[at].batches;
         match is_written {
@@ -306,7 +308,7 @@ impl World {
         }
     }
 
-    /// A batch is refused for good: its transaction is over.
+    /// Handles a permanently rejected batch, which ends its transaction.
     pub(super) fn transaction_is_over(&mut self, sent: &Sent) {
         let client = &mut self.transactions.clients[sent.client];
         let is_open = client.batches.iter().any(|one| one.value == sent.value);
@@ -315,7 +317,7 @@ impl World {
         }
     }
 
-    /// The coordinator answers a client.
+    /// Delivers a coordinator response to a client.
     pub(super) fn hear_answer(&mut self, at: usize, call: u64, answer: Answer) -> Check {
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
@@ -347,7 +349,7 @@ impl World {
             }
             (_, Answer::Refused(Refusal::Concurrent | Refusal::NoIds)) => client.asked = None,
             (Phase::Ending(commits), Answer::Refused(why)) => {
-                // Another producer may have come behind a commit whose answer was lost.
+                // Another producer may have started after a commit whose response was lost.
                 if commits && why != Refusal::Fenced && why != Refusal::OtherProducer {
                     let noted = &mut transactions.history.transactions[client.transaction];
                     noted.ending = Ending::Aborted;

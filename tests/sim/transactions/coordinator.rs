@@ -1,4 +1,4 @@
-//! The coordinator: the product's rules and runner on a log that keeps what it took. What was on its way when it dies may be there or not.
+//! The real coordinator on a modeled log. A batch in flight during a crash may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use super::{Caller, Mistake, Step};
 use crate::checker::Check;
 use crate::world::{Event, World};
 
-/// The coordinator looks what is due, ms.
+/// Tick interval in ms.
 const WAKE_MS: u64 = 10;
-/// Between two times that everybody is told of an end, ms.
+/// Marker retry interval in ms.
 const TELL_MS: u64 = 60;
-/// Producer ids of transactions begin here.
+/// The first transactional producer ID.
 const FIRST_ID: i64 = 1 << 40;
 
 pub(super) struct Coordinator {
@@ -71,13 +71,13 @@ impl World {
         }
     }
 
-    /// A coordinator begins with what the log has.
+    /// Starts a coordinator by replaying the log.
     pub(super) fn rise(&mut self) {
         let now = self.now_of_coordinator();
         let coordinator = &mut self.transactions.coordinator;
         let mut rules = Rules::new(Arc::clone(&coordinator.settings));
         for record in &coordinator.log {
-            // What a mistake left out may not fit.
+            // An injected bug may leave inconsistent records.
             let _ = rules.replay(record);
         }
         rules.activate(now);
@@ -157,7 +157,7 @@ impl World {
         Ok(())
     }
 
-    /// Its batch is in the log.
+    /// Handles the completed write of the coordinator's batch.
     pub(super) fn written(&mut self, life: u64) -> Check {
         let is_early = self.has_mistake(Mistake::AnswerEarly);
         let coordinator = &mut self.transactions.coordinator;
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    /// Whoever leads a part that has not heard is told.
+    /// Sends markers to the leaders of the remaining participants.
     fn tell_ends(&mut self) {
         for ending in self.transactions.coordinator.endings.clone() {
             for part in &ending.parts {

@@ -1,4 +1,5 @@
-//! What the leader of a partition does: it asks the coordinator before it takes the first batch of a transaction, and writes how it ended.
+//! Partition leaders: register with the coordinator before a transaction's first batch, and write
+//! markers.
 
 use std::sync::Arc;
 
@@ -46,7 +47,8 @@ impl World {
         self.groups.iter().position(|table| table.spec == spec)
     }
 
-    /// What a producer has open where this replica leads, and the number of what ended there; `None`: it does not lead.
+    /// Returns a producer's open transaction on this replica and the number of its last ended
+    /// transaction, or `None` if the replica is not the leader.
     fn known_at(&self, broker: usize, node: NodeId, producer: i64) -> Option<(Option<i16>, i32)> {
         let running = self.brokers[broker].running.as_ref();
         let part = running.filter(|running| !running.poisoned)?.group(node)?;
@@ -54,7 +56,7 @@ impl World {
         part.is_leader().then_some((known.open_epoch, known.ended))
     }
 
-    /// `number`: the coordinator has let the batch in.
+    /// `number` is set once the coordinator has admitted the batch.
     pub(super) fn take_batch(&mut self, sent: Sent, number: Option<i32>) -> Check {
         let at = &self.brokers[sent.broker];
         if at.life != sent.life {
@@ -116,7 +118,7 @@ impl World {
             Caller::Leader(key) => key,
             Caller::Nobody => return Ok(()),
         };
-        // The first answer counts.
+        // Only the first response counts.
         let Some(sent) = self.transactions.held.remove(&key) else {
             return Ok(());
         };
@@ -166,7 +168,7 @@ impl World {
         self.look(broker)
     }
 
-    /// A marker is committed, or nobody knows.
+    /// Handles a marker that is committed or has an unknown outcome.
     pub(crate) fn marker_answered(&mut self, key: u64, is_written: bool) {
         let told = self.transactions.told.remove(&key);
         let Some(told) = told.filter(|_| is_written) else {

@@ -1,11 +1,12 @@
-//! Transactions on the product's replicas: clients that write and die, a coordinator that dies, and readers of committed records.
+//! Simulates transactions on real replicas, with crashing clients and coordinator, and
+//! read-committed consumers.
 //!
-//! The coordinator is the product's rules in the product's runner, on a log of its own that keeps what it took. What it says to clients and to
-//! leaders, and they to it, is lost, doubled and late like everything else. A history ends when every transaction has ended in every partition; then
-//! the checker of `timberline drill transactions` looks at it.
+//! The real coordinator runs on a modeled log. Its messages are lost, duplicated and delayed. Once
+//! all transactions have ended, the checker of `timberline drill transactions` verifies the
+//! history.
 //!
-//! `clients`: who writes. `coordinator`: who decides. `leaders`: what a partition's leader does for both. `readers`: who reads. `planted`: mistakes
-//! that must be found.
+//! The actors are in `clients`, `coordinator`, `leaders` and `readers`; `planted` tests injected
+//! bugs.
 
 mod clients;
 mod coordinator;
@@ -25,28 +26,28 @@ use self::leaders::{Sent, Told};
 use crate::checker::{Check, ensure};
 use crate::world::{self, Event, Planted, Settings, World};
 
-/// Clients; some have a transactional id in common.
+/// The number of clients. Some share a transactional ID.
 const CLIENTS: usize = 6;
 const IDS: usize = 5;
-/// Between two things that clients do, ms.
+/// The interval between client actions, in ms.
 const ACT_MS: u64 = 2;
 const READ_MS: u64 = 15;
-/// Transactions of a history, at least.
+/// The minimum numbers of transactions per run.
 const COMMITTED_MIN: usize = 12;
 const ABORTED_MIN: usize = 2;
 
-/// A mistake of what surrounds the rules: calls of clients, and the coordinator's task.
+/// A bug injected into request handling or the coordinator's driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mistake {
-    /// Answers leave before the records are in the log that they rest on.
+    /// Responses are sent before their records are logged.
     AnswerEarly,
     /// A leader takes the first batch of a transaction without asking the coordinator.
     SkipPermit,
-    /// A marker ends whatever is open.
+    /// A marker ends any open transaction, regardless of its number.
     ForgetNumber,
 }
 
-/// Who waits for an answer of the coordinator.
+/// The sender of a request to the coordinator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Caller {
     /// A client, and the number of its call.
@@ -56,19 +57,19 @@ pub(crate) enum Caller {
     Nobody,
 }
 
-/// What is to happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Step {
     Act,
     Read,
-    /// The rest of the coordinator is for one of its lives.
+    /// Coordinator events apply to one incarnation only.
     Wake(u64),
     Written(u64),
     Die,
     Rise,
-    /// Reaches the coordinator.
+    /// A request reaches the coordinator.
     Ask(Caller, Input),
-    /// Reaches who asked.
+    /// A response reaches the caller.
     Answer(Caller, Answer),
     /// A client's batch reaches a leader.
     Batch(Sent),
@@ -76,20 +77,20 @@ pub(crate) enum Step {
     End(Told),
 }
 
-/// All of it; without clients where there are no transactions.
+/// Transaction simulation state. It has no clients if transactions are disabled.
 pub(crate) struct Transactions {
     rng: Rng,
     clients: Vec<Client>,
     coordinator: Coordinator,
     /// Batches that wait at leaders for their permits.
     held: BTreeMap<u64, Sent>,
-    /// Ends that leaders have taken, and nobody has heard so.
+    /// Markers that leaders accepted but have not acknowledged.
     told: BTreeMap<u64, Told>,
     next_key: u64,
     history: History,
-    /// How many were committed, and how many aborted, by their clients.
+    /// The numbers of transactions that clients committed and aborted.
     pub(crate) ended: (usize, usize),
-    /// Where the reader of each group stands.
+    /// The offset of each group's reader.
     offsets: Vec<i64>,
 }
 
@@ -117,7 +118,7 @@ impl Transactions {
         !self.clients.is_empty()
     }
 
-    /// Whether too few were committed, or aborted, to tell anything.
+    /// Whether too few transactions were committed or aborted for a meaningful run.
     pub(crate) fn wants_more(&self) -> bool {
         let (committed, aborted) = self.ended;
         self.is_on() && (committed < COMMITTED_MIN || aborted < ABORTED_MIN)
@@ -179,7 +180,8 @@ impl World {
         }
     }
 
-    /// Lets something travel between clients, leaders and the coordinator. `strays`: it may come late, and twice.
+    /// Sends a message between clients, leaders and the coordinator. With `strays`, it may be
+    /// delayed or duplicated.
     fn travel(&mut self, strays: bool, make: impl Fn() -> Step) {
         let calm = self.calm;
         let (loss, doubled, late) = match calm {
@@ -205,7 +207,7 @@ impl World {
         }
     }
 
-    /// What of transactions is not at rest.
+    /// Describes unfinished transactions.
     pub(crate) fn open_transactions(&mut self) -> Option<String> {
         if !self.transactions.is_on() {
             return None;
@@ -217,7 +219,7 @@ impl World {
         self.transactions.coordinator.unrest()
     }
 
-    /// Everything has ended: all replicas give readers of committed records the same, and the whole may be.
+    /// Checks that all replicas return the same committed records and that the history is valid.
     pub(crate) fn check_transactions(&mut self) -> Check {
         if !self.transactions.is_on() {
             return Ok(());
@@ -233,7 +235,7 @@ impl World {
     }
 }
 
-/// Histories of a plain test run.
+/// The default number of seeds.
 const SEEDS: u64 = 25;
 
 #[test]

@@ -1,4 +1,4 @@
-//! Deliberate mistakes about transactions, in the rules, in replicas and logs, and in what surrounds them.
+//! Transaction bugs injected into the coordinator, replicas, logs and request handling.
 
 use timberline_replica::bugs::Bug as ReplicaBug;
 use timberline_state::transactions::bugs::Bug;
@@ -8,9 +8,9 @@ use super::Mistake;
 use crate::on_all_threads;
 use crate::world::{self, Planted, Settings};
 
-/// Histories within which a mistake must be found.
+/// The number of seeds within which an injected bug must be detected.
 const SEEDS: u64 = 40;
-/// `tests/crash` finds the other one.
+/// `tests/crash` detects the other storage bug.
 const OF_STORAGE: &[StorageBug] = &[StorageBug::ForgetFirst];
 const OF_CALLS: &[Mistake] = &[
     Mistake::AnswerEarly,

@@ -1,4 +1,5 @@
-//! Readers of committed records: one that reads each group along, at any replica, and one that reads everything when all is over.
+//! Read-committed consumers: one follows each group on any replica, and one reads everything at the
+//! end of the run.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::world::World;
 
 const READ_BYTES: usize = 4_000;
 
-/// Values of transactions from this offset on, and where to go on.
+/// Returns the transactional values from this offset on, and the next offset to read.
 fn read(log: &Arc<Log>, from: i64) -> Result<(Vec<u64>, i64), Error> {
     let mut cursor = log.cursor(from);
     let mut batches = loop {
@@ -46,7 +47,7 @@ fn values(batch: Bytes) -> Vec<u64> {
 }
 
 impl World {
-    /// The reader of a group goes on at any replica that is far enough.
+    /// Continues a group's reader on any replica that has reached its offset.
     pub(super) fn read_committed(&mut self) -> Check {
         let groups = self.groups.len() as u64;
         let group = self.transactions.rng.below(groups) as usize;
@@ -88,7 +89,7 @@ impl World {
         self.look(broker)
     }
 
-    /// What all members of a group give readers of committed records.
+    /// The values that every member of a group returns to read-committed consumers.
     pub(super) fn committed_at_all(&mut self, group: usize) -> Check<Vec<u64>> {
         let mut all: Option<Vec<u64>> = None;
         for member in self.groups[group].members.1.members() {

@@ -11,31 +11,31 @@ use timberline_benches::random_bytes;
 
 use crate::replica::{connect, joined, told};
 
-/// An acknowledgement that takes longer ends the run.
+/// The run fails if an acknowledgement takes longer than this.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Different batches, sent in turn.
+/// Number of distinct batches, which are sent round-robin.
 const POOL: u64 = 32;
 
-/// What is sent.
+/// The workload parameters.
 pub(crate) struct Load {
     pub(crate) batch_bytes: usize,
-    /// At most so many.
+    /// Maximum number of batches.
     pub(crate) batches: u64,
-    /// At most for so long.
+    /// Maximum duration.
     pub(crate) longest: Duration,
-    /// Batches without an acknowledgement, at least 1.
+    /// Maximum number of unacknowledged batches; at least 1.
     pub(crate) in_flight: usize,
-    /// Between two batches; none: as fast as it goes.
+    /// Interval between batches, or `None` for full speed.
     pub(crate) every: Option<Duration>,
 }
 
-/// What came of it.
+/// The result of a run.
 pub(crate) struct Outcome {
-    /// Sent and acknowledged.
+    /// Bytes sent and acknowledged.
     pub(crate) bytes: u64,
-    /// From the first batch to the last acknowledgement.
+    /// Time from the first batch to the last acknowledgement.
     pub(crate) took: Duration,
-    /// Of each batch, ascending; at least one.
+    /// Batch latencies in ascending order; never empty.
     latencies: Vec<Duration>,
 }
 
@@ -47,16 +47,16 @@ impl Outcome {
     }
 }
 
-/// A batch on its way.
+/// An in-flight batch.
 struct Sent {
     /// The position after its last byte.
     end: u64,
-    /// When it was sent, or due.
+    /// When the batch was sent or scheduled to be sent.
     at: Instant,
 }
 
 impl Load {
-    /// Sends all of it and waits for the last acknowledgement.
+    /// Sends the workload and waits for the last acknowledgement.
     pub(crate) fn run(&self, leader: SocketAddr) -> anyhow::Result<Outcome> {
         let pool: Vec<Bytes> = (0..POOL)
             .map(|seed| random_bytes(self.batch_bytes, seed))
@@ -64,7 +64,7 @@ impl Load {
         let stream = connect(&leader)?;
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.set_write_timeout(Some(PATIENCE))?;
-        // The channel is the window: its reader takes a batch out once that is acknowledged, and holds one in its hands.
+        // The channel limits batches in flight; the receiver holds one more.
         let (sent, window) = sync_channel(self.in_flight - 1);
         let began = Instant::now();
         thread::scope(|scope| {

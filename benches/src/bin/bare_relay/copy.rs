@@ -1,4 +1,4 @@
-//! One copy: a file, and a thread that syncs whatever is written, in one go.
+//! A replica's storage: a file and a thread that syncs all pending writes together.
 
 use std::fs::File;
 use std::io;
@@ -10,13 +10,13 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::file::CopyFile;
 
-/// Writes that may wait for a sync.
+/// Maximum number of writes waiting for a sync.
 const UNSYNCED_WRITES: usize = 1024;
 
-/// Bytes written so far, and where the pages end that may be dropped behind their sync.
+/// Bytes written so far, and the position below which cached pages may be dropped after the sync.
 type Written = (u64, Option<NonZeroU64>);
 
-/// A file, and how far it is written.
+/// A file and its write position.
 pub(crate) struct Copy {
     file: CopyFile,
     /// Bytes written so far.
@@ -26,7 +26,7 @@ pub(crate) struct Copy {
 }
 
 impl Copy {
-    /// `synced` is told how far the file is synced, after each sync.
+    /// `synced` is called with the synced position after each sync.
     pub(crate) fn new(
         file: CopyFile,
         synced: impl FnMut(u64) -> io::Result<()> + Send + 'static,
@@ -48,7 +48,7 @@ impl Copy {
         self.written.send(written).map_err(io::Error::other)
     }
 
-    /// Waits until all is synced; gives the bytes that were written.
+    /// Waits until all data is synced and returns the number of bytes written.
     pub(crate) fn finish(self) -> anyhow::Result<u64> {
         drop(self.written);
         crate::replica::joined(self.syncer.join())?;

@@ -1,4 +1,4 @@
-//! The file of one copy, and the ways to write it that a broker could choose from.
+//! A replica's file, with the write strategies that a broker could use.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,35 +9,35 @@ use std::path::Path;
 use clap::ValueEnum;
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate};
 
-/// Length of a file that was written before; after its end the beginning is written again.
+/// Length of a prewritten file. Writes wrap around at its end.
 const WRITTEN_BYTES: u64 = 256 << 20;
-/// New blocks are allocated so many at a time, bytes.
+/// Bytes allocated each time the file grows.
 const EXTENT_BYTES: u64 = 32 << 20;
-/// What stays cached behind a sync where pages are dropped, bytes.
+/// Bytes that stay cached after a sync when pages are dropped.
 const CACHED_BYTES: u64 = 1 << 20;
-/// Writes past the page cache are whole blocks, from memory at such a boundary.
+/// Size and alignment for direct I/O.
 const BLOCK: usize = 4096;
 const DIRECT_BYTES: usize = 1 << 20;
 
-/// What a copy writes to.
+/// The kind of disk blocks that a replica writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Blocks {
     /// Allocated and never written, as in a new segment.
     New,
     /// Written before, as in a reused segment.
     Written,
-    /// The same, and still in the page cache.
+    /// Previously written and still in the page cache.
     Cached,
 }
 
-/// How a copy writes.
+/// A replica's write mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Writes {
-    /// Into the page cache.
+    /// Write through the page cache.
     Buffered,
-    /// The same, and synced pages are dropped.
+    /// Buffered writes, dropping pages after each sync.
     Dropped,
-    /// Past the page cache; the last block is padded.
+    /// Direct I/O; the last block is padded.
     Direct,
 }
 
@@ -113,14 +113,14 @@ impl CopyFile {
         } else if self.blocks != Blocks::New && needed > WRITTEN_BYTES {
             self.end = 0;
             if self.blocks == Blocks::Written {
-                // A real log's next file is another one, which is not cached.
+                // A real log would roll to a different file, which would not be cached.
                 fadvise(&self.file, 0, None, Advice::DontNeed)?;
             }
         }
         Ok(())
     }
 
-    /// Pages below this may go once all that is written by now is synced.
+    /// Cached pages below this position may be dropped once the current writes are synced.
     pub(crate) fn droppable(&self) -> Option<NonZeroU64> {
         let below = self.end.saturating_sub(CACHED_BYTES) / CACHED_BYTES * CACHED_BYTES;
         NonZeroU64::new(below).filter(|_| self.writes == Writes::Dropped)

@@ -1,12 +1,11 @@
-//! A bare relay with three synced copies (or `--copies N`): a client streams batches over TCP to a leader, which writes them
-//! to its file and forwards them to the followers; each batch is acknowledged once a majority has synced it.
+//! A minimal replication baseline with three synced copies (or `--copies N`).
 //!
-//! What TCP and the disk allow a replicated log on this machine, for `timberline bench produce` against three brokers to
-//! be compared with. Leader and followers are processes, with files in one directory, and there is nothing else: no
-//! consensus, no partitions, no checksums. On every connection bytes go one way and positions, how many of them are
-//! synced, the other. With one copy it is the floor under a single broker's acknowledgement.
+//! A client streams batches over TCP to a leader, which writes and forwards them. A batch is
+//! acknowledged once a majority has synced it. Replicas are processes that share one directory,
+//! without consensus, partitions or checksums. The result is the limit that TCP and the disk set
+//! for `timberline bench produce`.
 //!
-//! Prints one JSON object. `disk_sync` prints the disk's own rate, which the three copies share.
+//! Prints one JSON object. `disk_sync` measures the disk bandwidth that the copies share.
 #![forbid(unsafe_code)]
 
 mod client;
@@ -37,22 +36,22 @@ struct Args {
     /// Synced copies that the relay keeps, its own included; a majority acknowledges.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     copies: u8,
-    /// Bytes of a batch; the default is 100 records of 1 KiB.
+    /// Batch size in bytes; the default equals 100 records of 1 KiB.
     #[arg(long, default_value_t = 100 << 10)]
     batch: usize,
-    /// Bytes to send in all.
+    /// Total bytes to send.
     #[arg(long, default_value_t = 2_000_000_000)]
     bytes: u64,
-    /// Seconds after which no more is sent.
+    /// Stop sending after this many seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Bytes unacknowledged at a time.
+    /// Maximum unacknowledged bytes.
     #[arg(long, default_value_t = 16 << 20)]
     in_flight: usize,
-    /// MB a second; latencies then run from when a batch was due [default: as fast as it goes].
+    /// Rate in MB/s; latency is then measured from the scheduled send time [default: unlimited].
     #[arg(long)]
     rate: Option<f64>,
-    /// What all copies write to.
+    /// Initial state of the disk blocks that the copies write to.
     #[arg(long, value_enum, default_value_t = Blocks::Cached, global = true)]
     blocks: Blocks,
     /// How followers write; the leader writes into the page cache.
@@ -60,7 +59,7 @@ struct Args {
     writes: Writes,
 }
 
-/// What this program starts itself as.
+/// Roles of the child processes.
 #[derive(Subcommand)]
 enum Role {
     #[command(hide = true)]
@@ -122,7 +121,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The leader, then its followers.
+/// Starts the replicas and returns them, leader first.
 fn start(dir: &Path, copies: u8) -> anyhow::Result<Vec<Replica>> {
     let followers = (1..copies)
         .map(|n| Replica::start("follow", &dir.join(format!("follower-{n}")), &[]))

@@ -1,4 +1,4 @@
-//! A replica as a process of its own, ended by its id when dropped.
+//! A replica process that is killed on drop.
 
 use std::io::{BufRead, BufReader, Lines, Read};
 use std::net::SocketAddr;
@@ -10,22 +10,23 @@ use std::time::Duration;
 /// A running replica.
 pub(crate) struct Replica {
     child: Child,
-    /// Held open, for it ends when this closes; [`Child::wait`] would close it.
+    /// Held open because the child exits when its standard input closes; [`Child::wait`] would
+    /// close it.
     _input: Option<ChildStdin>,
     said: Lines<BufReader<ChildStdout>>,
-    /// Where it listens.
+    /// The replica's listen address.
     pub(crate) address: SocketAddr,
 }
 
 impl Replica {
-    /// Starts this program in a role and waits until it listens.
+    /// Starts this binary in the given role and waits until it is listening.
     pub(crate) fn start(
         role: &str,
         file: &Path,
         followers: &[SocketAddr],
     ) -> anyhow::Result<Replica> {
         let mut child = Command::new(std::env::current_exe()?)
-            // They say how files are written.
+            // Pass on the file write options.
             .args(std::env::args_os().skip(1))
             .arg(role)
             .arg(file)
@@ -47,7 +48,7 @@ impl Replica {
         Ok(replica)
     }
 
-    /// What it has used so far; also once it has ended, until [`Replica::finish`].
+    /// CPU time used so far. Remains available after the process exits, until [`Replica::finish`].
     pub(crate) fn processor_time(&self) -> anyhow::Result<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
         let fields = stat
@@ -61,7 +62,7 @@ impl Replica {
         Ok(Duration::from_secs_f64(ticks / per_second))
     }
 
-    /// Waits for its end; gives the bytes that it has synced.
+    /// Waits for the process to exit and returns the number of bytes it synced.
     pub(crate) fn finish(&mut self) -> anyhow::Result<u64> {
         let bytes = self.next()?;
         let status = self.child.wait()?;
@@ -69,7 +70,7 @@ impl Replica {
         Ok(bytes)
     }
 
-    /// The next line that it prints.
+    /// Parses the next line of the replica's output.
     fn next<T: FromStr>(&mut self) -> anyhow::Result<T> {
         let line = self
             .said
@@ -87,7 +88,7 @@ impl Drop for Replica {
     }
 }
 
-/// Ends this process once the one that started it is gone: its standard input closes then.
+/// Exits this process when its parent exits, which closes standard input.
 pub(crate) fn end_with_parent() {
     std::thread::spawn(|| {
         let _ = std::io::stdin().read(&mut [0]);

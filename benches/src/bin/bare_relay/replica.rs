@@ -1,4 +1,4 @@
-//! The leader and its followers: bytes in, positions out.
+//! The leader and followers, which receive bytes and respond with synced positions.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,14 +11,14 @@ use timberline_benches::say;
 use crate::copy::Copy;
 use crate::file::CopyFile;
 
-/// Bytes of one buffer that is read into.
+/// Size of a read buffer in bytes.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Chunks that wait for the leader's file, and for each follower.
+/// Queue capacity in chunks, for the leader's file and for each follower.
 const CHUNKS: usize = 64;
-/// Positions that wait for the leader's look at them.
+/// Capacity of the leader's position queue.
 const POSITIONS: usize = 1024;
 
-/// Writes what the leader sends and says how much of it is synced.
+/// Writes the leader's data and reports the synced position.
 pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
     let mut leader = listen()?;
     let mut told = leader.try_clone()?;
@@ -35,7 +35,7 @@ pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes what the client sends, forwards it, and says how much of it a majority has synced.
+/// Writes and forwards the client's data, and reports the position synced by a majority.
 pub(crate) fn lead(file: CopyFile, followers: &[SocketAddr]) -> anyhow::Result<()> {
     let followers = followers
         .iter()
@@ -70,7 +70,7 @@ pub(crate) fn lead(file: CopyFile, followers: &[SocketAddr]) -> anyhow::Result<(
     })
 }
 
-/// Hands what the client sends to every copy.
+/// Forwards the client's data to every replica.
 fn receive(mut client: &TcpStream, copies: Vec<SyncSender<Bytes>>) -> anyhow::Result<()> {
     let mut free = BytesMut::new();
     loop {
@@ -88,7 +88,7 @@ fn receive(mut client: &TcpStream, copies: Vec<SyncSender<Bytes>>) -> anyhow::Re
     }
 }
 
-/// The leader's own copy.
+/// Writes the leader's local copy.
 fn keep(mut copy: Copy, chunks: Receiver<Bytes>) -> anyhow::Result<u64> {
     for chunk in chunks {
         copy.write(&chunk)?;
@@ -115,7 +115,7 @@ fn hear(
     Ok(())
 }
 
-/// Tells the client what a majority of the copies has: of three the middle one of their positions.
+/// Sends the client the position that a majority has synced.
 fn acknowledge(
     mut client: &TcpStream,
     copies: usize,
@@ -142,7 +142,7 @@ fn tell(to: &mut impl Write, position: u64) -> io::Result<()> {
     to.write_all(&position.to_be_bytes())
 }
 
-/// The next position that the other end tells; none once it has closed.
+/// Reads the next position, or `None` if the peer has closed.
 pub(crate) fn told(from: &mut impl Read) -> io::Result<Option<u64>> {
     let mut position = [0; 8];
     match from.read_exact(&mut position) {
@@ -158,7 +158,7 @@ pub(crate) fn connect(address: &SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// The one connection to this process, once whoever started it has been told the address.
+/// Prints the listen address and accepts one connection.
 fn listen() -> io::Result<TcpStream> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     say(&listener.local_addr()?.to_string());
@@ -167,7 +167,7 @@ fn listen() -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// What a thread came to.
+/// Returns a joined thread's result, converting a panic to an error.
 pub(crate) fn joined<T, E: Into<anyhow::Error>>(
     result: thread::Result<Result<T, E>>,
 ) -> anyhow::Result<T> {

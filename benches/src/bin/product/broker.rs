@@ -1,4 +1,4 @@
-//! One broker as a process, ended by its id when dropped.
+//! A broker process that is killed on drop.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::process;
 
-/// How long a broker may take to serve.
+/// Timeout for a broker to become ready.
 const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// A running broker.
@@ -19,17 +19,17 @@ pub(crate) struct Broker {
     child: Child,
     grpc: String,
     kafka: String,
-    /// From exec to `/readyz`.
+    /// Time from exec until `/readyz` succeeded.
     pub(crate) started_in: Duration,
 }
 
 impl Broker {
-    /// Starts one on free ports and waits until it serves.
+    /// Starts a broker on free ports and waits until it is ready.
     pub(crate) fn start(data: &Path) -> anyhow::Result<Broker> {
         Broker::start_with(data, &[])
     }
 
-    /// With these `KEY=VALUE` of its configuration.
+    /// Starts a broker with the given `KEY=VALUE` settings.
     pub(crate) fn start_with(data: &Path, settings: &[&str]) -> anyhow::Result<Broker> {
         let (grpc, http, kafka) = (free_address()?, free_address()?, free_address()?);
         let began = Instant::now();
@@ -76,7 +76,7 @@ impl Broker {
         &self.kafka
     }
 
-    /// Runs a client command against it.
+    /// Runs a client command against the broker.
     pub(crate) fn client(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut all = args.to_vec();
         all.extend(["--bootstrap", &self.grpc]);
@@ -91,17 +91,17 @@ impl Broker {
         self.client(&all)
     }
 
-    /// CPU used so far, seconds.
+    /// CPU time used so far, in seconds.
     pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
         process::cpu_seconds(self.child.id())
     }
 
-    /// Resident memory, by what backs it.
+    /// Resident memory, split into anonymous and file-backed.
     pub(crate) fn memory(&self) -> anyhow::Result<String> {
         process::memory(self.child.id())
     }
 
-    /// Does something while the broker is stopped by a signal.
+    /// Runs `work` while the broker is paused by a signal.
     pub(crate) fn paused<T>(&self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::STOP)?;

@@ -1,4 +1,5 @@
-//! Three brokers in three racks on loopback, as `timberline dev up` starts them; taken down when dropped.
+//! Three brokers in three racks on loopback, as `timberline dev up` starts them; taken down when
+//! dropped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,17 +11,17 @@ use timberline_benches::{MB, bench_dir, compare, say};
 use crate::process::{self, Cpu};
 use crate::{latencies, number};
 
-/// Replicas of every topic here.
+/// Replication factor of all benchmark topics.
 const REPLICAS: &str = "3";
-/// Until a new topic's groups have leaders and the idle ones are silent.
+/// Time for a new topic's Raft groups to elect leaders and become quiescent.
 pub(crate) const SETTLE: Duration = Duration::from_secs(15);
 
 pub(crate) struct Cluster {
     dir: TempDir,
     bootstrap: String,
-    /// By broker.
+    /// Process IDs in broker order.
     pids: Vec<u32>,
-    /// HTTP address of the first.
+    /// HTTP address of the first broker.
     http: String,
 }
 
@@ -71,12 +72,12 @@ impl Cluster {
         process::run(&process::beside("timberline")?, &all)
     }
 
-    /// By broker.
+    /// Process IDs in broker order.
     pub(crate) fn pids(&self) -> &[u32] {
         &self.pids
     }
 
-    /// Where clients reach the brokers.
+    /// The brokers' client addresses.
     pub(crate) fn addresses(&self) -> Vec<String> {
         self.bootstrap.split(',').map(str::to_owned).collect()
     }
@@ -126,7 +127,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Partitions that nobody uses: CPU and memory.
+/// Measures the CPU and memory usage of idle partitions.
 pub(crate) fn idle(partitions: u64, seconds: u64) -> anyhow::Result<()> {
     let cluster = Cluster::up()?;
     cluster.create("idle", partitions)?;
@@ -153,7 +154,7 @@ pub(crate) fn idle(partitions: u64, seconds: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The same load over few partitions and over many.
+/// Compares the same load on few and on many partitions.
 pub(crate) fn spread(few: u64, many: u64, records: u64, rounds: usize) -> anyhow::Result<()> {
     let rate = |partitions| {
         let cluster = Cluster::up()?;
@@ -166,7 +167,7 @@ pub(crate) fn spread(few: u64, many: u64, records: u64, rounds: usize) -> anyhow
     compare("produce", "MB/s", rounds, few, many).map(drop)
 }
 
-/// Where the CPU goes while three replicas are written, by thread.
+/// Measures CPU time by thread while producing with three replicas.
 pub(crate) fn cpu(partitions: u64, records: u64) -> anyhow::Result<()> {
     let cluster = Cluster::up()?;
     cluster.create("bench", partitions)?;

@@ -1,4 +1,5 @@
-//! Compaction of one partition on one broker: its speed and memory, the disk at rest, and what other producers notice.
+//! Benchmarks compaction of one partition on one broker: throughput, memory, steady-state disk
+//! usage and the impact on other producers.
 
 use std::io::Write;
 use std::sync::mpsc::RecvTimeoutError;
@@ -18,22 +19,23 @@ use crate::process;
 const TOPIC: &str = "keys";
 const KEY_BYTES: usize = 12;
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// Longer than the broker takes to decide.
+/// Upper bound on the time the broker takes to schedule a segment roll or compaction.
 const DECIDED_WITHIN: Duration = Duration::from_secs(1);
-/// Turns of each broker that a median needs.
+/// Minimum number of measurements per broker for a median.
 const TURNS_MIN: usize = 6;
-/// How long the thread for comparison spins, and then sleeps: as long as a pass works between two rests.
+/// How long the baseline thread alternately spins and sleeps. Matches the time a compaction pass
+/// works between pauses.
 const SPIN: Duration = Duration::from_micros(500);
 
 #[derive(clap::Args)]
 pub(crate) struct Load {
-    /// Records in all. Each key comes once, then keys come at random.
+    /// Total number of records. Each key is written once, then keys are chosen at random.
     #[arg(long, default_value_t = 10_000_000)]
     records: u32,
-    /// Different keys.
+    /// Number of distinct keys.
     #[arg(long, default_value_t = 2_000_000)]
     keys: u32,
-    /// Bytes of key and value; half of a value can be compressed.
+    /// Combined key and value size in bytes; half of each value is compressible.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u16).range(20..))]
     size: u16,
     #[arg(long, default_value = "lz4")]
@@ -41,12 +43,13 @@ pub(crate) struct Load {
     /// The topic's `segment.bytes`.
     #[arg(long, default_value_t = 128 << 20)]
     segment_bytes: u64,
-    /// Compact while records come, with the topic's default settings, and tell the size at rest. Otherwise all is compacted at the end.
+    /// Compact during writes with default topic settings and report the steady-state size, instead
+    /// of compacting at the end.
     #[arg(long)]
     steady: bool,
 }
 
-/// Writes records, and knows the newest offset of each key.
+/// Writes records and tracks the latest offset of each key.
 struct Writer<'a> {
     load: &'a Load,
     client: Client,
@@ -105,10 +108,10 @@ impl<'a> Writer<'a> {
         Ok(producer.flush().await?)
     }
 
-    /// Has all of it compacted.
+    /// Triggers compaction of the whole log.
     async fn compact(&self) -> anyhow::Result<()> {
         let admin = self.client.admin();
-        // The last segment is closed first, so that one decision covers all.
+        // Roll the active segment first, so that one compaction decision covers all records.
         admin
             .alter_config(TOPIC, &[ConfigChange::set("segment.ms", "1")], false)
             .await?;
@@ -123,7 +126,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Bytes on disk, up to where it is compacted, and whether that goes on.
+    /// Returns the size on disk, the offset compacted up to, and whether compaction is in progress.
     async fn status(&self) -> anyhow::Result<(f64, i64, bool)> {
         let (topic, compaction) = self.client.admin().describe_compaction(TOPIC).await?;
         let bytes = topic.partitions.first().map_or(0, |state| state.size_bytes) as f64;
@@ -132,7 +135,7 @@ impl<'a> Writer<'a> {
         }))
     }
 
-    /// The newest record of each key is there; returns how many others are.
+    /// Checks that each key's latest record is present, and returns the number of other records.
     async fn check(&self) -> anyhow::Result<u64> {
         let mut consumer = self.client.consumer(ConsumerOptions::default()).await?;
         consumer.assign(TOPIC, 0, Position::Earliest).await?;
@@ -158,7 +161,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Without a limit of the rate.
+/// Measures compaction without a rate limit.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
     let dir = bench_dir()?;
@@ -206,7 +209,7 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Comes to rest each time that two fifths of the keys' number were written.
+/// Waits for compaction after every `0.4 * keys` records.
 async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     let load = writer.load;
     writer.write(load.keys).await?;
@@ -231,9 +234,9 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The p99 of 20 MB/s to another topic, on a broker that compacts at the default rate and on one that does not. They take turns in the
-/// order a b b a for as long as the pass lasts, and the first is paused in the other's turns: a shared disk has slow minutes. For
-/// comparison, the second one has turns beside a thread that only takes processor time.
+/// Compares p99 latency of 20 MB/s to another topic on a compacting and an idle broker. Runs
+/// alternate in ABBA order to cancel disk variation, with the compacting broker paused during the
+/// other's runs. A CPU-only thread provides a further baseline.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     let (dir, other_dir) = (bench_dir()?, bench_dir()?);
@@ -276,7 +279,8 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does `work` beside a thread that spins half of the time. A pass at the whole default rate takes about as much processor time.
+/// Runs `work` while another thread spins half of the time, using about as much CPU time as
+/// compaction at the default rate limit.
 fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
     let (running, ended) = std::sync::mpsc::channel::<()>();
     std::thread::scope(|scope| {
@@ -291,7 +295,7 @@ fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Of three seconds, ms.
+/// The p99 latency of a three-second run, in milliseconds.
 fn p99_of_a_turn(broker: &Broker) -> anyhow::Result<f64> {
     let load = "produce other --records 60000 --rate 20000 --linger 0";
     let told = broker.bench(&load.split(' ').collect::<Vec<_>>())?;

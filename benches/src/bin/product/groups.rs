@@ -1,6 +1,8 @@
-//! Many consumer groups on three brokers: how soon all share their partitions, and what that takes of the brokers' memory.
+//! Measures how quickly many consumer groups on three brokers reach stable assignments, and how
+//! much broker memory they use.
 //!
-//! Members say what the protocol asks for and read nothing, each on a stream of its own, so that this process can have ten thousand.
+//! Each member runs the group protocol on its own stream but fetches no records, so this process
+//! can host 10,000 members.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,15 +25,15 @@ use super::process;
 
 const TOPIC: &str = "groups";
 const PARTITIONS: u64 = 16;
-/// Most partitions of a member, as long as each can have one.
+/// Maximum partitions per member in a balanced assignment, provided that every member can have one.
 const FAIR: usize = 2;
-/// Members of a connection; it carries no more than 1,024 streams.
+/// Members per connection. A connection supports at most 1,024 streams.
 const OF_CONNECTION: usize = 800;
-/// All groups must have converged by then.
+/// Timeout for all groups to converge.
 const PATIENCE: Duration = Duration::from_secs(120);
 const SESSION_MS: i64 = 30_000;
 
-/// Joins so many groups with so many members each, all at once.
+/// Starts `groups` groups of `members` members each, all joining at once.
 pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
     let cluster = Cluster::up()?;
     cluster.create(TOPIC, PARTITIONS)?;
@@ -40,7 +42,7 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        // The first question makes the groups' topic, whose leaders are levelled then.
+        // The first request creates the groups topic; wait for its leaders to be balanced.
         coordinator(&cluster.addresses(), "g0").await?;
         tokio::time::sleep(SETTLE).await;
         let mut connections = Connections::default();
@@ -80,12 +82,12 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
     })
 }
 
-/// What members hold, over all groups.
+/// Assignment totals across all groups.
 #[derive(Default)]
 struct Seen {
-    /// Partitions.
+    /// Number of assigned partitions.
     held: AtomicUsize,
-    /// Members that have their share.
+    /// Number of members with a balanced assignment.
     content: AtomicUsize,
 }
 
@@ -122,7 +124,7 @@ async fn coordinator(brokers: &[String], group: &str) -> anyhow::Result<String> 
     }
 }
 
-/// As few as carry all streams.
+/// The minimum set of connections needed for all streams.
 #[derive(Default)]
 struct Connections(HashMap<String, (usize, Option<Channel>)>);
 
@@ -139,7 +141,7 @@ impl Connections {
     }
 }
 
-/// A member for ever: it applies each assignment at once.
+/// Runs a member indefinitely, applying each assignment immediately.
 async fn member(channel: Channel, group: String, seen: Arc<Seen>) -> anyhow::Result<()> {
     let (up, requests) = mpsc::channel(4);
     let say = async |kind| up.send(JoinRequest { kind: Some(kind) }).await;

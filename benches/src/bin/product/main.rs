@@ -1,6 +1,8 @@
-//! Figures of the product as users run it: the `timberline` binary, brokers as processes of their own, on loopback.
+//! End-to-end benchmarks of the `timberline` binary, with brokers running as separate processes on
+//! loopback.
 //!
-//! It needs `cargo build --release --bin timberline` first, and runs what lies beside it in `target/release`.
+//! Run `cargo build --release --bin timberline` first; the benchmarks use the binaries in their own
+//! directory, `target/release`.
 #![forbid(unsafe_code)]
 
 mod broker;
@@ -23,26 +25,26 @@ use broker::Broker;
 struct Args {
     #[command(subcommand)]
     what: What,
-    /// Runs of each thing that is compared.
+    /// Number of runs for each side of a comparison.
     #[arg(long, default_value_t = 4, global = true)]
     rounds: usize,
 }
 
 #[derive(Subcommand)]
 enum What {
-    /// Produce with every ack after its sync, against a bare stream that writes and syncs.
+    /// Compare durable produce throughput with a minimal stream that only writes and syncs.
     Produce {
-        /// Records of 1 KiB in a round.
+        /// Number of 1 KiB records per round.
         #[arg(long, default_value_t = 2_000_000)]
         records: u64,
     },
-    /// The same batches through gRPC and through Kafka's protocol.
+    /// Compare gRPC with the Kafka protocol, using the same batches.
     Protocols {
-        /// MiB in a run.
+        /// MiB per run.
         #[arg(long, default_value_t = 2048)]
         mib: usize,
     },
-    /// The ack's latency at 20 MB/s, linger 0.
+    /// Measure acknowledgement latency at 20 MB/s with linger 0.
     Latency {
         /// Seconds of load.
         #[arg(long, default_value_t = 20)]
@@ -50,77 +52,77 @@ enum What {
     },
     /// Consume from the page cache.
     Consume {
-        /// Records of 1 KiB.
+        /// Number of 1 KiB records.
         #[arg(long, default_value_t = 3_000_000)]
         records: u64,
     },
-    /// A broker with 100 empty partitions that nobody uses: CPU and memory.
+    /// Measure CPU and memory of an idle broker with 100 empty partitions.
     Idle {
-        /// Seconds to watch.
+        /// Measurement duration in seconds.
         #[arg(long, default_value_t = 30)]
         seconds: u64,
     },
-    /// From exec to serving, on an empty directory and after `kill -9` with data.
+    /// Measure startup time with an empty directory, and with data after `kill -9`.
     Restart {
         /// GiB of data.
         #[arg(long, default_value_t = 10)]
         gib: u64,
     },
-    /// Three brokers with three replicas of each partition, and nobody uses them: CPU and memory.
+    /// Measure CPU and memory of an idle three-broker cluster with three replicas per partition.
     ClusterIdle {
-        /// How many.
+        /// Number of partitions.
         #[arg(long, default_value_t = 1_000)]
         partitions: u64,
-        /// Seconds to watch.
+        /// Measurement duration in seconds.
         #[arg(long, default_value_t = 30)]
         seconds: u64,
     },
-    /// Three replicas: the same load over few partitions and over many.
+    /// Compare the same load on few and on many partitions, with three replicas.
     ClusterSpread {
-        /// Few.
+        /// The smaller partition count.
         #[arg(long, default_value_t = 30)]
         few: u64,
-        /// Many.
+        /// The larger partition count.
         #[arg(long, default_value_t = 1_000)]
         many: u64,
-        /// Records of 1 KiB in a run.
+        /// Number of 1 KiB records per run.
         #[arg(long, default_value_t = 1_500_000)]
         records: u64,
     },
-    /// Three replicas: where the CPU goes, by thread.
+    /// Measure CPU time by thread, with three replicas.
     ClusterCpu {
-        /// Partitions.
+        /// Number of partitions.
         #[arg(long, default_value_t = 30)]
         partitions: u64,
-        /// Records of 1 KiB.
+        /// Number of 1 KiB records.
         #[arg(long, default_value_t = 1_500_000)]
         records: u64,
     },
-    /// Three brokers with three replicas of each partition: what a scrape costs.
+    /// Measure the cost of a metrics scrape, with three brokers and three replicas.
     Scrape {
-        /// How many.
+        /// Number of partitions.
         #[arg(long, default_value_t = 1_000)]
         partitions: u64,
-        /// Scrapes of each page.
+        /// Number of scrapes per endpoint.
         #[arg(long, default_value_t = 200)]
         scrapes: u32,
     },
-    /// Three brokers and many consumer groups: until all share their partitions, and the brokers' memory.
+    /// Measure convergence time and broker memory with many consumer groups on three brokers.
     Groups {
-        /// How many.
+        /// Number of groups.
         #[arg(long, default_value_t = 1_000)]
         groups: usize,
-        /// Members of each, 8 to 16.
+        /// Members per group, from 8 to 16.
         #[arg(long, default_value_t = 10)]
         members: usize,
     },
-    /// One partition is compacted as fast as it goes: speed, memory, disk.
+    /// Measure speed, memory and disk use of unthrottled compaction of one partition.
     Compaction(compaction::Load),
-    /// What a producer notices of a compaction at the default rate.
+    /// Measure the effect of compaction at the default rate on producer latency.
     BesideCompaction(compaction::Load),
-    /// Partitions created on one broker: time, disk, memory.
+    /// Measure the time, disk space and memory needed to create partitions on one broker.
     Partitions {
-        /// How many.
+        /// Number of partitions.
         #[arg(long, default_value_t = 10_000)]
         count: u64,
     },
@@ -174,7 +176,8 @@ fn produce(records: u64, rounds: usize) -> anyhow::Result<()> {
     compare("produce", "MB/s", rounds, bare, ours).map(drop)
 }
 
-/// Beside it, what one synced copy of the same bytes costs without a broker: the floor that disk and loopback set.
+/// Compares latency with one synced copy without a broker, the lower bound set by disk and
+/// loopback.
 fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
     const RATE: u64 = 20_000_000 / 1024;
     let records = RATE * seconds;
@@ -257,7 +260,7 @@ fn restart(gib: u64, rounds: usize) -> anyhow::Result<()> {
     let mut broker = Some(broker);
     for _ in 0..rounds {
         if let Some(running) = broker.take() {
-            // Some load, so that the stop is in the middle of work.
+            // Produce some records so that the broker is killed while it is active.
             running.bench(&["produce", "bench", "--records", "100000", "--size", "1KiB"])?;
             running.kill()?;
         }

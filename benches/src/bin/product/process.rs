@@ -1,11 +1,11 @@
-//! Running programs, and what the system says of them.
+//! Runs processes and reads their resource usage.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 
-/// A program that was built into the same directory as this one.
+/// Returns the path of a binary in the same directory as the current executable.
 pub(crate) fn beside(name: &str) -> anyhow::Result<PathBuf> {
     let here = std::env::current_exe()?;
     let path = here.with_file_name(name);
@@ -17,7 +17,7 @@ pub(crate) fn beside(name: &str) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Runs a program to its end; its last line of output is one JSON value.
+/// Runs a binary to completion and parses its last line of output as JSON.
 pub(crate) fn run(program: &Path, args: &[&str]) -> anyhow::Result<Value> {
     let output = Command::new(program).args(args).output()?;
     anyhow::ensure!(
@@ -39,17 +39,17 @@ pub(crate) fn cpu_seconds(pid: u32) -> anyhow::Result<Cpu> {
     cpu_in(&format!("/proc/{pid}/stat"), [11, 12])
 }
 
-/// CPU used so far by the children of this process that have ended.
+/// CPU time used by this process's exited children.
 pub(crate) fn cpu_of_children() -> anyhow::Result<Cpu> {
     cpu_in("/proc/self/stat", [13, 14])
 }
 
-/// CPU used so far by a process's threads, by name without number.
+/// CPU time used by a process's threads, by thread name without the numeric suffix.
 pub(crate) fn cpu_of_threads(pid: u32) -> anyhow::Result<Vec<(String, Cpu)>> {
     let mut all = Vec::new();
     for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         let task = task?.path().to_string_lossy().into_owned();
-        // It may have ended.
+        // The thread may have exited.
         let Ok(name) = std::fs::read_to_string(format!("{task}/comm")) else {
             continue;
         };
@@ -63,7 +63,7 @@ pub(crate) fn cpu_of_threads(pid: u32) -> anyhow::Result<Vec<(String, Cpu)>> {
     Ok(all)
 }
 
-/// The sum of two of the fields behind the name.
+/// Sums two fields of a `stat` file, indexed from the field after the process name.
 fn cpu_in(stat: &str, fields: [usize; 2]) -> anyhow::Result<Cpu> {
     let text = std::fs::read_to_string(stat)?;
     let behind_name = text.rsplit(')').next().unwrap_or_default();
@@ -73,13 +73,13 @@ fn cpu_in(stat: &str, fields: [usize; 2]) -> anyhow::Result<Cpu> {
     Ok(ticks / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Resident memory of a process, by what backs it.
+/// Resident memory of a process, split into anonymous and file-backed.
 pub(crate) fn memory(pid: u32) -> anyhow::Result<String> {
     let (anonymous, file) = (resident_mib(pid, "RssAnon")?, resident_mib(pid, "RssFile")?);
     Ok(format!("RssAnon {anonymous:.1} MiB, RssFile {file:.1} MiB"))
 }
 
-/// What the system calls `RssAnon` or `RssFile`.
+/// Reads a process's `RssAnon` or `RssFile`, in MiB.
 pub(crate) fn resident_mib(pid: u32, name: &str) -> anyhow::Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find(|line| line.starts_with(name));

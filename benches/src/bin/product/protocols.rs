@@ -1,4 +1,5 @@
-//! The same batches to one broker through gRPC and through Kafka's protocol, over one connection each.
+//! Sends the same batches to one broker over gRPC and over the Kafka protocol, using one connection
+//! each.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,13 +24,13 @@ use crate::broker::Broker;
 const TOPIC: &str = "protocols";
 const PARTITIONS: i32 = 4;
 const BATCH_BYTES: usize = 256 << 10;
-/// Batches that have no answer yet.
+/// Maximum unacknowledged batches.
 const IN_FLIGHT: usize = 32;
-/// Different batches, which are sent again and again.
+/// Number of distinct batches, which are sent repeatedly.
 const BATCHES: u64 = 8;
 const PRODUCE: i16 = 9;
 
-/// What is sent.
+/// The batches to send.
 struct Load {
     batches: Vec<Bytes>,
     count: usize,
@@ -55,7 +56,7 @@ pub(crate) fn protocols(mib: usize, rounds: usize) -> anyhow::Result<()> {
         batches: batches.collect::<anyhow::Result<_>>()?,
         count: mib * (1 << 20) / BATCH_BYTES,
     });
-    // A broker for each run: the journal's first lap is dearer than the next.
+    // Use a fresh broker for each run, because the first pass through the journal is slower.
     let with_broker = |send: &dyn Fn(&Broker, Bytes) -> anyhow::Result<f64>| {
         let directory = bench_dir()?;
         let broker = Broker::start(directory.path())?;

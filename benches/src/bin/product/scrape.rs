@@ -1,4 +1,4 @@
-//! What a scrape costs: time, size, and the broker's CPU.
+//! Measures the latency, response size and broker CPU time of a metrics scrape.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,12 +9,12 @@ use timberline_benches::say;
 use super::cluster::{Cluster, SETTLE};
 use super::process;
 
-/// How often Prometheus is taken to scrape.
+/// The assumed Prometheus scrape interval.
 const EVERY_SECONDS: f64 = 5.0;
-/// Scrapes by each of these, at once, in a storm.
+/// Number of concurrent scrapes in the burst test.
 const STORM_SCRAPES: usize = 100;
 
-/// One page after the other, of the broker that answers first.
+/// Scrapes each metrics endpoint of the first broker in sequence.
 pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
     let cluster = Cluster::up()?;
     cluster.create("scrape", partitions)?;
@@ -70,7 +70,7 @@ fn millis(span: Duration) -> f64 {
     span.as_secs_f64() * 1e3
 }
 
-/// Bytes of the body.
+/// Fetches `path` and returns the body size in bytes.
 fn get(address: &str, path: &str) -> anyhow::Result<usize> {
     let mut stream = TcpStream::connect(address)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
