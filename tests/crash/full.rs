@@ -58,7 +58,7 @@ fn a_full_disk_is_started_on_and_emptied() {
     command(&other).expect("there is space");
     bench.settle();
     bench.disk.set_capacity(Some(DISK));
-    bench.store().keep_spare();
+    bench.store().refill_spare();
     assert_eq!(spare(&bench), SPARE);
     fill(&bench);
     assert!(bench.store().is_full());
@@ -100,7 +100,7 @@ fn a_full_disk_is_started_on_and_emptied() {
 
     bench.disk.delete_outside(&ballast()).expect("it is there");
     assert!(!bench.store().is_full());
-    bench.store().keep_spare();
+    bench.store().refill_spare();
     assert_eq!(spare(&bench), SPARE);
     bench.append(1, 5);
 }
@@ -109,7 +109,7 @@ fn a_full_disk_is_started_on_and_emptied() {
 fn recovery_takes_what_was_kept_back() {
     let mut bench = bench(22);
     bench.disk.set_capacity(Some(DISK));
-    bench.store().keep_spare();
+    bench.store().refill_spare();
     bench.append(1, 5);
     bench.settle();
     fill(&bench);

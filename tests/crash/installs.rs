@@ -262,7 +262,7 @@ impl Sim {
 fn settle(store: &Store) -> Check {
     let fault = |error: Error| format!("the sender: {error}");
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() && !work.ring_full {
             return Ok(());
         }
@@ -273,9 +273,9 @@ fn settle(store: &Store) -> Check {
             store.run_direct(&direct).map_err(fault)?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).map_err(fault)?;
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).map_err(fault)?;
+            store.finish_group_commit(cycle);
         }
     }
 }

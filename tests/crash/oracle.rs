@@ -542,7 +542,7 @@ impl Replica {
             log.last_index(),
         );
         // Damage may destroy terms, which the log must report.
-        let unproven = self.damaged && log.unproven().is_some();
+        let unproven = self.damaged && log.unverified().is_some();
         ensure!(
             first == stored || unproven && first > stored,
             "{id}: terms are known from {first} on, entries are there from {stored} on"
@@ -561,7 +561,7 @@ impl Replica {
 
     /// Checks that the log's memberships match the latest config entries.
     pub(crate) fn check_membership(&self, log: &Log) -> Check {
-        if self.damaged && log.unproven().is_some() {
+        if self.damaged && log.unverified().is_some() {
             return Ok(());
         }
         for (what, told, upto) in [

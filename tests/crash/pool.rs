@@ -70,15 +70,15 @@ impl Pooled {
 
     fn commit(&self, log: &Arc<Log>) -> Result<()> {
         while let Some(cycle) = {
-            let work = self.store.begin_cycle(false);
+            let work = self.store.begin_group_commit(false);
             for direct in work.direct {
                 self.store.run_direct(&direct)?;
                 self.store.finish_direct(direct);
             }
-            work.cycle
+            work.group_commit
         } {
-            self.store.run_cycle(&cycle)?;
-            self.store.finish_cycle(cycle);
+            self.store.run_group_commit(&cycle)?;
+            self.store.finish_group_commit(cycle);
         }
         self.store.checkpoint_now(false)?;
         log.commit_to(log.last_index());

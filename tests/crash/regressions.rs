@@ -102,7 +102,7 @@ impl Bench {
     pub(crate) fn settle(&self) {
         let store = self.store();
         loop {
-            let work = store.begin_cycle(false);
+            let work = store.begin_group_commit(false);
             if work.is_empty() {
                 return;
             }
@@ -110,9 +110,9 @@ impl Bench {
                 store.run_direct(&direct).expect("the disk is whole");
                 store.finish_direct(direct);
             }
-            if let Some(cycle) = work.cycle {
-                store.run_cycle(&cycle).expect("the disk is whole");
-                store.finish_cycle(cycle);
+            if let Some(cycle) = work.group_commit {
+                store.run_group_commit(&cycle).expect("the disk is whole");
+                store.finish_group_commit(cycle);
             }
         }
     }
@@ -172,7 +172,7 @@ fn a_checkpoint_does_not_count_a_file_whose_sync_failed_elsewhere() {
             .log()
             .append(1, EntryKind::Command, vec![7; 70_000].into(), 1)
             .expect("space");
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         bench.disk.fail_next_sync(".seg");
         for direct in &work.direct {
             assert!(store.run_direct(direct).is_err());
@@ -199,10 +199,13 @@ fn a_vote_becomes_durable_although_the_commit_moved_during_its_cycle() {
         vote: 2,
         commit: 0,
     });
-    let cycle = store.begin_cycle(false).cycle.expect("a vote waits");
+    let cycle = store
+        .begin_group_commit(false)
+        .group_commit
+        .expect("a vote waits");
     log.commit_to(2);
-    store.run_cycle(&cycle).expect("the disk is whole");
-    store.finish_cycle(cycle);
+    store.run_group_commit(&cycle).expect("the disk is whole");
+    store.finish_group_commit(cycle);
     assert!(log.is_hard_state_durable());
 }
 
@@ -548,7 +551,7 @@ fn a_lost_membership_is_told_of_until_somebody_repairs_it() {
     for _ in 0..2 {
         let opened = bench.try_open().expect("the directory opens");
         let log = &opened.logs[0];
-        assert!(log.unproven().is_some() && log.broken().is_none());
+        assert!(log.unverified().is_some() && log.broken().is_none());
         assert_eq!(log.membership(), (1, "known".into()));
         let terms: Vec<_> = (0..=7).map(|index| log.term_at(index)).collect();
         assert_eq!(terms[1..7], [Some(1); 6]);
@@ -581,7 +584,7 @@ fn a_hole_behind_the_table_takes_the_terms_before_it() {
     }
     let opened = bench.try_open().expect("the directory opens");
     let log = &opened.logs[0];
-    assert!(log.unproven().is_some(), "{:?}", opened.report);
+    assert!(log.unverified().is_some(), "{:?}", opened.report);
     assert_eq!((log.last_index(), log.last_term()), (7, 5));
     let first = log.first_index();
     assert!(first > 4, "terms of 4 and 5 are not known");

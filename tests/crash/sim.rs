@@ -15,7 +15,7 @@ use timberline_record::BatchHeader;
 use timberline_storage::bugs::Bug;
 use timberline_storage::disk::{Disk, FaultDisk, fault::Fault};
 use timberline_storage::{
-    Checkpoint, CheckpointSync, Cycle, DirectSync, Error, JOURNAL_BYTES_MIN, Log, Opened,
+    Checkpoint, CheckpointSync, DirectSync, Error, GroupCommit, JOURNAL_BYTES_MIN, Log, Opened,
     RecoveryReport, ReplicaId, SealDue, Store, StoreOptions, WriteBack,
 };
 use uuid::Uuid;
@@ -132,7 +132,7 @@ pub(crate) struct Sim {
     pub(crate) logs: BTreeMap<u64, Arc<Log>>,
     pub(crate) replicas: BTreeMap<u64, Replica>,
     /// The group commit in flight, and whether it has run.
-    cycle: Option<(Cycle, bool)>,
+    cycle: Option<(GroupCommit, bool)>,
     directs: Vec<(DirectSync, bool)>,
     /// Write-backs ahead of a checkpoint, which may run at any time or never.
     write_backs: Vec<WriteBack>,
@@ -394,23 +394,23 @@ impl Sim {
 
     fn begin_cycle(&mut self) -> Check {
         let closing = self.rng.chance(20);
-        let work = self.store().begin_cycle(closing);
+        let work = self.store().begin_group_commit(closing);
         self.stats.ring_full += u64::from(work.ring_full);
         self.write_backs.extend(work.write_back);
         self.prewrite |= work.prewrite;
-        if work.cycle.is_none() && work.direct.is_empty() {
+        if work.group_commit.is_none() && work.direct.is_empty() {
             return Ok(());
         }
         self.note(format!(
             "begin cycle {} and {} direct, ring full {}",
-            work.cycle.is_some(),
+            work.group_commit.is_some(),
             work.direct.len(),
             work.ring_full
         ));
         for direct in work.direct {
             self.directs.push((direct, false));
         }
-        if let Some(cycle) = work.cycle {
+        if let Some(cycle) = work.group_commit {
             ensure!(self.cycle.is_none(), "two cycles in flight");
             self.cycle = Some((cycle, false));
         }
@@ -425,7 +425,7 @@ impl Sim {
         if *ran {
             return Ok(());
         }
-        match store.run_cycle(cycle) {
+        match store.run_group_commit(cycle) {
             Ok(()) => {
                 *ran = true;
                 self.note("ran cycle".into());
@@ -447,7 +447,7 @@ impl Sim {
             logs.iter().map(of).collect()
         };
         let before = durable(&self.logs);
-        let updates = self.store().finish_cycle(cycle);
+        let updates = self.store().finish_group_commit(cycle);
         self.note(format!("finish cycle {updates:?}"));
         for (before, (id, after)) in before.iter().zip(durable(&self.logs)) {
             ensure!(
@@ -639,7 +639,7 @@ impl Sim {
                 self.step_direct()?;
                 continue;
             }
-            let work = self.store().begin_cycle(false);
+            let work = self.store().begin_group_commit(false);
             if work.is_empty() && work.ring_full {
                 self.begin_checkpoint()?;
                 while self.checkpoint.is_some() {
@@ -655,7 +655,7 @@ impl Sim {
             }
             self.directs
                 .extend(work.direct.into_iter().map(|d| (d, false)));
-            self.cycle = work.cycle.map(|c| (c, false));
+            self.cycle = work.group_commit.map(|c| (c, false));
         }
         Err("what waits never becomes durable".into())
     }
@@ -749,7 +749,7 @@ impl Sim {
     pub(crate) fn drop_store(&mut self) {
         if let Some(store) = &self.store {
             let stats = store.stats();
-            self.stats.cycles += stats.journal_cycles;
+            self.stats.cycles += stats.group_commits;
             self.stats.direct_syncs += stats.direct_syncs;
             self.stats.checkpoints += stats.checkpoints;
             self.stats.reused_segments += stats.reused_segments;

@@ -6,7 +6,8 @@ use timberline_consensus::{NodeId, place};
 use timberline_replica::{LogGroup, Now, Replicas, Settings};
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{
-    Checkpoint, CheckpointSync, Cycle, DirectSync, Error, Pass, ReplicaId, Store, StoreOptions,
+    Checkpoint, CheckpointSync, DirectSync, Error, GroupCommit, Pass, ReplicaId, Store,
+    StoreOptions,
 };
 
 use crate::outside::Surroundings;
@@ -42,7 +43,7 @@ pub(crate) struct Running {
     /// The broker receives no metadata until this time.
     pub(crate) deaf_until: u64,
     /// The group commit in flight, and whether it has run.
-    pub(crate) cycle: Option<(Cycle, bool)>,
+    pub(crate) cycle: Option<(GroupCommit, bool)>,
     pub(crate) directs: BTreeMap<u64, (DirectSync, bool)>,
     /// The checkpoint in progress, with the syncs that it needs to complete.
     pub(crate) checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,

@@ -174,7 +174,7 @@ impl World {
         };
         self.compaction.count(
             "groups that dropped tombstones",
-            u64::from(model.goal.forget > 0),
+            u64::from(model.goal.purge_below > 0),
         );
         for (log, next) in logs.iter().zip(logs.iter().cycle().skip(1)) {
             let node = log.spec().replica;

@@ -48,7 +48,7 @@ impl World {
         if running.poisoned || running.cycle.is_some() {
             return Ok(());
         }
-        let work = running.store.begin_cycle(closing);
+        let work = running.store.begin_group_commit(closing);
         let ring_full = work.ring_full;
         // Hints ahead of a checkpoint may be dropped: half of them are.
         let (write_back, prewrite) = (work.write_back, work.prewrite);
@@ -59,8 +59,8 @@ impl World {
                 .copied()
                 .zip(work.direct.into_iter().map(|d| (d, false))),
         );
-        let has_cycle = work.cycle.is_some();
-        running.cycle = work.cycle.map(|cycle| (cycle, false));
+        let has_cycle = work.group_commit.is_some();
+        running.cycle = work.group_commit.map(|cycle| (cycle, false));
         for piece in write_back {
             if self.rng.chance(50)
                 && let Some(running) = &self.brokers[broker].running
@@ -115,7 +115,7 @@ impl World {
             return Ok(());
         };
         if !*ran {
-            match store.run_cycle(cycle) {
+            match store.run_group_commit(cycle) {
                 Ok(()) => *ran = true,
                 Err(error) => {
                     running.cycle = None;
@@ -130,7 +130,7 @@ impl World {
         let Some((cycle, _)) = running.cycle.take() else {
             return Ok(());
         };
-        store.finish_cycle(cycle);
+        store.finish_group_commit(cycle);
         for node in running.nodes() {
             if let Some(running) = &mut self.brokers[broker].running {
                 running.touch(node);

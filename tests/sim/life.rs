@@ -341,7 +341,7 @@ impl World {
             return;
         };
         let stats = running.store.stats();
-        self.stats.cycles += stats.journal_cycles;
+        self.stats.cycles += stats.group_commits;
         self.stats.direct_syncs += stats.direct_syncs;
         self.stats.checkpoints += stats.checkpoints;
         self.stats.snapshots_interrupted += running.transfers.under_way();
@@ -477,7 +477,7 @@ pub(crate) fn is_full(error: &Error) -> bool {
 /// Makes all of a store's pending writes durable immediately.
 pub(crate) fn settle(store: &Store) -> Check {
     for _ in 0..SETTLE_MAX {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() && !work.ring_full {
             return Ok(());
         }
@@ -485,9 +485,9 @@ pub(crate) fn settle(store: &Store) -> Check {
             store.run_direct(&direct).map_err(|e| e.to_string())?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).map_err(|e| e.to_string())?;
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).map_err(|e| e.to_string())?;
+            store.finish_group_commit(cycle);
         }
         if work.ring_full
             && let Some(mut checkpoint) = store.begin_checkpoint()

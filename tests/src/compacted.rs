@@ -7,8 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, Limits, Record};
 use timberline_storage::{
-    AbortedOutcome, Decision, EntryKind, Error, FrameHeader, Goal, Log, ReadOutcome,
-    leave_out_aborted,
+    AbortedOutcome, Decision, EntryKind, Error, FrameHeader, Goal, Log, ReadOutcome, remove_aborted,
 };
 
 use crate::rng::Rng;
@@ -74,8 +73,8 @@ impl Model {
             let goal = Decision::decode(payload)
                 .ok_or("a decision can't be read")?
                 .goal;
-            self.goal.seen = self.goal.seen.max(goal.seen);
-            self.goal.forget = self.goal.forget.max(goal.forget);
+            self.goal.compact_below = self.goal.compact_below.max(goal.compact_below);
+            self.goal.purge_below = self.goal.purge_below.max(goal.purge_below);
         }
         if header.kind != EntryKind::Data {
             return Ok(());
@@ -115,15 +114,15 @@ impl Model {
     fn goes(&self, offset: i64) -> bool {
         let (record, status) = &self.records[offset as usize];
         let replaces = |other: &i64| {
-            (offset + 1..self.goal.seen).contains(other)
+            (offset + 1..self.goal.compact_below).contains(other)
                 && self.records[*other as usize].1 == Status::Committed
         };
         match (status, &record.key) {
-            (Status::Aborted, _) => offset < self.goal.seen,
-            (Status::Marker, _) => offset < self.goal.forget,
+            (Status::Aborted, _) => offset < self.goal.compact_below,
+            (Status::Marker, _) => offset < self.goal.purge_below,
             (Status::Open(_), _) | (_, None) => false,
             (Status::Committed, Some(key)) => {
-                record.value.is_none() && offset < self.goal.forget
+                record.value.is_none() && offset < self.goal.purge_below
                     || self.offsets[key].iter().rev().any(replaces)
             }
         }
@@ -252,7 +251,7 @@ impl TableReader {
             AbortedOutcome::Cold(lookup) => lookup.run()?,
         };
         let mut committed = batches.clone();
-        leave_out_aborted(aborted, &mut committed);
+        remove_aborted(aborted, &mut committed);
         self.offset = cursor.offset();
         Ok(model.check_read(from, &batches).and_then(|_| {
             for batch in &committed {
@@ -270,7 +269,7 @@ impl TableReader {
     /// Checks the table. Returns false if the reader has not yet reached the records that supersede
     /// the values it missed.
     fn check(&self, model: &Model) -> Result<bool, String> {
-        if self.offset < model.goal.seen {
+        if self.offset < model.goal.compact_below {
             return Ok(false);
         }
         let mut wanted = BTreeMap::new();

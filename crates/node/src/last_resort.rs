@@ -215,7 +215,7 @@ impl Opened {
             term: self.log.hard_state().term.max(self.log.last_term()),
             commit_index: self.commit_index,
             chain: self.log.last_chain(),
-            unproven: self.log.unproven(),
+            unproven: self.log.unverified(),
             brokers: known.collect(),
             topics: self.table.topic_count(),
             partitions: self.table.partition_count(),

@@ -112,7 +112,7 @@ impl Loop {
         match self.kind {
             Kind::Shard(number) => core.shards.ask(number, turned),
             Kind::Metadata => core.metadata.ask(turned),
-            Kind::Flusher => core.store.ask_flusher(move || {
+            Kind::Flusher => core.store.probe_flusher(move || {
                 let _ = turned.send(());
             }),
         }

@@ -140,7 +140,7 @@ impl BatchBuilder {
         let delta = self.timestamp_delta(timestamp)?;
         let len = record_len(delta, self.offsets, key, value, headers);
         let total = self.buffer.len() + varint::len(len as i64) + len;
-        self.check_room(total, headers)?;
+        self.check_capacity(total, headers)?;
 
         self.buffer.reserve(total - self.buffer.len());
         let mut prefix = [0; MAX_PREFIX_LEN];
@@ -235,7 +235,7 @@ impl BatchBuilder {
     }
 
     #[inline]
-    fn check_room(&self, total: usize, headers: &[Header]) -> Result<()> {
+    fn check_capacity(&self, total: usize, headers: &[Header]) -> Result<()> {
         let limits = &self.options.limits;
         // Above this size the format's length fields would overflow, regardless of the configured
         // limits.

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_none() {
+    fn invalid_values_are_rejected() {
         let none = [
             String::new(),
             "00".to_owned(),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_that_of_its_first_such_header() {
+    fn first_traceparent_header_is_used() {
         let header =
             |key: &'static str, value: &str| Header::new(key, Some(Bytes::from(value.to_owned())));
         let other = GOOD.replace("-01", "-00");

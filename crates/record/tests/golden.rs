@@ -213,7 +213,7 @@ fn our_batch(codec: Codec) -> (String, Batch, Vec<Record>) {
 }
 
 #[test]
-fn ours_are_as_they_were() {
+fn our_batches_match_the_fixtures() {
     for codec in Codec::ALL {
         let (file, now, records) = our_batch(codec);
         let then = Batch::parse(read("timberline", &file)).unwrap();

@@ -398,7 +398,7 @@ fn changed(change: impl FnOnce(&mut BatchHeader)) -> Result<Batch, Error> {
 }
 
 #[test]
-fn header_fields_that_cannot_be() {
+fn invalid_header_fields_are_rejected() {
     let parse = |change: fn(&mut BatchHeader)| changed(change).unwrap_err();
     let invalid = |field, value| Error::InvalidHeader { field, value };
     assert_eq!(parse(|h| h.magic = 1), Error::UnsupportedMagic { magic: 1 });

@@ -241,7 +241,7 @@ fn incompressible_records_stay_uncompressed() {
 }
 
 #[test]
-fn refused_appends_leave_the_batch_as_it_was() {
+fn rejected_appends_leave_the_batch_unchanged() {
     let limits = Limits {
         max_batch_bytes: 200,
         max_records: 3,
@@ -295,7 +295,7 @@ fn refused_appends_leave_the_batch_as_it_was() {
 }
 
 #[test]
-fn what_cannot_be_built() {
+fn invalid_batches_cannot_be_built() {
     let empty = BatchBuilder::new(Codec::Gzip, TimestampType::CreateTime);
     assert_eq!(empty.build(None), Err(Error::EmptyBatch));
 

@@ -2,7 +2,7 @@
 //!
 //! As in Kafka, age counts from the newest record timestamp. That timestamp is capped at the time
 //! of the last append, so a producer with a fast clock cannot prevent deletion. Records with old
-//! timestamps are retained for [`STAY_MS`], so that they can still be read.
+//! timestamps are retained for [`MIN_RETENTION_MS`], so that they can still be read.
 //!
 //! If a clock error puts the last append in the future, age counts from when that was first
 //! observed.
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use timberline_record::Ages;
 
 /// Minimum retention after an append, in ms, unless the configured retention is shorter.
-const STAY_MS: u64 = 3_600_000;
+const MIN_RETENTION_MS: u64 = 3_600_000;
 
 /// The timestamps that determine a segment's age.
 #[derive(Debug)]
@@ -24,13 +24,13 @@ pub(crate) struct FileAge {
     /// footer.
     known: AtomicBool,
     /// Whether a footer read has been requested.
-    asked: AtomicBool,
-    ahead: Mutex<Option<Ahead>>,
+    load_requested: AtomicBool,
+    ahead: Mutex<Option<FutureAppend>>,
 }
 
 /// An observation that the segment's last append is in the future.
 #[derive(Clone, Copy, Debug)]
-struct Ahead {
+struct FutureAppend {
     /// The time of the first observation, in ms.
     since_ms: i64,
     /// The segment's length at that time. A later append resets the observation.
@@ -43,7 +43,7 @@ impl FileAge {
         FileAge {
             newest_ms: AtomicI64::new(i64::MIN),
             known: AtomicBool::new(known),
-            asked: AtomicBool::new(false),
+            load_requested: AtomicBool::new(false),
             ahead: Mutex::default(),
         }
     }
@@ -60,24 +60,30 @@ impl FileAge {
     }
 
     /// Returns true, at most once, if the caller should load the largest timestamp from the footer.
-    pub(crate) fn ask(&self) -> bool {
-        !self.known.load(Ordering::Acquire) && !self.asked.swap(true, Ordering::AcqRel)
+    pub(crate) fn request_load(&self) -> bool {
+        !self.known.load(Ordering::Acquire) && !self.load_requested.swap(true, Ordering::AcqRel)
     }
 
     /// Whether the segment has expired under a retention of `retention_ms`. `appended_ms` is the
     /// time of its last append and `end` is its length.
-    pub(crate) fn is_over(&self, ages: &Ages, kept_ms: u64, appended_ms: i64, end: u64) -> bool {
+    pub(crate) fn is_expired(
+        &self,
+        ages: &Ages,
+        retention_ms: u64,
+        appended_ms: i64,
+        end: u64,
+    ) -> bool {
         let appended_from = self.appended_from(ages.now_ms, appended_ms, end);
         let newest_ms = match self.known.load(Ordering::Acquire) {
             true => self.newest_ms.load(Ordering::Acquire),
             false => i64::MAX,
         };
-        ages.is_over(newest_ms.min(appended_from), kept_ms)
-            && ages.is_over(appended_from, kept_ms.min(STAY_MS))
+        ages.is_over(newest_ms.min(appended_from), retention_ms)
+            && ages.is_over(appended_from, retention_ms.min(MIN_RETENTION_MS))
     }
 
     /// Records when the last append was first observed to be in the future, if it is.
-    pub(crate) fn see(&self, now_ms: i64, appended_ms: i64, end: u64) {
+    pub(crate) fn observe(&self, now_ms: i64, appended_ms: i64, end: u64) {
         if appended_ms > now_ms {
             self.appended_from(now_ms, appended_ms, end);
         }
@@ -91,7 +97,7 @@ impl FileAge {
             return appended_ms;
         }
         let seen = ahead.filter(|ahead| ahead.end == end && ahead.since_ms <= now_ms);
-        let seen = seen.unwrap_or(Ahead {
+        let seen = seen.unwrap_or(FutureAppend {
             since_ms: now_ms,
             end,
         });

@@ -140,7 +140,7 @@ impl Bug {
 }
 
 /// Whether the options enable `bug`.
-pub(crate) fn planted(options: &StoreOptions, bug: Bug) -> bool {
+pub(crate) fn is_injected(options: &StoreOptions, bug: Bug) -> bool {
     #[cfg(feature = "planted-bugs")]
     return options.bug == Some(bug);
     #[cfg(not(feature = "planted-bugs"))]

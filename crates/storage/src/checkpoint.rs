@@ -12,9 +12,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::bugs::Bug;
-use crate::cycles::{self, Journal};
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};
+use crate::group_commit::{self, Journal};
 use crate::segment::Segment;
 use crate::shared::SyncKind;
 use crate::spare::Need;
@@ -22,15 +22,15 @@ use crate::store::Store;
 use crate::table::{Table, TableReplica};
 
 /// Minimum number of segments for syncing in parallel.
-const SHARED_FROM: usize = 64;
+const PARALLEL_SYNC_MIN: usize = 64;
 
 /// Directly synced bytes that justify an early checkpoint. Crash recovery scans every frame written
 /// since the last checkpoint.
-const SOON_BYTES: u64 = 32 << 20;
+const EARLY_BYTES: u64 = 32 << 20;
 /// Minimum interval before an early checkpoint.
-const SOON_AFTER: Duration = Duration::from_secs(2);
+const EARLY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval before an early checkpoint, as a multiple of the last checkpoint's duration.
-const SOON_SHARE: u32 = 20;
+const EARLY_INTERVAL_FACTOR: u32 = 20;
 
 /// Tracks the latest checkpoint table and the journal range that it covers.
 #[derive(Debug)]
@@ -47,9 +47,9 @@ pub(crate) struct Checkpoints {
     /// Start and end time of the last checkpoint.
     pub(crate) last: (Instant, Instant),
     /// Segments of removed replicas. The next checkpoint schedules them for deletion.
-    pub(crate) graveyard: Vec<Arc<Segment>>,
+    pub(crate) removed_segments: Vec<Arc<Segment>>,
     /// Segments that only the older table may list. The next checkpoint deletes them.
-    pub(crate) doomed: Vec<Arc<Segment>>,
+    pub(crate) pending_deletion: Vec<Arc<Segment>>,
     /// The rows last written, for the injected bug that omits idle replicas.
     pub(crate) last_rows: Vec<TableReplica>,
 }
@@ -80,18 +80,19 @@ impl Store {
     }
 
     /// Whether an early checkpoint would shorten recovery significantly at little cost.
-    pub(crate) fn checkpoint_pays(&self, now: Instant) -> bool {
-        if self.inner.journal.lock().direct_bytes < SOON_BYTES {
+    pub(crate) fn should_checkpoint_early(&self, now: Instant) -> bool {
+        if self.inner.journal.lock().direct_bytes < EARLY_BYTES {
             return false;
         }
         let checkpoints = self.inner.checkpoints.lock();
         let (began, ended) = checkpoints.last;
-        let distance = SOON_AFTER.max(SOON_SHARE * ended.saturating_duration_since(began));
+        let distance =
+            EARLY_INTERVAL.max(EARLY_INTERVAL_FACTOR * ended.saturating_duration_since(began));
         !checkpoints.running && now.saturating_duration_since(ended) >= distance
     }
 
     /// Whether the journal is more than half full.
-    pub(crate) fn is_ring_short(&self) -> bool {
+    pub(crate) fn is_journal_space_low(&self) -> bool {
         let journal = self.inner.journal.lock();
         (journal.head - journal.tail) * 2 > journal.ring.len()
     }
@@ -126,7 +127,7 @@ impl Store {
         // the segment.
         let next_file = shared.next_file();
         let (mut unsynced, mut rows) = (Vec::new(), Vec::new());
-        let mut deletable = std::mem::take(&mut self.inner.checkpoints.lock().graveyard);
+        let mut deletable = std::mem::take(&mut self.inner.checkpoints.lock().removed_segments);
         for log in self.logs() {
             let mut capture = log.capture();
             if clean {
@@ -174,7 +175,7 @@ impl Store {
     pub fn run_checkpoint_sync(&self, sync: &CheckpointSync) -> Result<()> {
         let shared = self.shared();
         if sync.segment.synced_pos() < sync.upto {
-            shared.fatal(cycles::sync_segment(
+            shared.fatal(group_commit::sync_segment(
                 shared,
                 &sync.segment,
                 SyncKind::Checkpoint,
@@ -192,7 +193,7 @@ impl Store {
     /// As [`Store::run_checkpoint_sync`].
     pub(crate) fn run_checkpoint_syncs(&self, syncs: &[CheckpointSync]) -> Result<()> {
         let threads = match syncs.len() {
-            0..SHARED_FROM => 1,
+            0..PARALLEL_SYNC_MIN => 1,
             _ => self.shared().options.sync_threads.max(1),
         };
         let each = |part: &[CheckpointSync]| {
@@ -240,7 +241,7 @@ impl Store {
         if let Err(full @ Error::StorageFull { .. }) = shared.with_spare(Need::All, reserve) {
             let mut checkpoints = self.inner.checkpoints.lock();
             checkpoints.running = false;
-            checkpoints.graveyard.extend(checkpoint.deletable);
+            checkpoints.removed_segments.extend(checkpoint.deletable);
             return Err(full);
         }
         let began = Instant::now();
@@ -261,8 +262,8 @@ impl Store {
             journal.tail = journal.tail.max(checkpoint.covers_before);
             // Defer deletion: recovery from the older table needs these segments to rebuild
             // producer state.
-            let due = std::mem::replace(&mut checkpoints.doomed, checkpoint.deletable);
-            (due, !checkpoints.doomed.is_empty())
+            let due = std::mem::replace(&mut checkpoints.pending_deletion, checkpoint.deletable);
+            (due, !checkpoints.pending_deletion.is_empty())
         };
         if more {
             shared.want_checkpoint();
@@ -379,14 +380,14 @@ mod tests {
         let store = opened.store;
         let written = |bytes| store.inner.journal.lock().direct_bytes = bytes;
         let now = Instant::now();
-        written(SOON_BYTES - 1);
-        assert!(!store.checkpoint_pays(now + SOON_AFTER));
-        written(SOON_BYTES);
-        assert!(!store.checkpoint_pays(now));
-        assert!(store.checkpoint_pays(now + SOON_AFTER));
+        written(EARLY_BYTES - 1);
+        assert!(!store.should_checkpoint_early(now + EARLY_INTERVAL));
+        written(EARLY_BYTES);
+        assert!(!store.should_checkpoint_early(now));
+        assert!(store.should_checkpoint_early(now + EARLY_INTERVAL));
         // A slow checkpoint delays the next one.
-        store.inner.checkpoints.lock().last = (now, now + SOON_AFTER);
-        assert!(!store.checkpoint_pays(now + 2 * SOON_AFTER));
-        assert!(store.checkpoint_pays(now + (SOON_SHARE + 1) * SOON_AFTER));
+        store.inner.checkpoints.lock().last = (now, now + EARLY_INTERVAL);
+        assert!(!store.should_checkpoint_early(now + 2 * EARLY_INTERVAL));
+        assert!(store.should_checkpoint_early(now + (EARLY_INTERVAL_FACTOR + 1) * EARLY_INTERVAL));
     }
 }

@@ -9,7 +9,7 @@ use crate::log::AbortedTransaction;
 
 /// Removes each aborted transaction's batches, from its first offset to the producer's next marker.
 /// Markers are retained.
-pub fn leave_out_aborted(mut aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
+pub fn remove_aborted(mut aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
     aborted.sort_by_key(|one| std::cmp::Reverse(one.first));
     let mut producers = BTreeSet::new();
     batches.retain(|batch| {
@@ -64,7 +64,7 @@ mod tests {
         ];
         let aborted =
             [(1, 3), (2, 1)].map(|(producer_id, first)| AbortedTransaction { producer_id, first });
-        leave_out_aborted(aborted.to_vec(), &mut batches);
+        remove_aborted(aborted.to_vec(), &mut batches);
         let left = batches
             .iter()
             .map(|batch| BatchHeader::decode(batch).unwrap().base_offset);

@@ -18,12 +18,12 @@ use crate::shared::Shared;
 const CLOSED_AT_ONCE: usize = 16;
 /// How long opening a file waits for a descriptor. The calling shard or reader blocks, and retries
 /// after a timeout.
-const OPEN_PATIENCE: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a directory sync waits for a descriptor. A failure stops all writes to the data
 /// directory.
-const SYNC_PATIENCE: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Retry interval when no segment could be closed.
-const TRY_EVERY: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether a call failed because the process or host ran out of file descriptors. Such a call had
 /// no effect.
@@ -64,18 +64,18 @@ pub fn next_descriptor() -> usize {
 impl Shared {
     /// Opens a file, closing segments first if no file descriptor is available.
     pub(crate) fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        self.with_descriptor(OPEN_PATIENCE, || self.disk.open(path, mode))
+        self.with_descriptor(OPEN_TIMEOUT, || self.disk.open(path, mode))
     }
 
     /// Makes the entries of a directory durable, which takes a descriptor for a moment.
     pub(crate) fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.with_descriptor(SYNC_PATIENCE, || self.disk.sync_dir(path))
+        self.with_descriptor(SYNC_TIMEOUT, || self.disk.sync_dir(path))
     }
 
     /// Retries a call until a file descriptor is available or the timeout expires.
     fn with_descriptor<T>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         mut call: impl FnMut() -> io::Result<T>,
     ) -> io::Result<T> {
         let mut until = None;
@@ -86,13 +86,13 @@ impl Shared {
             };
             let until = *until.get_or_insert_with(|| {
                 tracing::warn!(%error, "out of file descriptors, closing segments; raise the limit of open files");
-                Instant::now() + patience
+                Instant::now() + timeout
             });
             if Instant::now() >= until {
                 return Err(error);
             }
             if !self.handles.close_unused(CLOSED_AT_ONCE) && !self.close_unsynced(None) {
-                std::thread::sleep(TRY_EVERY);
+                std::thread::sleep(RETRY_INTERVAL);
             }
         }
     }
@@ -116,9 +116,9 @@ impl Shared {
     }
 
     /// Syncs and closes some of the longest-open segments. Returns whether any was closed.
-    fn close_unsynced(&self, but: Option<&Arc<Segment>>) -> bool {
+    fn close_unsynced(&self, except: Option<&Arc<Segment>>) -> bool {
         let mut closed = false;
-        for segment in self.handles.take(CLOSED_AT_ONCE, but) {
+        for segment in self.handles.take(CLOSED_AT_ONCE, except) {
             let upto = segment.end();
             if segment.sync(self).is_ok() {
                 segment.synced_to(upto);

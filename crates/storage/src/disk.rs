@@ -70,11 +70,11 @@ pub struct DirLock {
 impl DirLock {
     /// Wraps a guard, which must release the lock when dropped.
     fn new(held: impl Any + Send + Sync) -> Self {
-        Self::watched(held, || true)
+        Self::with_presence_check(held, || true)
     }
 
     /// Wraps a lock whose file or directory may be removed while it is held.
-    fn watched(
+    fn with_presence_check(
         held: impl Any + Send + Sync,
         is_there: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {

@@ -39,7 +39,7 @@ pub(crate) struct Footer {
     /// Membership as of the last entry, if it is known.
     pub(crate) membership: Membership,
     /// The chain hash of the last frame, if the segment is compacted.
-    pub(crate) kept: Option<u64>,
+    pub(crate) compacted: Option<u64>,
 }
 
 impl Footer {
@@ -53,13 +53,13 @@ impl Footer {
         self.producers.encode(&mut out);
         let has_transactions =
             has_transactions(&out[producers_at..]) || !self.index.aborted().is_empty();
-        let version = match self.kept {
+        let version = match self.compacted {
             Some(_) => VERSION,
             None if has_transactions => WITH_TRANSACTIONS,
             None => PLAIN,
         };
         self.index.encode(version > PLAIN, &mut out);
-        if let Some(chain) = self.kept {
+        if let Some(chain) = self.compacted {
             out.u64(chain);
         }
         let (len, crc) = (out.len() as u64, versioned_crc(version, &out));
@@ -86,7 +86,7 @@ impl Footer {
             membership: Membership::decode(reader.blob()?)?,
             producers: Producers::decode(&mut reader)?,
             index: SparseIndex::decode(version > PLAIN, &mut reader)?,
-            kept: (version > WITH_TRANSACTIONS)
+            compacted: (version > WITH_TRANSACTIONS)
                 .then(|| reader.u64())
                 .transpose()?,
         };
@@ -104,20 +104,20 @@ impl Footer {
     /// I/O errors.
     pub(crate) fn extent(file: &dyn DiskFile, end: u64, name: &str) -> Result<Option<(u64, u32)>> {
         let io = || Error::io(format!("reading the footer of {name}"));
-        let behind = file.len().map_err(io())?.saturating_sub(end);
-        if !(TRAILER_LEN as u64..=FOOTER_LEN_MAX + TRAILER_LEN as u64).contains(&behind) {
+        let remaining = file.len().map_err(io())?.saturating_sub(end);
+        if !(TRAILER_LEN as u64..=FOOTER_LEN_MAX + TRAILER_LEN as u64).contains(&remaining) {
             return Ok(None);
         }
         let mut trailer = [0; TRAILER_LEN];
         let read = file
-            .read_at(end + behind - TRAILER_LEN as u64, &mut trailer)
+            .read_at(end + remaining - TRAILER_LEN as u64, &mut trailer)
             .or_else(crate::journal::ring::unreadable_is_empty)
             .map_err(io())?;
         let fields = read_trailer(&trailer).filter(|_| read == TRAILER_LEN);
         let whole = fields.filter(|(_, _, start, len)| {
-            *start == end && len.checked_add(TRAILER_LEN as u64) == Some(behind)
+            *start == end && len.checked_add(TRAILER_LEN as u64) == Some(remaining)
         });
-        Ok(whole.map(|(_, crc, _, _)| (behind, crc)))
+        Ok(whole.map(|(_, crc, _, _)| (remaining, crc)))
     }
 
     /// Reads the footer of a file, if it has a whole one.

@@ -71,7 +71,7 @@ impl Handles {
     }
 
     /// Removes up to `count` eviction candidates for the caller to sync and close.
-    pub(crate) fn take(&self, count: usize, but: Option<&Arc<Segment>>) -> Vec<Arc<Segment>> {
+    pub(crate) fn take(&self, count: usize, except: Option<&Arc<Segment>>) -> Vec<Arc<Segment>> {
         let mut open = self.open.lock();
         let mut taken = Vec::new();
         for _ in 0..open.len() {
@@ -80,7 +80,7 @@ impl Handles {
             }
             let Some(next) = open.pop_front() else { break };
             match next.upgrade() {
-                Some(segment) if but.is_some_and(|but| Arc::ptr_eq(but, &segment)) => {
+                Some(segment) if except.is_some_and(|except| Arc::ptr_eq(except, &segment)) => {
                     open.push_back(next);
                 }
                 Some(segment) => taken.push(segment),
@@ -105,7 +105,7 @@ impl Handles {
 }
 
 /// Closes up to `count` fully synced segments other than `except`. Returns the number closed.
-fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, but: Option<&Arc<Segment>>) -> usize {
+fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, except: Option<&Arc<Segment>>) -> usize {
     let mut chances = 2 * open.len();
     let mut closed = 0;
     while closed < count && chances > 0 {
@@ -114,7 +114,7 @@ fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, but: Option<&Arc<Segm
             break;
         };
         let is_kept = oldest.upgrade().is_some_and(|candidate| {
-            but.is_some_and(|but| Arc::ptr_eq(but, &candidate))
+            except.is_some_and(|except| Arc::ptr_eq(except, &candidate))
                 || candidate.take_used()
                 || !candidate.close()
         });
@@ -134,14 +134,14 @@ mod tests {
 
     fn segment() -> Arc<Segment> {
         let first = LogPosition::default();
-        Arc::new(Segment::found(FileId(1), first, "x".into(), 0, true, 0))
+        Arc::new(Segment::existing(FileId(1), first, "x".into(), 0, true, 0))
     }
 
     #[test]
-    fn sealed_segments_are_closed_when_nobody_uses_them() {
+    fn idle_sealed_segments_are_closed() {
         let handles = Handles::new(8_000);
         let first = LogPosition::default();
-        let active = Arc::new(Segment::found(FileId(2), first, "y".into(), 0, false, 0));
+        let active = Arc::new(Segment::existing(FileId(2), first, "y".into(), 0, false, 0));
         let sealed = segment();
         handles.register(&active);
         handles.register(&sealed);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_segments_are_forgotten_long_before_the_bound() {
+    fn deleted_segments_are_pruned_before_the_limit() {
         let handles = Handles::new(8_000);
         let living: Vec<_> = (0..200).map(|_| segment()).collect();
         for one in &living {

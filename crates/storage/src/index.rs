@@ -30,16 +30,16 @@ impl IndexEntry {
 
 /// The payload properties that the index records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Noted {
+pub(crate) struct PayloadSummary {
     /// Largest record timestamp; the smallest possible for one without records.
     pub(crate) max_timestamp: i64,
     /// The frame is a marker that aborts records.
     pub(crate) aborted: Option<Aborted>,
 }
 
-impl Default for Noted {
+impl Default for PayloadSummary {
     fn default() -> Self {
-        Noted {
+        PayloadSummary {
             max_timestamp: i64::MIN,
             aborted: None,
         }
@@ -80,7 +80,14 @@ impl SparseIndex {
     }
 
     /// Adds a frame. The first frame is indexed, and then one every [`INDEX_EVERY`] bytes.
-    pub(crate) fn push(&mut self, index: u64, offset: i64, pos: u64, chain: u64, noted: Noted) {
+    pub(crate) fn push(
+        &mut self,
+        index: u64,
+        offset: i64,
+        pos: u64,
+        chain: u64,
+        summary: PayloadSummary,
+    ) {
         let due = self
             .entries
             .last()
@@ -94,8 +101,8 @@ impl SparseIndex {
                 max_timestamp_before: self.max_timestamp,
             });
         }
-        self.max_timestamp = self.max_timestamp.max(noted.max_timestamp);
-        self.aborted.extend(noted.aborted);
+        self.max_timestamp = self.max_timestamp.max(summary.max_timestamp);
+        self.aborted.extend(summary.aborted);
     }
 
     /// Transactions that markers in this file aborted.

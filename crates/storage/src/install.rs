@@ -28,9 +28,9 @@ use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::footer::Footer;
 use crate::frame::{EntryKind, FrameHeader};
 use crate::ids::FileId;
-use crate::index::{Noted, SparseIndex};
+use crate::index::{PayloadSummary, SparseIndex};
 use crate::log::effects::{Effects, Payload};
-use crate::log::{Log, check_whole};
+use crate::log::{Log, validate_frame};
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::producers::Producers;
@@ -38,7 +38,7 @@ use crate::ranges::Ranges;
 use crate::scan::FrameScan;
 use crate::segment::{Segment, full_or};
 use crate::shared::Shared;
-use crate::snapshot::{EntryPlace, SegmentManifest, SnapshotManifest};
+use crate::snapshot::{EntryPosition, SegmentManifest, SnapshotManifest};
 use crate::table::{InstallRow, TableFile, TableReplica};
 use crate::terms::TermRuns;
 
@@ -108,7 +108,7 @@ impl Log {
     /// [`Error::Refused`] if a transfer is in progress or the snapshot does not apply.
     /// [`Error::Corrupt`] if the manifest is invalid.
     pub fn begin_install(self: &Arc<Self>, manifest: SnapshotManifest) -> Result<Install> {
-        let committed = self.check_useful(&manifest)?;
+        let committed = self.check_applicable(&manifest)?;
         if self.staging.swap(true, Ordering::AcqRel) {
             return Err(Error::Refused(
                 "a snapshot is already being received".into(),
@@ -125,7 +125,7 @@ impl Log {
         })
     }
 
-    fn check_useful(&self, manifest: &SnapshotManifest) -> Result<(u64, u64)> {
+    fn check_applicable(&self, manifest: &SnapshotManifest) -> Result<(u64, u64)> {
         manifest.check()?;
         let spec = self.spec();
         if (manifest.topic, manifest.partition) != (spec.topic, spec.partition) {
@@ -157,7 +157,7 @@ impl Install {
     /// # Errors
     /// As [`Log::begin_install`], leaving the transfer unchanged.
     pub fn resume(&mut self, manifest: SnapshotManifest) -> Result<()> {
-        self.committed = self.log.check_useful(&manifest)?;
+        self.committed = self.log.check_applicable(&manifest)?;
         self.drop_row();
         let mut before: Vec<_> = self
             .manifest
@@ -168,12 +168,14 @@ impl Install {
         for segment in &manifest.segments {
             let same = before
                 .iter()
-                .position(|(had, _)| had.has_frames_of(segment));
+                .position(|(previous, _)| previous.has_frames_of(segment));
             let mut stage = Stage::default();
             if let Some(at) = same {
-                let (had, kept) = before.swap_remove(at);
+                let (previous, kept) = before.swap_remove(at);
                 stage = kept;
-                if (had.footer_len, had.footer_crc) != (segment.footer_len, segment.footer_crc) {
+                if (previous.footer_len, previous.footer_crc)
+                    != (segment.footer_len, segment.footer_crc)
+                {
                     stage.keep_frames(segment);
                 }
             }
@@ -183,13 +185,13 @@ impl Install {
             stage.discard(&self.log.shared);
         }
         self.manifest = manifest;
-        self.keep_state_of_last();
+        self.require_last_footer();
         Ok(())
     }
 
     /// Discards the last segment if it was verified as an inner segment and lacks the required
     /// footer state.
-    fn keep_state_of_last(&mut self) {
+    fn require_last_footer(&mut self) {
         let shared = &self.log.shared;
         if let Some(stage) = self.stages.last_mut()
             && stage.checked.as_ref().is_some_and(|c| c.state.is_none())
@@ -347,8 +349,8 @@ impl Install {
             _ => Footer::read(&*file, &name)?,
         };
         let state = theirs.filter(|f| {
-            let places = (EntryPlace::of(&f.first), EntryPlace::of(&f.last));
-            places == (manifest.first, manifest.last) && f.membership.index > 0
+            let positions = (EntryPosition::of(&f.first), EntryPosition::of(&f.last));
+            positions == (manifest.first, manifest.last) && f.membership.index > 0
         });
         let state = state.map(|f| (f.producers, f.membership));
         if is_last {
@@ -361,7 +363,7 @@ impl Install {
                 .as_ref()
                 .map_or_else(Producers::default, |s| s.0.clone()),
             index: walk.index,
-            kept: manifest.kept,
+            compacted: manifest.compacted,
             membership: state
                 .as_ref()
                 .map_or_else(Membership::default, |s| s.1.clone()),
@@ -439,7 +441,7 @@ impl Install {
         if let Some(dir) = path.parent() {
             shared.fatal(shared.dirs.sync(&shared, dir))?;
         }
-        let holder = Segment::found(id, LogPosition::default(), path, 0, false, 0);
+        let holder = Segment::existing(id, LogPosition::default(), path, 0, false, 0);
         self.finished = Some((Arc::new(holder), row));
         Ok(())
     }
@@ -462,9 +464,9 @@ impl Install {
                 first: installed_first(segment),
                 end: segment.frames_end,
                 sealed: true,
-                kept: segment.kept,
+                compacted: segment.compacted,
             });
-            if segment.kept.is_some() {
+            if segment.compacted.is_some() {
                 first = segment.last;
                 terms = TermRuns::at(first.index, first.term);
                 continue;
@@ -478,12 +480,12 @@ impl Install {
         let (Some((producers, membership)), Some(last)) = (state, files.last()) else {
             return Err(Error::Refused("the last footer is missing".into()));
         };
-        let proven = match config {
+        let verified = match config {
             Some(config) => config == membership,
             None => membership.index <= first.index,
         };
-        let told = (manifest.membership_index, &manifest.membership);
-        if !proven || (membership.index, &membership.payload) != told {
+        let declared = (manifest.membership_index, &manifest.membership);
+        if !verified || (membership.index, &membership.payload) != declared {
             return Err(Error::corrupt(
                 "the snapshot",
                 "its membership does not match its entries",
@@ -503,7 +505,7 @@ impl Install {
             // A footer follows the last frame.
             tail_closed: true,
             broken: false,
-            unproven: false,
+            unverified: false,
             tail,
             committed: tail,
             files,
@@ -537,8 +539,8 @@ impl Install {
         let mut files = Vec::with_capacity(row.row.files.len());
         for (file, stage) in row.row.files.iter().zip(&self.stages) {
             let path = stage.open.as_ref().map(|open| open.path.clone())?;
-            let segment = Segment::found(file.id, file.first, path, file.end, true, map_len)
-                .with_kept(file.kept);
+            let segment = Segment::existing(file.id, file.first, path, file.end, true, map_len)
+                .with_compacted(file.compacted);
             segment.set_verified(FIRST_FRAME, file.end);
             files.push(Arc::new(segment));
         }
@@ -627,7 +629,7 @@ fn write_row(shared: &Shared, file: &dyn DiskFile, row: &InstallRow, id: FileId)
 struct Walk<'a> {
     manifest: &'a SegmentManifest,
     committed: (u64, u64),
-    place: EntryPlace,
+    position: EntryPosition,
     pos: u64,
     index: SparseIndex,
     terms: Vec<(u64, u64)>,
@@ -639,7 +641,7 @@ impl<'a> Walk<'a> {
         Walk {
             manifest,
             committed,
-            place: manifest.first,
+            position: manifest.first,
             pos: FIRST_FRAME,
             index: SparseIndex::new(),
             terms: Vec::new(),
@@ -652,22 +654,22 @@ impl<'a> Walk<'a> {
         let mut scan = FrameScan::new(file, name.to_owned(), end, false);
         while self.pos < end {
             let invalid = |fault| Error::InvalidFrame {
-                index: self.place.index + 1,
+                index: self.position.index + 1,
                 fault,
             };
             let (header, payload) = scan.frame(self.pos)?.map_err(invalid)?;
-            check_whole(&header, payload).map_err(invalid)?;
+            validate_frame(&header, payload).map_err(invalid)?;
             self.follow(&header)?;
             self.accept(&header, payload);
         }
-        let (place, last) = (self.place, self.manifest.last);
-        let ends_right = match self.manifest.kept {
+        let (position, last) = (self.position, self.manifest.last);
+        let ends_right = match self.manifest.compacted {
             Some(chain) => {
-                place.chain == chain
-                    && place.index <= last.index
-                    && place.next_offset <= last.next_offset
+                position.chain == chain
+                    && position.index <= last.index
+                    && position.next_offset <= last.next_offset
             }
-            None => place == last,
+            None => position == last,
         };
         match ends_right {
             true => Ok(()),
@@ -679,16 +681,16 @@ impl<'a> Walk<'a> {
     }
 
     fn follow(&self, header: &FrameHeader) -> Result<()> {
-        let before = &self.place;
+        let before = &self.position;
         let follows = header
             .check_follows(before.index, before.next_offset, before.chain)
             .is_ok();
         let (index, chain) = self.committed;
-        let is_kept = header.kind == EntryKind::Kept;
-        let agrees = is_kept || header.index != index || header.chain == chain;
+        let is_compacted = header.kind == EntryKind::Kept;
+        let agrees = is_compacted || header.index != index || header.chain == chain;
         if follows
             && agrees
-            && is_kept == self.manifest.kept.is_some()
+            && is_compacted == self.manifest.compacted.is_some()
             && header.append_time_ms >= before.time_ms
             && header.term >= before.term
         {
@@ -710,10 +712,10 @@ impl<'a> Walk<'a> {
             header.index,
             header.base_offset,
             self.pos,
-            self.place.chain,
-            Noted::of(header, self.pos, Payload::whole(payload)),
+            self.position.chain,
+            PayloadSummary::of(header, self.pos, Payload::whole(payload)),
         );
-        if header.term != self.place.term || self.terms.is_empty() {
+        if header.term != self.position.term || self.terms.is_empty() {
             self.terms.push((header.index, header.term));
         }
         if header.kind == EntryKind::Config {
@@ -723,7 +725,7 @@ impl<'a> Walk<'a> {
             let index = header.index;
             self.config = Some(Membership { index, payload });
         }
-        self.place = EntryPlace {
+        self.position = EntryPosition {
             index: header.index,
             term: header.term,
             chain: header.chain,

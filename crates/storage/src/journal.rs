@@ -8,5 +8,5 @@
 //!
 //! `group_commit` selects the records, and `recovery` replays them.
 
-pub(crate) mod cycle;
+pub(crate) mod encoding;
 pub(crate) mod ring;

@@ -26,7 +26,6 @@ mod checkpoint;
 mod codec;
 mod committed;
 mod compaction;
-mod cycles;
 mod descriptors;
 mod dirs;
 pub mod disk;
@@ -36,6 +35,7 @@ mod file_header;
 mod footer;
 mod frame;
 pub mod free_memory;
+mod group_commit;
 mod handles;
 mod ids;
 mod index;
@@ -65,12 +65,11 @@ mod trusted;
 mod verify;
 
 pub use checkpoint::{Checkpoint, CheckpointSync};
-pub use committed::leave_out_aborted;
+pub use committed::remove_aborted;
 pub use compaction::{
     Cleaned, CompactionPolicy, CompactionReport, CompactionState, Decision, Goal, OtherReplica,
     Pass, Reached, Repair,
 };
-pub use cycles::{Cycle, DirectSync, Work, WriteBack};
 pub use descriptors::{next_descriptor, raise_limit};
 pub use error::{Error, Result};
 pub use file_header::FIRST_FRAME;
@@ -78,6 +77,7 @@ pub use frame::{
     EntryKind, FRAME_HEADER_LEN, FrameFault, FrameHeader, PAYLOAD_LEN_MAX, chain_seed, frame_len,
     leader_epoch,
 };
+pub use group_commit::{DirectSync, GroupCommit, Work, WriteBack};
 pub use ids::{FileId, ReplicaId, ReplicaSpec};
 pub use install::{Install, Missing};
 pub use log::{
@@ -94,7 +94,7 @@ pub use producers::{
 pub use recovery::RecoveryReport;
 pub use running::Running;
 pub use shared::{Listener, SyncKind};
-pub use snapshot::{EntryPlace, SNAPSHOT_SEGMENTS_MAX, SegmentManifest, SnapshotManifest};
+pub use snapshot::{EntryPosition, SNAPSHOT_SEGMENTS_MAX, SegmentManifest, SnapshotManifest};
 pub use store::{Opened, Store, StoreStats};
 pub use timberline_record::Ages;
 pub use verify::{VerifiedDamage, VerifiedLog, VerifyReport, verify_directory};

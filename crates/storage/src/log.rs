@@ -20,23 +20,23 @@ mod append;
 mod append_frame;
 pub(crate) mod capture;
 mod commit;
-mod cycle;
+pub(crate) mod compacted;
 pub(crate) mod effects;
 mod frames;
+mod group_commit;
 pub(crate) mod install;
-pub(crate) mod kept;
-mod mend;
-mod midway;
+mod mid_segment;
 mod missing;
-mod outline;
 mod raft;
 mod read;
 mod rename;
 mod reopen;
+mod repair;
 mod replay;
 mod retention;
 pub(crate) mod seal;
 mod snapshot;
+mod summary;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -65,16 +65,16 @@ use crate::shared::Shared;
 use crate::terms::TermRuns;
 
 pub use append::Appended;
-pub(crate) use append_frame::check_whole;
-pub(crate) use cycle::{CycleShare, Room};
+pub(crate) use append_frame::validate_frame;
 pub use frames::FramesOutcome;
-pub use mend::Gap;
-use outline::Outlined;
+pub(crate) use group_commit::{CommitBudget, GroupCommitShare};
 pub use raft::Durability;
 pub use read::{ColdRead, Cursor, ReadOutcome};
+pub use repair::Gap;
 pub use replay::EntryRef;
 pub use seal::SealDue;
 pub use snapshot::{Boundary, SNAPSHOT_READ_MAX, SNAPSHOTS_MAX, Snapshot};
+use summary::SummarizedState;
 pub(crate) use tail::{Entry, Mark, MarkKind, Pending};
 pub use transactions::{AbortedOutcome, AbortedTransaction, ColdLookup};
 
@@ -84,7 +84,7 @@ pub struct Log {
     spec: ReplicaSpec,
     pub(crate) shared: Arc<Shared>,
     config: RwLock<Arc<LogConfig>>,
-    state: Outlined,
+    state: SummarizedState,
     /// The live segments in order. Writers must also hold `state`; readers need not.
     files: RwLock<Vec<Arc<Segment>>>,
     high_watermark: AtomicI64,
@@ -95,7 +95,7 @@ pub struct Log {
     log_start: AtomicI64,
     end_offset: AtomicI64,
     size_bytes: AtomicU64,
-    compaction: Mutex<kept::Compaction>,
+    compaction: Mutex<compacted::Compaction>,
     /// Records below this offset are withheld from readers (INV-13).
     withheld_below: AtomicI64,
     /// Where the last calls of [`Log::frames`] ended.
@@ -118,7 +118,7 @@ pub(crate) struct LogState {
     /// The commit index in the last synced group commit.
     pub(crate) commit_durable: u64,
     /// Whether the replica's creation has yet to be journaled.
-    pub(crate) unborn: bool,
+    pub(crate) create_pending: bool,
     /// The previous replica ID, until the rename is journaled.
     pub(crate) renamed_from: Option<ReplicaId>,
     /// The position after the last entry.
@@ -151,11 +151,11 @@ pub(crate) struct LogState {
     pub(crate) terms: TermRuns,
     pub(crate) memberships: Memberships,
     /// Set if damage destroyed terms or config entries that cannot be reconstructed.
-    pub(crate) unproven: Option<String>,
+    pub(crate) unverified: Option<String>,
     /// Files that are not part of the log any more; deleted after the next checkpoint.
     pub(crate) dead: Vec<Arc<Segment>>,
-    /// The index of an entry that supersedes all earlier ones; see [`Log::forget_before`].
-    restated_at: u64,
+    /// The index of an entry that supersedes all earlier ones; see [`Log::discard_before`].
+    superseded_before: u64,
     /// Whether the log is queued for a group commit.
     pub(crate) queued: bool,
     /// Segments that are being sealed or are queued for sealing.
@@ -165,7 +165,7 @@ pub(crate) struct LogState {
     /// The end position and footer state of the newest segment that this process sealed.
     pub(crate) sealed: Option<snapshot::Sealed>,
     /// A snapshot boundary in the middle of a segment.
-    midway: Option<midway::Midway>,
+    midway: Option<mid_segment::MidSegmentBoundary>,
     /// Snapshots that are being sent.
     pub(crate) pins: snapshot::Pins,
     /// The reference time for producer expiry, from the last age check.
@@ -183,7 +183,7 @@ pub(crate) struct LogState {
 #[derive(Debug)]
 pub(crate) struct LogParts {
     pub(crate) hard: HardState,
-    pub(crate) unborn: bool,
+    pub(crate) create_pending: bool,
     pub(crate) tail: LogPosition,
     pub(crate) tail_closed: bool,
     /// Whether appends may resume in the closed segment if no data follows its end.
@@ -195,7 +195,7 @@ pub(crate) struct LogParts {
     pub(crate) producers_committed: Producers,
     pub(crate) terms: TermRuns,
     pub(crate) memberships: Memberships,
-    pub(crate) unproven: Option<String>,
+    pub(crate) unverified: Option<String>,
     pub(crate) files: Vec<Arc<Segment>>,
     pub(crate) compaction: CompactionState,
     pub(crate) dead: Vec<Arc<Segment>>,
@@ -211,7 +211,7 @@ impl LogParts {
         };
         LogParts {
             hard: HardState::default(),
-            unborn: true,
+            create_pending: true,
             tail: origin,
             tail_closed: false,
             may_reopen: false,
@@ -222,7 +222,7 @@ impl LogParts {
             producers_committed: Producers::default(),
             terms: TermRuns::at(0, 0),
             memberships: Memberships::new(Membership::default()),
-            unproven: None,
+            unverified: None,
             files: Vec::new(),
             compaction: CompactionState::default(),
             dead: Vec::new(),
@@ -257,18 +257,18 @@ impl Log {
             log_start: AtomicI64::new(parts.log_start),
             end_offset: AtomicI64::new(parts.tail.next_offset),
             size_bytes: AtomicU64::new(size),
-            compaction: Mutex::new(kept::Compaction::found(parts.compaction)),
+            compaction: Mutex::new(compacted::Compaction::recovered(parts.compaction)),
             withheld_below: AtomicI64::new(parts.compaction.withheld_below()),
             files: RwLock::new(parts.files),
             hints: frames::Hints::default(),
             replayed: Mutex::default(),
             staging: AtomicBool::new(false),
-            state: Outlined::new(LogState {
+            state: SummarizedState::new(LogState {
                 hard: parts.hard,
                 hard_version: 0,
                 hard_durable: 0,
                 commit_durable: parts.hard.commit,
-                unborn: parts.unborn,
+                create_pending: parts.create_pending,
                 renamed_from: None,
                 durable: parts.tail.index,
                 tail: parts.tail,
@@ -286,9 +286,9 @@ impl Log {
                 producers_encoded: None,
                 terms: parts.terms,
                 memberships: parts.memberships,
-                unproven: parts.unproven,
+                unverified: parts.unverified,
                 dead: parts.dead,
-                restated_at: 0,
+                superseded_before: 0,
                 queued: false,
                 sealing: Vec::new(),
                 complete: Vec::new(),
@@ -321,28 +321,28 @@ impl Log {
 
     /// Index of the last entry; 0 when there is none.
     pub fn last_index(&self) -> u64 {
-        self.state.look(|log| log.last_index)
+        self.state.with_summary(|log| log.last_index)
     }
 
     /// Unix milliseconds at which the last entry was appended; no later entry has an earlier time,
     /// also after a restart.
     pub fn last_append_time_ms(&self) -> i64 {
-        self.state.look(|log| log.last_time_ms)
+        self.state.with_summary(|log| log.last_time_ms)
     }
 
     /// Term of the last entry; 0 when there is none.
     pub fn last_term(&self) -> u64 {
-        self.state.look(|log| log.last_term)
+        self.state.with_summary(|log| log.last_term)
     }
 
     /// The chain hash of the last entry.
     pub fn last_chain(&self) -> u64 {
-        self.state.look(|log| log.last_chain)
+        self.state.with_summary(|log| log.last_chain)
     }
 
     /// Every entry up to this index is committed.
     pub fn commit_index(&self) -> u64 {
-        self.state.look(|log| log.commit_index)
+        self.state.with_summary(|log| log.commit_index)
     }
 
     /// The log start offset.
@@ -367,7 +367,7 @@ impl Log {
 
     /// Appended bytes that are not yet in a group commit.
     pub(crate) fn pending_bytes(&self) -> u64 {
-        self.state.look(|log| log.pending_bytes)
+        self.state.with_summary(|log| log.pending_bytes)
     }
 
     /// Number of segment files.
@@ -384,7 +384,7 @@ impl Log {
 
     /// Returns the reason if appends are rejected because damage hides the last entry.
     pub fn broken(&self) -> Option<String> {
-        self.state.look(|log| log.broken.clone())
+        self.state.with_summary(|log| log.broken.clone())
     }
 
     pub(crate) fn with_state<T>(
@@ -408,7 +408,9 @@ impl Log {
             return Err(Error::Refused("the replica was removed".into()));
         }
         match &state.broken {
-            Some(why) if !state.refilling => Err(Error::Poisoned { why: why.clone() }),
+            Some(reason) if !state.refilling => Err(Error::Poisoned {
+                why: reason.clone(),
+            }),
             _ => Ok(()),
         }
     }

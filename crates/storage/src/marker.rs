@@ -31,7 +31,7 @@ pub struct Marker {
 
 /// A marker as stored in a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Written {
+pub(crate) struct StoredMarker {
     pub(crate) marker: Marker,
     /// Offset of the transaction's first record in this partition, if it has one here.
     pub(crate) first: Option<i64>,
@@ -39,7 +39,7 @@ pub(crate) struct Written {
     pub(crate) stable: i64,
 }
 
-impl Written {
+impl StoredMarker {
     pub(crate) fn to_batch(self, now_ms: i64) -> Result<Batch> {
         let marker = self.marker;
         let mut builder = BatchBuilder::with_options(BatchOptions {
@@ -73,7 +73,7 @@ impl Written {
 
     /// Parses a control batch from its header and body. Returns `None` if it is not a transaction
     /// marker.
-    pub(crate) fn of(batch: &BatchHeader, records: &[u8]) -> Option<Written> {
+    pub(crate) fn of(batch: &BatchHeader, records: &[u8]) -> Option<StoredMarker> {
         if !batch.is_control() || batch.producer_id < 0 {
             return None;
         }
@@ -94,7 +94,7 @@ impl Written {
             let bytes = header.value.as_deref()?.first_chunk::<8>()?;
             Some(i64::from_be_bytes(*bytes))
         };
-        Some(Written {
+        Some(StoredMarker {
             marker: Marker {
                 producer_id: batch.producer_id,
                 epoch: batch.producer_epoch,
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_marker_is_read_as_it_was_written() {
         for (commits, first) in [(true, Some(7)), (false, None)] {
-            let written = Written {
+            let written = StoredMarker {
                 marker: Marker {
                     producer_id: (1 << 52) + 3,
                     epoch: 5,
@@ -127,12 +127,15 @@ mod tests {
             let batch = written.to_batch(1).unwrap();
             assert!(batch.bytes().len() <= MARKER_LEN_MAX);
             assert!(batch.header().is_transactional());
-            assert_eq!(Written::of(batch.header(), &batch.body()), Some(written));
+            assert_eq!(
+                StoredMarker::of(batch.header(), &batch.body()),
+                Some(written)
+            );
         }
     }
 
     #[test]
-    fn other_batches_end_nothing() {
+    fn other_batches_are_not_markers() {
         let mut builder = BatchBuilder::with_options(BatchOptions {
             control: true,
             ..BatchOptions::default()
@@ -144,8 +147,8 @@ mod tests {
             base_sequence: -1,
         };
         let unknown = builder.build(Some(stamp)).unwrap();
-        assert_eq!(Written::of(unknown.header(), &unknown.body()), None);
+        assert_eq!(StoredMarker::of(unknown.header(), &unknown.body()), None);
         let torn = &unknown.body()[..3];
-        assert_eq!(Written::of(unknown.header(), torn), None);
+        assert_eq!(StoredMarker::of(unknown.header(), torn), None);
     }
 }

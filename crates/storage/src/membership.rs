@@ -64,7 +64,7 @@ impl Memberships {
         }
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.uncommitted.len() < CONFIGS_UNCOMMITTED_MAX
     }
 
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_committed_one_follows_the_commit_and_the_last_one_the_log() {
+    fn tracks_committed_and_latest_membership() {
         let mut all = Memberships::default();
         assert_eq!(*all.last(), Membership::default());
         for index in [3, 7, 9] {
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encoded_one_comes_back() {
+    fn encoding_round_trips() {
         for (index, payload) in [(0, ""), (4, ""), (5, "voters")] {
             let payload = Bytes::from_static(payload.as_bytes());
             let one = Membership { index, payload };

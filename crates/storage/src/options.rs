@@ -96,7 +96,7 @@ impl Default for StoreOptions {
 }
 
 /// Extracts a value from an entry's kind and payload.
-type Look<T> = dyn Fn(EntryKind, &[u8]) -> Option<T> + Send + Sync;
+type Extractor<T> = dyn Fn(EntryKind, &[u8]) -> Option<T> + Send + Sync;
 
 /// Recovers a directory's ID from the entries of one of its logs.
 #[derive(Clone)]
@@ -104,7 +104,7 @@ pub struct Identify {
     /// The replica whose log is searched.
     pub replica: ReplicaId,
     /// Extracts the ID from an entry. The last match wins.
-    pub look: Arc<Look<uuid::Uuid>>,
+    pub look: Arc<Extractor<uuid::Uuid>>,
 }
 
 impl std::fmt::Debug for Identify {

@@ -44,7 +44,7 @@ const DIR: &str = "pool";
 /// An unused file is freed after this time, because retention also promises deletion.
 const READY_FOR: Duration = Duration::from_secs(300);
 /// The interval for checking file ages and free space.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a step, as a multiple of the step's duration.
 const PAUSE_TIMES: u32 = 3;
 /// The maximum pause after a step.
@@ -146,7 +146,7 @@ impl Shared {
         let (bytes, is_reusable) = (segment.end(), segment.is_reusable());
         let (from, name) = (segment.path.clone(), format!("{:016x}", segment.id.0));
         let is_wanted = self.options.pool_bytes > 0 && bytes > self.options.pool_step_bytes;
-        if !is_wanted || !(segment.end_unless_held() || self.has_bug(Bug::ReuseHeld)) {
+        if !is_wanted || !(segment.release_if_unreferenced() || self.has_bug(Bug::ReuseHeld)) {
             return false;
         }
         let dir = self.pool_dir();
@@ -177,9 +177,9 @@ impl Shared {
         bytes: u64,
     ) -> Option<Arc<dyn DiskFile>> {
         let fits = |one: &Ready| {
-            let is_behind = one.last_index <= header.cut.index || self.has_bug(Bug::ReuseAhead);
+            let is_older = one.last_index <= header.cut.index || self.has_bug(Bug::ReuseAhead);
             one.topic == header.spec.topic
-                && is_behind
+                && is_older
                 && (bytes / 2..=bytes).contains(&one.file.bytes)
         };
         let taken = {
@@ -204,7 +204,7 @@ impl Shared {
     }
 
     /// Deletes one pooled file to free disk space. Returns false if the pool is empty.
-    pub(crate) fn give_from_pool(&self) -> bool {
+    pub(crate) fn free_pooled_file(&self) -> bool {
         let file = self.pool.files.lock().take_any();
         file.map(|file| self.remove_from_pool(file)).is_some()
     }
@@ -291,7 +291,7 @@ impl Store {
         if shared.pool.bytes.load(Ordering::Relaxed) > 0 {
             let free = shared.disk.free_bytes(&shared.dir);
             if free.is_ok_and(|free| free < shared.options.pool_bytes) {
-                return shared.give_from_pool();
+                return shared.free_pooled_file();
             }
         }
         let mut files = shared.pool.files.lock();
@@ -342,7 +342,7 @@ pub(crate) fn run(store: &Store) {
         } else if files.ready.is_empty() && !files.has_work() {
             pool.wake.wait(&mut files);
         } else if !files.has_work() {
-            pool.wake.wait_for(&mut files, LOOK_EVERY);
+            pool.wake.wait_for(&mut files, POLL_INTERVAL);
         }
     }
 }

@@ -90,7 +90,7 @@ pub struct ProducerView {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark {
+struct BatchMetadata {
     first_sequence: i32,
     last_sequence: i32,
     base_offset: i64,
@@ -100,7 +100,7 @@ struct Mark {
 
 /// The marker that was written last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ended {
+struct LastMarker {
     number: i32,
     index: u64,
     time_ms: i64,
@@ -111,7 +111,7 @@ struct Ended {
 struct Transactions {
     /// The first offset of the open transaction.
     open: Option<i64>,
-    ended: Ended,
+    ended: LastMarker,
     /// The next expected sequence while no batch is tracked.
     next_sequence: i32,
 }
@@ -121,33 +121,33 @@ struct Producer {
     epoch: i16,
     /// Whether this epoch started at sequence 0, so that all earlier batches are known to be
     /// appended.
-    whole: bool,
+    started_at_zero: bool,
     /// Oldest first; most producers write a single batch.
-    marks: Vec<Mark>,
+    batches: Vec<BatchMetadata>,
     transactions: Option<Box<Transactions>>,
 }
 
 /// A producer's key in the ordered sets of [`Producers`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Standing {
+struct SortKey {
     last_ms: i64,
     open: Option<i64>,
 }
 
 impl Producer {
-    fn remember(&mut self, at: usize, mark: Mark) {
-        self.marks.reserve_exact(1);
-        self.marks.insert(at, mark);
-        if self.marks.len() > BATCHES_REMEMBERED {
-            self.marks.remove(0);
+    fn remember(&mut self, at: usize, mark: BatchMetadata) {
+        self.batches.reserve_exact(1);
+        self.batches.insert(at, mark);
+        if self.batches.len() > BATCHES_REMEMBERED {
+            self.batches.remove(0);
         }
     }
 
-    fn standing(&self) -> Standing {
-        let written = self.marks.last().map(|mark| mark.time_ms);
+    fn sort_key(&self) -> SortKey {
+        let written = self.batches.last().map(|mark| mark.time_ms);
         let transactions = self.transactions.as_deref();
         let ended = transactions.map(|one| one.ended.time_ms);
-        Standing {
+        SortKey {
             last_ms: written.max(ended).unwrap_or(i64::MIN),
             open: transactions.and_then(|one| one.open),
         }
@@ -155,21 +155,21 @@ impl Producer {
 
     /// The next expected sequence, or `None` if any is accepted.
     fn next_sequence(&self) -> Option<i32> {
-        let newest = self.marks.last();
+        let newest = self.batches.last();
         let newest = newest.map(|mark| sequence_after(mark.last_sequence, 1));
         newest.or_else(|| Some(self.transactions.as_ref()?.next_sequence))
     }
 
     fn begin_epoch(&mut self, epoch: i16, whole: bool) {
         self.epoch = epoch;
-        self.whole = whole;
-        self.marks.clear();
+        self.started_at_zero = whole;
+        self.batches.clear();
         if let Some(transactions) = &mut self.transactions {
             transactions.next_sequence = 0;
         }
     }
 
-    fn end(&mut self, epoch: i16, ended: Ended) {
+    fn end(&mut self, epoch: i16, ended: LastMarker) {
         let next_sequence = self.next_sequence().unwrap_or(0);
         let transactions = self.transactions.get_or_insert_default();
         **transactions = Transactions {
@@ -177,7 +177,7 @@ impl Producer {
             ended,
             next_sequence,
         };
-        self.marks = Vec::new();
+        self.batches = Vec::new();
         if epoch > self.epoch {
             self.begin_epoch(epoch, true);
         }
@@ -185,13 +185,13 @@ impl Producer {
 
     /// Whether this write was the last one.
     fn is_as_of(&self, write: &ProducerWrite) -> bool {
-        match write.what {
+        match write.kind {
             Write::Batch { mark, .. } => {
-                self.epoch == write.epoch && self.marks.last() == Some(&mark)
+                self.epoch == write.epoch && self.batches.last() == Some(&mark)
             }
             Write::End { ended, .. } => {
                 let known = self.transactions.as_deref();
-                self.marks.is_empty()
+                self.batches.is_empty()
                     && known.is_some_and(|known| known.ended == ended && known.open.is_none())
             }
         }
@@ -203,17 +203,17 @@ impl Producer {
 pub(crate) struct ProducerWrite {
     pub(crate) id: i64,
     epoch: i16,
-    what: Write,
+    kind: Write,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Write {
     Batch {
-        mark: Mark,
+        mark: BatchMetadata,
         transactional: bool,
     },
     End {
-        ended: Ended,
+        ended: LastMarker,
         /// The marker's offset.
         offset: i64,
         /// Whether the marker aborts records in this partition.
@@ -232,10 +232,10 @@ impl ProducerWrite {
             return None;
         }
         let what = if batch.is_control() {
-            let written = marker::Written::of(batch, records)?;
+            let written = marker::StoredMarker::of(batch, records)?;
             let aborts = !written.marker.commits && written.first.is_some();
             Write::End {
-                ended: Ended {
+                ended: LastMarker {
                     number: written.marker.number,
                     index,
                     time_ms,
@@ -244,7 +244,7 @@ impl ProducerWrite {
                 aborts,
             }
         } else {
-            let mark = Mark {
+            let mark = BatchMetadata {
                 first_sequence: batch.base_sequence,
                 last_sequence: sequence_after(batch.base_sequence, batch.record_count - 1),
                 base_offset,
@@ -260,7 +260,7 @@ impl ProducerWrite {
         Some(ProducerWrite {
             id: batch.producer_id,
             epoch: batch.producer_epoch,
-            what,
+            kind: what,
         })
     }
 }
@@ -276,7 +276,7 @@ pub(crate) struct Producers {
     // Ordered, so that what is saved does not depend on a hasher.
     map: BTreeMap<i64, Arc<Producer>>,
     /// Producers without an open transaction, longest idle first.
-    silent: BTreeSet<(i64, i64)>,
+    idle: BTreeSet<(i64, i64)>,
     /// Producers with an open transaction, ordered by its first offset. These are never evicted.
     open: BTreeSet<(i64, i64)>,
     /// Offset of the last marker that aborted records.
@@ -290,21 +290,23 @@ impl Producers {
             self.apply(write);
             return;
         };
-        let before = producer.standing();
-        match write.what {
+        let before = producer.sort_key();
+        match write.kind {
             Write::Batch {
                 mark,
                 transactional,
             } => {
-                let known = |one: &Mark| one.index == mark.index;
+                let known = |one: &BatchMetadata| one.index == mark.index;
                 let ended = producer.transactions.as_ref();
                 let is_over = ended.is_some_and(|one| one.ended.index > mark.index);
-                if producer.epoch != write.epoch || is_over || producer.marks.iter().any(known) {
+                if producer.epoch != write.epoch || is_over || producer.batches.iter().any(known) {
                     return;
                 }
                 let producer = Arc::make_mut(producer);
-                producer.whole |= mark.first_sequence == 0;
-                let at = producer.marks.partition_point(|one| one.index < mark.index);
+                producer.started_at_zero |= mark.first_sequence == 0;
+                let at = producer
+                    .batches
+                    .partition_point(|one| one.index < mark.index);
                 producer.remember(at, mark);
                 if transactional {
                     let open = &mut producer.transactions.get_or_insert_default().open;
@@ -321,25 +323,25 @@ impl Producers {
                 known.ended = ended;
                 // An open transaction must have begun after this marker.
                 known.open = known.open.map(|first| first.max(offset + 1));
-                if producer.marks.iter().all(|mark| mark.index < ended.index) {
+                if producer.batches.iter().all(|mark| mark.index < ended.index) {
                     producer.end(write.epoch, ended);
                 }
             }
         }
-        let after = producer.standing();
-        self.moved(write.id, before, after);
+        let after = producer.sort_key();
+        self.reindex(write.id, before, after);
     }
 
-    fn moved(&mut self, id: i64, before: Standing, after: Standing) {
+    fn reindex(&mut self, id: i64, before: SortKey, after: SortKey) {
         if before != after {
             match before.open {
                 Some(first) => self.open.remove(&(first, id)),
-                None => self.silent.remove(&(before.last_ms, id)),
+                None => self.idle.remove(&(before.last_ms, id)),
             };
         }
         match after.open {
             Some(first) => self.open.insert((first, id)),
-            None => self.silent.insert((after.last_ms, id)),
+            None => self.idle.insert((after.last_ms, id)),
         };
     }
 
@@ -368,7 +370,7 @@ impl Producers {
             };
         }
         let last = sequence_after(first, batch.record_count - 1);
-        for mark in &producer.marks {
+        for mark in &producer.batches {
             if (mark.first_sequence, mark.last_sequence) == (first, last) {
                 return SequenceCheck::Duplicate {
                     index: mark.index,
@@ -385,7 +387,7 @@ impl Producers {
         match ahead {
             0 => SequenceCheck::Accept,
             n if n < 1 << 30 => SequenceCheck::OutOfOrder { expected },
-            _ if producer.whole => SequenceCheck::TooOld,
+            _ if producer.started_at_zero => SequenceCheck::TooOld,
             _ => SequenceCheck::Skipped,
         }
     }
@@ -393,7 +395,7 @@ impl Producers {
     /// The entry index of the producer's last write in this epoch.
     pub(crate) fn last_entry(&self, id: i64, epoch: i16) -> Option<u64> {
         let producer = self.map.get(&id)?;
-        let newest = producer.marks.last().map(|mark| mark.index);
+        let newest = producer.batches.last().map(|mark| mark.index);
         let ended = || Some(producer.transactions.as_ref()?.ended.index);
         newest.or_else(ended).filter(|_| producer.epoch == epoch)
     }
@@ -414,15 +416,15 @@ impl Producers {
     /// All tracked producers, ordered by ID.
     pub(crate) fn views(&self) -> Vec<ProducerView> {
         let view = |(id, one): (&i64, &Arc<Producer>)| {
-            let standing = one.standing();
+            let key = one.sort_key();
             let transactions = one.transactions.as_deref();
             ProducerView {
                 id: *id,
                 epoch: one.epoch,
-                last_sequence: one.marks.last().map(|mark| mark.last_sequence),
-                last_ms: standing.last_ms,
+                last_sequence: one.batches.last().map(|mark| mark.last_sequence),
+                last_ms: key.last_ms,
                 ended: transactions.map_or(0, |known| known.ended.number),
-                open_since: standing.open,
+                open_since: key.open,
             }
         };
         self.map.iter().map(view).collect()
@@ -430,7 +432,7 @@ impl Producers {
 
     /// The first offset of the producer's open transaction.
     pub(crate) fn open_since(&self, id: i64) -> Option<i64> {
-        self.map.get(&id)?.standing().open
+        self.map.get(&id)?.sort_key().open
     }
 
     /// Whether one more producer may begin a transaction.
@@ -460,14 +462,14 @@ impl Producers {
         let known = self.map.entry(write.id).or_insert_with(|| {
             Arc::new(Producer {
                 epoch: write.epoch,
-                whole: write.begins(),
-                marks: Vec::new(),
+                started_at_zero: write.begins(),
+                batches: Vec::new(),
                 transactions: None,
             })
         });
-        let before = known.standing();
+        let before = known.sort_key();
         let producer = Arc::make_mut(known);
-        match write.what {
+        match write.kind {
             Write::Batch {
                 mark,
                 transactional,
@@ -475,7 +477,7 @@ impl Producers {
                 if write.epoch != producer.epoch {
                     producer.begin_epoch(write.epoch, write.begins());
                 }
-                producer.remember(producer.marks.len(), mark);
+                producer.remember(producer.batches.len(), mark);
                 if transactional {
                     let known = producer.transactions.get_or_insert_default();
                     known.open.get_or_insert(mark.base_offset);
@@ -486,10 +488,10 @@ impl Producers {
                 self.last_abort = self.last_abort.max(write.aborted_at());
             }
         }
-        let after = producer.standing();
-        self.moved(write.id, before, after);
-        let silent_since_ms = self.keep_to_bound()?;
-        Some(after.last_ms.saturating_sub(silent_since_ms))
+        let after = producer.sort_key();
+        self.reindex(write.id, before, after);
+        let idle_since_ms = self.evict_if_full()?;
+        Some(after.last_ms.saturating_sub(idle_since_ms))
     }
 
     /// Applies a committed write. Shares the producer's state with `latest` if both are identical.
@@ -500,19 +502,19 @@ impl Producers {
             return;
         };
         self.last_abort = self.last_abort.max(write.aborted_at());
-        let after = producer.standing();
+        let after = producer.sort_key();
         let before = self.map.insert(write.id, Arc::clone(producer));
-        let before = before.map_or(after, |before| before.standing());
-        self.moved(write.id, before, after);
-        self.keep_to_bound();
+        let before = before.map_or(after, |before| before.sort_key());
+        self.reindex(write.id, before, after);
+        self.evict_if_full();
     }
 
     /// Evicts one producer if the limit is exceeded, and returns its last write time in ms.
-    fn keep_to_bound(&mut self) -> Option<i64> {
-        if self.silent.len() <= PRODUCERS_MAX.saturating_sub(self.open.len()) {
+    fn evict_if_full(&mut self) -> Option<i64> {
+        if self.idle.len() <= PRODUCERS_MAX.saturating_sub(self.open.len()) {
             return None;
         }
-        let (last_ms, id) = self.silent.pop_first()?;
+        let (last_ms, id) = self.idle.pop_first()?;
         self.map.remove(&id).map(|_| last_ms)
     }
 
@@ -520,10 +522,10 @@ impl Producers {
     /// whether any expired.
     pub(crate) fn expire(&mut self, before_ms: i64) -> bool {
         let count = self.map.len();
-        while let Some(&(last_ms, id)) = self.silent.first()
+        while let Some(&(last_ms, id)) = self.idle.first()
             && last_ms < before_ms
         {
-            self.silent.pop_first();
+            self.idle.pop_first();
             self.map.remove(&id);
         }
         self.map.len() < count
@@ -533,7 +535,7 @@ impl Producers {
 impl ProducerWrite {
     /// The marker's offset, if it aborts records in this partition.
     fn aborted_at(&self) -> Option<i64> {
-        match self.what {
+        match self.kind {
             Write::End {
                 offset,
                 aborts: true,
@@ -545,7 +547,7 @@ impl ProducerWrite {
 
     /// Whether an epoch that starts with this write has no earlier batches.
     fn begins(&self) -> bool {
-        match self.what {
+        match self.kind {
             Write::Batch { mark, .. } => mark.first_sequence == 0,
             Write::End { .. } => true,
         }
@@ -561,8 +563,8 @@ mod tests {
         ProducerWrite {
             id,
             epoch: 0,
-            what: Write::Batch {
-                mark: Mark {
+            kind: Write::Batch {
+                mark: BatchMetadata {
                     first_sequence: sequence,
                     last_sequence: sequence,
                     base_offset: index as i64,
@@ -575,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_silent_for_longest_goes_first() {
+    fn longest_idle_producer_is_evicted_first() {
         let mut all = Producers::default();
         for id in 0..PRODUCERS_MAX as i64 {
             assert_eq!(all.apply(&write(id, 0, 1 + id as u64, id)), None);
@@ -586,11 +588,11 @@ mod tests {
         assert!(all.map.contains_key(&0) && !all.map.contains_key(&1));
         assert!(all.expire(20_000) && !all.expire(20_000));
         assert_eq!(all.map.keys().copied().collect::<Vec<_>>(), [-5, 0]);
-        assert_eq!(all.silent.len(), 2);
+        assert_eq!(all.idle.len(), 2);
     }
 
     #[test]
-    fn what_is_committed_is_kept_once_and_the_same() {
+    fn committed_state_is_shared_with_latest_state() {
         let (mut latest, mut committed) = (Producers::default(), Producers::default());
         let writes: Vec<_> = (0..7)
             .map(|n| write(7, n, 1 + n as u64, n.into()))
@@ -612,7 +614,7 @@ mod tests {
     }
 
     fn in_transaction(mut write: ProducerWrite) -> ProducerWrite {
-        if let Write::Batch { transactional, .. } = &mut write.what {
+        if let Write::Batch { transactional, .. } = &mut write.kind {
             *transactional = true;
         }
         write
@@ -623,8 +625,8 @@ mod tests {
         ProducerWrite {
             id,
             epoch,
-            what: Write::End {
-                ended: Ended {
+            kind: Write::End {
+                ended: LastMarker {
                     number,
                     index,
                     time_ms,
@@ -671,7 +673,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_used_again_after_an_abort_is_no_repetition() {
+    fn sequence_reused_after_abort_is_not_a_duplicate() {
         let mut all = Producers::default();
         all.apply(&in_transaction(write(1, 0, 10, 10)));
         all.apply(&in_transaction(write(1, 1, 11, 11)));
@@ -725,7 +727,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_as_are_remembered_may_be_in_a_transaction() {
+    fn every_tracked_producer_may_open_a_transaction() {
         let mut all = Producers::default();
         for id in 0..PRODUCERS_MAX as i64 {
             assert!(all.may_open());

@@ -33,11 +33,11 @@ use uuid::Uuid;
 
 use crate::bugs::Bug;
 use crate::checkpoint::{self, Checkpoints};
-use crate::cycles::{Journal, JournalFigures};
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
-use crate::journal::cycle::{self, Record};
+use crate::group_commit::{Journal, JournalCounters};
+use crate::journal::encoding::{self, Record};
 use crate::journal::ring::{Ring, Scan, ScanRules};
 use crate::log::Log;
 use crate::options::LogConfig;
@@ -82,10 +82,10 @@ pub struct RecoveryReport {
 const BOOT_SHIFT: u32 = 32;
 
 /// The directory's checkpoint table and journal as read at startup.
-struct OwnFiles {
+struct DirectoryState {
     table: Table,
     /// Whether the table was lost and rebuilt from the segments.
-    made_anew: bool,
+    rebuilt: bool,
     slot: usize,
     slots: [Arc<dyn DiskFile>; 2],
     ring: Ring,
@@ -97,7 +97,7 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     let mut report = RecoveryReport::default();
     let identity = format::open_or_create(&shared, &mut report)?;
     let listing = files::list(&shared, &mut report)?;
-    let found = read_found(&shared, identity, &listing, &mut report)?;
+    let found = read_directory_state(&shared, identity, &listing, &mut report)?;
     if identity != Some(found.table.directory) {
         if !lost::are_listed(&found.table, &listing) {
             return Err(Error::corrupt(
@@ -113,7 +113,7 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     }
     let boot = found.scan.boot + 1;
     // Assume that a lost table was the newer one, so stray bytes may follow any tail.
-    report.clean = found.table.clean && found.scan.cycles.is_empty() && !report.table_lost;
+    report.clean = found.table.clean && found.scan.commits.is_empty() && !report.table_lost;
     let next_file = listing
         .max_id()
         .max(found.table.next_file.saturating_sub(1))
@@ -121,18 +121,18 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     // A power loss can resurrect a file whose removal was not durable, so its ID must not be
     // reused. IDs allocated since the checkpoint are known only from the remaining files.
     let of_this_boot = if report.clean { 0 } else { boot << BOOT_SHIFT };
-    shared.files_begin_at(next_file.max(of_this_boot));
+    shared.set_next_file(next_file.max(of_this_boot));
     let mut replay = Replay::new(&shared, &found.table, report.clean, &listing);
-    replay.table_is_later = found.made_anew;
-    for (_, bytes) in &found.scan.cycles {
+    replay.table_is_later = found.rebuilt;
+    for (_, bytes) in &found.scan.commits {
         let mut replayed = Ok(());
-        let whole = cycle::for_each_record(bytes, |record| {
+        let whole = encoding::for_each_record(bytes, |record| {
             let made = match &record {
                 Record::NewFile { header } => header.id.0,
                 Record::Install { file, .. } => file.0,
                 _ => 0,
             };
-            shared.files_begin_at(shared.next_file().max(made + 1));
+            shared.set_next_file(shared.next_file().max(made + 1));
             if replayed.is_ok() {
                 replayed = replay.record(&record);
             }
@@ -141,18 +141,23 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
         replayed?;
     }
     if report.ends_lost {
-        lost::tell(&shared, &listing, &found.table, &mut replay)?;
+        lost::reconstruct_records(&shared, &listing, &found.table, &mut replay)?;
     }
-    report.cycles = found.scan.cycles.iter().filter(|(c, _)| !c.closing).count() as u64;
+    report.cycles = found
+        .scan
+        .commits
+        .iter()
+        .filter(|(c, _)| !c.closing)
+        .count() as u64;
     let recovered = replay.finish(&mut report)?;
     let (dead, dying) = (recovered.dead, recovered.dying);
     let store = assemble(shared, lock, found, boot, recovered.logs);
     // Keep these files in case the new table is lost and replay starts from the previous one.
-    store.inner.checkpoints.lock().graveyard = dying;
+    store.inner.checkpoints.lock().removed_segments = dying;
     conclude(&store, &mut report, dead)?;
     let logs = store.logs();
     for log in &logs {
-        log.seal_found();
+        log.seal_recovered();
     }
     Ok(Opened {
         store,
@@ -162,27 +167,27 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
 }
 
 /// Rescans a log from its commit position after a repair.
-pub(crate) fn prove_row(
+pub(crate) fn verify_row(
     shared: &Arc<Shared>,
     row: &TableReplica,
     files: &[Arc<Segment>],
     report: &mut RecoveryReport,
 ) -> Result<walk::Outcome> {
     let links: Vec<walk::Link> = row.files.iter().map(walk::Link::of_table).collect();
-    let proven = row.files.iter().map(|file| {
+    let durable = row.files.iter().map(|file| {
         let mut ranges = Ranges::default();
         ranges.add(FIRST_FRAME, file.end);
         (file.id, ranges)
     });
-    walk::walk(shared, row, &links, files, &proven.collect(), report)
+    walk::walk(shared, row, &links, files, &durable.collect(), report)
 }
 
-fn read_found(
+fn read_directory_state(
     shared: &Shared,
     identity: Option<Uuid>,
     listing: &Listing,
     report: &mut RecoveryReport,
-) -> Result<OwnFiles> {
+) -> Result<DirectoryState> {
     let from_cache = shared.has_bug(Bug::TrustCache);
     let open = |name: &str| match shared.disk.open(&shared.dir.join(name), OpenMode::Existing) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -204,7 +209,7 @@ fn read_found(
     report.table_lost = tables.len() < format::TABLES.len() && !report.created;
     let journal = open(format::JOURNAL)?;
     let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
-    let made_anew = newest.is_none();
+    let rebuilt = newest.is_none();
     let identity = match (&newest, identity) {
         (None, None) => lost::identify(shared, listing)?,
         _ => identity,
@@ -268,14 +273,16 @@ fn read_found(
         from_cache,
     };
     let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, rules)?;
-    if let Some((_, why)) = &scan.damaged {
+    if let Some((_, reason)) = &scan.damaged {
         // The lost group commits may have affected any log.
-        report.damage.push(format!("the journal is damaged: {why}"));
+        report
+            .damage
+            .push(format!("the journal is damaged: {reason}"));
         report.ends_lost = true;
     }
-    Ok(OwnFiles {
+    Ok(DirectoryState {
         table,
-        made_anew,
+        rebuilt,
         slot: usize::from(name == format::TABLES[1]),
         slots,
         ring,
@@ -293,7 +300,7 @@ fn open_file(shared: &Shared, path: &Path, mode: OpenMode) -> Result<Arc<dyn Dis
 fn assemble(
     shared: Arc<Shared>,
     lock: DirLock,
-    found: OwnFiles,
+    found: DirectoryState,
     boot: u64,
     recovered: Vec<(crate::ids::ReplicaSpec, crate::log::LogParts)>,
 ) -> Store {
@@ -308,11 +315,11 @@ fn assemble(
     Store {
         inner: Arc::new(Inner {
             logs: RwLock::new(logs),
-            recovered_cycle: found.scan.seq,
-            figures: JournalFigures {
+            recovered_group_commit: found.scan.seq,
+            counters: JournalCounters {
                 head: head.into(),
                 synced_seq: found.scan.seq.into(),
-                ..JournalFigures::default()
+                ..JournalCounters::default()
             },
             journal: Mutex::new(Journal {
                 ring: Ring::new(found.ring.file().clone(), found.ring.len(), head),
@@ -336,8 +343,8 @@ fn assemble(
                 running: false,
                 done: 0,
                 last: (Instant::now(), Instant::now()),
-                graveyard: Vec::new(),
-                doomed: Vec::new(),
+                removed_segments: Vec::new(),
+                pending_deletion: Vec::new(),
                 last_rows: Vec::new(),
             }),
             directory: found.table.directory,

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::checkpoint::CheckpointSync;
-use crate::cycles::{DirectSync, WriteBack};
 use crate::error::{Error, Result};
 use crate::free_memory::{self, RETURN_EVERY};
+use crate::group_commit::{DirectSync, WriteBack};
 use crate::shared::Listener;
 use crate::store::Store;
 
@@ -33,7 +33,7 @@ const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// A group commit with at least this many records suggests that more are about to arrive.
-const COMPANY: usize = 4;
+const BUSY_RECORDS_MIN: usize = 4;
 
 /// A task for the sync threads.
 enum Sync {
@@ -84,7 +84,7 @@ impl Store {
         })?);
         let store = self.clone();
         threads.push(spawn(self, "upkeep".into(), move || {
-            run_upkeep(&store, &work)
+            run_maintenance(&store, &work)
         })?);
         let store = self.clone();
         threads.push(spawn(self, "segment-pool".into(), move || {
@@ -133,8 +133,8 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
         free_memory::return_if_due();
         {
             let mut queue = shared.queue.lock();
-            for asked in queue.asked.drain(..) {
-                asked.answer();
+            for probe in queue.probes.drain(..) {
+                probe.respond();
             }
             let has_work = queue.has_work();
             if shared.poisoned().is_some() || (queue.stop && (!has_work || wait_for_ring)) {
@@ -158,7 +158,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                 if closing && is_closed() && !wait_for_ring {
                     // Work that arrived between the timeout and reacquiring the lock caused no
                     // wakeup.
-                    if !queue.has_work() && queue.asked.is_empty() && !queue.stop {
+                    if !queue.has_work() && queue.probes.is_empty() && !queue.stop {
                         shared.wake.wait_for(&mut queue, RETURN_EVERY);
                     }
                     closing = false;
@@ -167,10 +167,10 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
         }
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
         let began = Instant::now();
-        let work = store.begin_cycle(closing);
+        let work = store.begin_group_commit(closing);
         closing = false;
         wait_for_ring = work.ring_full && work.is_empty();
-        if work.ring_full || store.checkpoint_pays(began) {
+        if work.ring_full || store.should_checkpoint_early(began) {
             shared.want_checkpoint();
         }
         for direct in work.direct {
@@ -183,15 +183,15 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
         if work.prewrite {
             let _ = ahead.send(Ahead::Prewrite);
         }
-        if let Some(cycle) = work.cycle {
-            let mut has_company = cycle.records() >= COMPANY;
-            if store.run_cycle(&cycle).is_ok() {
+        if let Some(commit) = work.group_commit {
+            let mut is_busy = commit.records() >= BUSY_RECORDS_MIN;
+            if store.run_group_commit(&commit).is_ok() {
                 // No acknowledgement has been sent yet, so new writes indicate concurrent
                 // producers.
-                has_company |= !shared.queue.lock().dirty.is_empty();
-                store.finish_cycle(cycle);
+                is_busy |= !shared.queue.lock().dirty.is_empty();
+                store.finish_group_commit(commit);
             }
-            if has_company {
+            if is_busy {
                 next = began + shared.options.cycle_interval;
             }
         }
@@ -229,7 +229,7 @@ fn run_ahead(store: &Store, work: &Receiver<Ahead>) {
     }
 }
 
-fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
+fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
     let shared = store.shared();
     // When to retry deferred seals.
     let mut retry_at = None;
@@ -249,16 +249,20 @@ fn run_upkeep(store: &Store, pool: &Sender<Sync>) {
                 && queue.ages.is_empty()
                 && queue.save.is_none()
                 && !queue.checkpoint_wanted;
-            if queue.refused_seals.is_empty() {
+            if queue.deferred_seals.is_empty() {
                 retry_at = None;
             }
-            if shared.poisoned().is_some() || idle && queue.refused_seals.is_empty() {
-                shared.wake_upkeep.wait_for(&mut queue, RETURN_EVERY);
+            if shared.poisoned().is_some() || idle && queue.deferred_seals.is_empty() {
+                shared.wake_maintenance.wait_for(&mut queue, RETURN_EVERY);
                 continue;
             }
             if idle {
                 let at = *retry_at.get_or_insert_with(|| Instant::now() + SEAL_RETRY);
-                if shared.wake_upkeep.wait_until(&mut queue, at).timed_out() {
+                if shared
+                    .wake_maintenance
+                    .wait_until(&mut queue, at)
+                    .timed_out()
+                {
                     retry_at = None;
                     drop(queue);
                     store.retry_seals();
@@ -288,7 +292,7 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
     let mut syncs = checkpoint.take_syncs();
     // Throttle these syncs unless space is low, because they compete with journal syncs for the
     // disk.
-    while !store.is_ring_short()
+    while !store.is_journal_space_low()
         && !store.is_full()
         && !store.shared().queue.lock().stop
         && let Some(sync) = syncs.pop()
@@ -324,7 +328,7 @@ impl Running {
         shared.compactors.stop();
         shared.pool.stop();
         shared.wake.notify_all();
-        shared.wake_upkeep.notify_all();
+        shared.wake_maintenance.notify_all();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -345,7 +349,7 @@ impl Store {
     pub fn close(&self) -> Result<()> {
         self.shared().check_poison()?;
         loop {
-            let work = self.begin_cycle(false);
+            let work = self.begin_group_commit(false);
             if work.is_empty() && !work.ring_full {
                 break;
             }
@@ -353,9 +357,9 @@ impl Store {
                 self.run_direct(&direct)?;
                 self.finish_direct(direct);
             }
-            if let Some(cycle) = work.cycle {
-                self.run_cycle(&cycle)?;
-                self.finish_cycle(cycle);
+            if let Some(commit) = work.group_commit {
+                self.run_group_commit(&commit)?;
+                self.finish_group_commit(commit);
             } else if work.ring_full {
                 self.checkpoint_now(false)?;
             }

@@ -35,7 +35,7 @@ impl Store {
     /// Queues the time to be saved by the maintenance thread.
     pub fn save_ages(&self, ages: Ages) {
         self.shared().queue.lock().save = Some(ages);
-        self.shared().wake_upkeep.notify_one();
+        self.shared().wake_maintenance.notify_one();
     }
 
     /// Writes the time queued by [`Store::save_ages`]. Blocking; runs on the maintenance thread.
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_there_after_a_restart_and_a_bad_one_is_none() {
+    fn saved_time_survives_restart_and_corruption_is_ignored() {
         let disk = FaultDisk::new(60);
         let opened = open(&disk);
         assert_eq!(opened.store.saved_ages(), None);

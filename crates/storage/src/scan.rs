@@ -45,7 +45,7 @@ impl<'a> FrameScan<'a> {
     }
 
     /// Restricts the scan to frames after entry `index`.
-    pub(crate) fn behind(self, index: u64) -> Self {
+    pub(crate) fn after(self, index: u64) -> Self {
         FrameScan {
             first_index: Some(index),
             ..self
@@ -98,7 +98,7 @@ impl<'a> FrameScan<'a> {
     /// Finds the first intact frame after `pos` with a plausible index above `index`. The frame
     /// must end the file or be continued by the next one, so that payload bytes are not mistaken
     /// for a frame.
-    pub(crate) fn next_whole(
+    pub(crate) fn next_intact(
         &mut self,
         pos: u64,
         index: u64,

@@ -20,7 +20,7 @@ use crate::disk::{DiskFile, MappedFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::ids::FileId;
-use crate::index::{Noted, SparseIndex};
+use crate::index::{PayloadSummary, SparseIndex};
 use crate::position::LogPosition;
 use crate::ranges::Ranges;
 use crate::scan::FrameScan;
@@ -53,7 +53,7 @@ pub(crate) struct Handle {
     map: OnceLock<Arc<dyn MappedFile>>,
 }
 
-/// Tracks live maps for [`Segment::is_cut_part_held`] and [`Segment::end_unless_held`].
+/// Tracks live maps for [`Segment::is_cut_part_held`] and [`Segment::release_if_unreferenced`].
 #[derive(Debug, Default)]
 struct Maps {
     /// Maps created since the last truncation.
@@ -70,7 +70,7 @@ pub(crate) struct Segment {
     pub(crate) first: LogPosition,
     pub(crate) path: PathBuf,
     /// The chain hash of the last frame, if the segment is compacted.
-    pub(crate) kept: Option<u64>,
+    pub(crate) compacted: Option<u64>,
     /// Whether the segment was replaced. Readers must then look up their offsets again.
     replaced: AtomicBool,
     /// Length of the map, bytes; no frame lies beyond.
@@ -111,7 +111,7 @@ pub(crate) struct Segment {
 
 impl Segment {
     /// Creates a segment for an existing file, with no verified ranges.
-    pub(crate) fn found(
+    pub(crate) fn existing(
         id: FileId,
         first: LogPosition,
         path: PathBuf,
@@ -123,7 +123,7 @@ impl Segment {
             id,
             first,
             path,
-            kept: None,
+            compacted: None,
             replaced: AtomicBool::new(false),
             map_len: AtomicU64::new(map_len.max(end)),
             end: AtomicU64::new(end),
@@ -149,8 +149,11 @@ impl Segment {
     }
 
     /// Marks the segment as compacted if a chain hash is given.
-    pub(crate) fn with_kept(self, kept: Option<u64>) -> Segment {
-        Segment { kept, ..self }
+    pub(crate) fn with_compacted(self, kept: Option<u64>) -> Segment {
+        Segment {
+            compacted: kept,
+            ..self
+        }
     }
 
     /// Creates the file, reserves its first extent and writes its header, without syncing. Set
@@ -187,7 +190,7 @@ impl Segment {
             reserved: AtomicU64::new(reserved),
             synced: AtomicU64::new(0),
             announced: AtomicBool::new(false),
-            ..Segment::found(
+            ..Segment::existing(
                 header.id,
                 header.cut,
                 path.clone(),
@@ -284,7 +287,7 @@ impl Segment {
     }
 
     /// Drops the segment. Returns true if no other reference or slice remains.
-    pub(crate) fn end_unless_held(self: Arc<Self>) -> bool {
+    pub(crate) fn release_if_unreferenced(self: Arc<Self>) -> bool {
         let Some(Segment { handle, maps, .. }) = Arc::into_inner(self) else {
             return false;
         };
@@ -300,7 +303,7 @@ impl Segment {
         end: u64,
         from_device: bool,
     ) -> FrameScan<'a> {
-        FrameScan::new(file, self.name(), end, from_device).behind(self.first.index)
+        FrameScan::new(file, self.name(), end, from_device).after(self.first.index)
     }
 
     pub(crate) fn is_dirty(&self) -> bool {
@@ -566,7 +569,14 @@ impl Segment {
         Ok(())
     }
 
-    pub(crate) fn index_push(&self, index: u64, offset: i64, pos: u64, chain: u64, noted: Noted) {
+    pub(crate) fn index_push(
+        &self,
+        index: u64,
+        offset: i64,
+        pos: u64,
+        chain: u64,
+        noted: PayloadSummary,
+    ) {
         self.age.note(noted.max_timestamp);
         if let Some(sparse) = self.index.lock().as_mut() {
             Arc::make_mut(sparse).push(index, offset, pos, chain, noted);
@@ -650,7 +660,7 @@ impl Segment {
     }
 
     /// Clears the recorded damage after the whole segment has been verified.
-    pub(crate) fn forget_damage(&self) {
+    pub(crate) fn clear_damage(&self) {
         if std::mem::take(&mut *self.damaged.lock()).is_empty() {
             return;
         }

@@ -32,7 +32,7 @@ pub trait Listener: Send + Sync {
     /// index again, when a hard state became durable: see [`Log::durability`].
     fn durable(&self, updates: &[(ReplicaId, u64)]);
     /// Reports a fatal error. Nothing becomes durable until a restart.
-    fn poisoned(&self, why: &str);
+    fn poisoned(&self, reason: &str);
     /// Reports the duration of a sync.
     fn synced(&self, kind: SyncKind, took: Duration) {
         let _ = (kind, took);
@@ -53,15 +53,15 @@ pub enum SyncKind {
 }
 
 /// A liveness callback that the flusher runs on its next iteration.
-pub(crate) struct Asked(Box<dyn FnOnce() + Send>);
+pub(crate) struct Probe(Box<dyn FnOnce() + Send>);
 
-impl Asked {
-    pub(crate) fn answer(self) {
+impl Probe {
+    pub(crate) fn respond(self) {
         (self.0)();
     }
 }
 
-impl std::fmt::Debug for Asked {
+impl std::fmt::Debug for Probe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Asked")
     }
@@ -73,13 +73,13 @@ pub(crate) struct Queue {
     /// Logs with work for the next group commit, in arrival order.
     pub(crate) dirty: VecDeque<Arc<Log>>,
     /// Completed direct syncs that are not yet recorded in the journal.
-    pub(crate) named: Vec<(Arc<Log>, FileId, u64)>,
+    pub(crate) direct_synced: Vec<(Arc<Log>, FileId, u64)>,
     /// Replicas whose removal is not in the journal yet.
     pub(crate) removed: Vec<ReplicaId>,
     /// Segments whose last entry is committed.
     pub(crate) seals: VecDeque<SealDue>,
     /// Seals that failed temporarily and will be retried.
-    pub(crate) refused_seals: Vec<SealDue>,
+    pub(crate) deferred_seals: Vec<SealDue>,
     /// Sealed segments whose newest timestamp must be loaded from the footer.
     pub(crate) ages: VecDeque<Arc<Segment>>,
     /// The reference time waiting to be saved.
@@ -87,7 +87,7 @@ pub(crate) struct Queue {
     /// Whether a checkpoint has been requested.
     pub(crate) checkpoint_wanted: bool,
     /// Pending liveness probes for the flusher.
-    pub(crate) asked: Vec<Asked>,
+    pub(crate) probes: Vec<Probe>,
     /// The threads must end.
     pub(crate) stop: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) struct Queue {
 impl Queue {
     /// Whether the next group commit has anything to write.
     pub(crate) fn has_work(&self) -> bool {
-        !self.dirty.is_empty() || !self.named.is_empty() || !self.removed.is_empty()
+        !self.dirty.is_empty() || !self.direct_synced.is_empty() || !self.removed.is_empty()
     }
 }
 
@@ -129,15 +129,15 @@ pub(crate) struct Shared {
     /// Wakes the flusher.
     pub(crate) wake: Condvar,
     /// Wakes the maintenance thread.
-    pub(crate) wake_upkeep: Condvar,
+    pub(crate) wake_maintenance: Condvar,
     poison: OnceLock<String>,
-    listener: OnceLock<Told>,
+    listener: OnceLock<ListenerHandle>,
 }
 
 /// Wraps a listener to implement `Debug`.
-struct Told(Arc<dyn Listener>);
+struct ListenerHandle(Arc<dyn Listener>);
 
-impl std::fmt::Debug for Told {
+impl std::fmt::Debug for ListenerHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Listener")
     }
@@ -165,7 +165,7 @@ impl Shared {
             next_file: AtomicU64::new(1),
             queue: Mutex::default(),
             wake: Condvar::new(),
-            wake_upkeep: Condvar::new(),
+            wake_maintenance: Condvar::new(),
             poison: OnceLock::new(),
             listener: OnceLock::new(),
         }
@@ -205,7 +205,7 @@ impl Shared {
     }
 
     /// Refills the reserved space if the disk has room.
-    pub(crate) fn keep_spare(&self) {
+    pub(crate) fn refill_spare(&self) {
         if let Err(error) = self.spare.fill(&*self.disk, &self.dir) {
             tracing::debug!(%error, "could not reserve spare disk space");
         }
@@ -220,8 +220,8 @@ impl Shared {
         loop {
             match work() {
                 Err(Error::StorageFull { wanted })
-                    if self.give_from_pool()
-                        || self.spare.give(&*self.disk, &self.dir, wanted, need) => {}
+                    if self.free_pooled_file()
+                        || self.spare.release(&*self.disk, &self.dir, wanted, need) => {}
                 other => return other,
             }
         }
@@ -237,7 +237,7 @@ impl Shared {
         self.next_file.load(Ordering::Acquire)
     }
 
-    pub(crate) fn files_begin_at(&self, next: u64) {
+    pub(crate) fn set_next_file(&self, next: u64) {
         self.next_file.store(next, Ordering::Release);
     }
 
@@ -249,8 +249,8 @@ impl Shared {
     pub(crate) fn check_poison(&self) -> Result<()> {
         match self.poisoned() {
             None => Ok(()),
-            Some(why) => Err(Error::Poisoned {
-                why: why.to_owned(),
+            Some(reason) => Err(Error::Poisoned {
+                why: reason.to_owned(),
             }),
         }
     }
@@ -265,7 +265,7 @@ impl Shared {
             }
         }
         self.wake.notify_all();
-        self.wake_upkeep.notify_all();
+        self.wake_maintenance.notify_all();
     }
 
     /// Poisons the store because a file in use for writing was deleted externally.
@@ -283,7 +283,7 @@ impl Shared {
     }
 
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {
-        bugs::planted(&self.options, bug)
+        bugs::is_injected(&self.options, bug)
     }
 
     pub(crate) fn mark_dirty(&self, log: &Arc<Log>) {
@@ -292,13 +292,13 @@ impl Shared {
     }
 
     /// Queues a callback for the flusher's next iteration. The callback is dropped during shutdown.
-    pub(crate) fn ask_flusher(&self, turned: Box<dyn FnOnce() + Send>) {
+    pub(crate) fn probe_flusher(&self, callback: Box<dyn FnOnce() + Send>) {
         {
             let mut queue = self.queue.lock();
             if queue.stop {
                 return;
             }
-            queue.asked.push(Asked(turned));
+            queue.probes.push(Probe(callback));
         }
         self.wake.notify_one();
     }
@@ -306,18 +306,18 @@ impl Shared {
     /// Queues a sealed segment for the maintenance thread to load its newest timestamp.
     pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
         self.queue.lock().ages.push_back(Arc::clone(segment));
-        self.wake_upkeep.notify_one();
+        self.wake_maintenance.notify_one();
     }
 
     pub(crate) fn want_checkpoint(&self) {
         self.queue.lock().checkpoint_wanted = true;
-        self.wake_upkeep.notify_one();
+        self.wake_maintenance.notify_one();
     }
 
     /// Sets the listener. Fails if one is already set.
     pub(crate) fn listen(&self, listener: Arc<dyn Listener>) -> Result<()> {
         self.listener
-            .set(Told(listener))
+            .set(ListenerHandle(listener))
             .map_err(|_| Error::Refused("the store is already running".into()))
     }
 

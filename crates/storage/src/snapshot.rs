@@ -25,7 +25,7 @@ const SEGMENT_LEN_MAX: u64 = 1 << 40;
 
 /// The state of a log immediately after an entry, identical on all replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EntryPlace {
+pub struct EntryPosition {
     /// The entry's index; 0 before the first.
     pub index: u64,
     /// Its term.
@@ -42,9 +42,9 @@ pub struct EntryPlace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentManifest {
     /// The position before the first frame.
-    pub first: EntryPlace,
+    pub first: EntryPosition,
     /// The position after the last frame.
-    pub last: EntryPlace,
+    pub last: EntryPosition,
     /// The byte position after the last frame. The first frame is at [`crate::FIRST_FRAME`].
     pub frames_end: u64,
     /// The size of the footer and trailer, or 0 if the sender has none. The last segment always has
@@ -53,7 +53,7 @@ pub struct SegmentManifest {
     /// The footer's checksum, as stored in the trailer.
     pub footer_crc: u32,
     /// The chain hash of the last frame, if the segment is compacted.
-    pub kept: Option<u64>,
+    pub compacted: Option<u64>,
 }
 
 impl SegmentManifest {
@@ -65,7 +65,7 @@ impl SegmentManifest {
     /// Whether both hold the same entries, and so the same frames.
     pub(crate) fn has_frames_of(&self, other: &SegmentManifest) -> bool {
         (self.first, self.last, self.frames_end) == (other.first, other.last, other.frames_end)
-            && self.kept == other.kept
+            && self.compacted == other.compacted
     }
 }
 
@@ -90,12 +90,12 @@ pub struct SnapshotManifest {
 
 impl SnapshotManifest {
     /// The position before the first entry.
-    pub fn first(&self) -> EntryPlace {
+    pub fn first(&self) -> EntryPosition {
         self.segments.first().map(|s| s.first).unwrap_or_default()
     }
 
     /// The position after the last entry.
-    pub fn last(&self) -> EntryPlace {
+    pub fn last(&self) -> EntryPosition {
         self.segments.last().map(|s| s.last).unwrap_or_default()
     }
 
@@ -110,7 +110,7 @@ impl SnapshotManifest {
     /// # Errors
     /// [`Error::Corrupt`].
     pub(crate) fn check(&self) -> Result<()> {
-        let fail = |why: &str| Err(Error::corrupt("a snapshot's manifest", why));
+        let fail = |reason: &str| Err(Error::corrupt("a snapshot's manifest", reason));
         if self.segments.is_empty() || self.segments.len() > SNAPSHOT_SEGMENTS_MAX {
             return fail("no segments, or too many");
         }
@@ -121,7 +121,7 @@ impl SnapshotManifest {
                 || first.next_offset > last.next_offset
                 || first.time_ms > last.time_ms
                 || first.next_offset < 0
-                || segment.frames_end < FIRST_FRAME + u64::from(segment.kept.is_none())
+                || segment.frames_end < FIRST_FRAME + u64::from(segment.compacted.is_none())
                 || segment.frames_end > SEGMENT_LEN_MAX
                 || segment.footer_len > FOOTER_LEN_MAX + TRAILER_LEN as u64
                 || last.index == u64::MAX
@@ -134,17 +134,17 @@ impl SnapshotManifest {
             return fail("segments with gaps");
         }
         let (first, last) = (self.first(), self.last());
-        let is_dense = |segment: &SegmentManifest| segment.kept.is_none();
-        if !self.segments.iter().map(is_dense).is_sorted()
-            || !self.segments.last().is_some_and(is_dense)
+        let is_uncompacted = |segment: &SegmentManifest| segment.compacted.is_none();
+        if !self.segments.iter().map(is_uncompacted).is_sorted()
+            || !self.segments.last().is_some_and(is_uncompacted)
         {
             return fail("a compacted segment is last or follows an uncompacted segment");
         }
         let (decided, reached) = (self.compaction.decision.goal, self.compaction.reached.goal);
         if self.compaction.index > last.index
-            || decided.seen > last.next_offset
+            || decided.compact_below > last.next_offset
             || !decided.covers(&reached)
-            || reached.seen < 0
+            || reached.compact_below < 0
         {
             return fail(
                 "the segments are compacted by a decision that the snapshot does not contain",
@@ -164,14 +164,14 @@ impl SnapshotManifest {
     }
 }
 
-impl EntryPlace {
-    pub(crate) fn of(place: &LogPosition) -> EntryPlace {
-        EntryPlace {
-            index: place.index,
-            term: place.term,
-            chain: place.chain,
-            next_offset: place.next_offset,
-            time_ms: place.time_ms,
+impl EntryPosition {
+    pub(crate) fn of(position: &LogPosition) -> EntryPosition {
+        EntryPosition {
+            index: position.index,
+            term: position.term,
+            chain: position.chain,
+            next_offset: position.next_offset,
+            time_ms: position.time_ms,
         }
     }
 

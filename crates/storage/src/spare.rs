@@ -15,9 +15,9 @@ use crate::error::Error;
 /// Name of the file.
 const SPARE: &str = "spare";
 /// Minimum bytes to release at a time.
-const PIECE: u64 = 64 << 10;
+const RELEASE_MIN: u64 = 64 << 10;
 /// The reserve is refilled only if this many bytes remain free afterwards.
-const AMPLE: u64 = 1 << 20;
+const REFILL_MARGIN: u64 = 1 << 20;
 
 /// How much of the reserve an operation may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(crate) enum Need {
     /// None of the reserve.
     None,
     /// Half of the reserve.
-    Some,
+    Half,
     /// The whole reserve.
     All,
 }
@@ -54,7 +54,7 @@ impl Spare {
         let file = disk.open(&dir.join(SPARE), OpenMode::CreateOrOpen)?;
         let has = file.len()?;
         let lacks = self.bytes.saturating_sub(has);
-        if lacks == 0 || disk.free_bytes(dir)? < lacks + AMPLE {
+        if lacks == 0 || disk.free_bytes(dir)? < lacks + REFILL_MARGIN {
             return Ok(());
         }
         file.reserve(has, self.bytes)?;
@@ -64,17 +64,17 @@ impl Spare {
     }
 
     /// Releases part of the reserve. Returns false if nothing is left for `need`.
-    pub(crate) fn give(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Need) -> bool {
+    pub(crate) fn release(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Need) -> bool {
         let keep = match need {
             Need::None => return false,
-            Need::Some => self.bytes / 2,
+            Need::Half => self.bytes / 2,
             Need::All => 0,
         };
         let _one = self.one_at_a_time.lock();
         let given = || {
             let file = disk.open(&dir.join(SPARE), OpenMode::Existing)?;
             let has = file.len()?;
-            let left = has.saturating_sub(bytes.max(PIECE)).max(keep);
+            let left = has.saturating_sub(bytes.max(RELEASE_MIN)).max(keep);
             if left < has {
                 file.set_len(left)?;
             }

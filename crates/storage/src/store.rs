@@ -9,9 +9,9 @@ use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
 
 use crate::checkpoint::Checkpoints;
-use crate::cycles::{Journal, JournalFigures};
 use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
+use crate::group_commit::{Journal, JournalCounters};
 use crate::ids::{ReplicaId, ReplicaSpec};
 use crate::log::{Log, LogParts};
 use crate::options::{LogConfig, StoreOptions};
@@ -21,7 +21,7 @@ use crate::shared::{Queue, Shared};
 use crate::spare::{Need, is_full};
 
 /// Bytes of reserved space to release for each recovery attempt.
-const GIVEN_TO_RECOVERY: u64 = 1 << 20;
+const RECOVERY_SPARE_STEP: u64 = 1 << 20;
 /// A disk with fewer free bytes than this is considered full.
 const FULL_BELOW: u64 = 1 << 20;
 
@@ -39,8 +39,8 @@ pub(crate) struct Inner {
     pub(crate) checkpoints: Mutex<Checkpoints>,
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
-    pub(crate) recovered_cycle: u64,
-    pub(crate) figures: JournalFigures,
+    pub(crate) recovered_group_commit: u64,
+    pub(crate) counters: JournalCounters,
     /// Held until every part of the store is dropped.
     pub(crate) lock: DirLock,
 }
@@ -79,7 +79,7 @@ pub struct StoreStats {
     /// Appended bytes that are not yet in a group commit.
     pub pending_bytes: u64,
     /// Group commits written since startup.
-    pub journal_cycles: u64,
+    pub group_commits: u64,
     /// Total bytes ever written to the journal. Divide by the ring length for the number of laps.
     pub journal_position: u64,
     /// Direct segment syncs since startup.
@@ -129,13 +129,15 @@ impl Store {
             shared.list_pool();
             match recovery::open(shared.clone(), lock) {
                 // Recovery can safely restart after space is freed.
-                Err(error) if is_full(&error) && shared.give_from_pool() => {}
+                Err(error) if is_full(&error) && shared.free_pooled_file() => {}
                 Err(error)
                     if is_full(&error)
-                        && shared.spare.give(&*disk, dir, GIVEN_TO_RECOVERY, Need::All) => {}
+                        && shared
+                            .spare
+                            .release(&*disk, dir, RECOVERY_SPARE_STEP, Need::All) => {}
                 Err(error) => return Err(error),
                 Ok(opened) => {
-                    shared.keep_spare();
+                    shared.refill_spare();
                     return Ok(opened);
                 }
             }
@@ -143,8 +145,8 @@ impl Store {
     }
 
     /// Refills the reserved space if the disk has room. Blocking.
-    pub fn keep_spare(&self) {
-        self.shared().keep_spare();
+    pub fn refill_spare(&self) {
+        self.shared().refill_spare();
     }
 
     /// Queries the file system for whether the disk is full or nearly full.
@@ -217,25 +219,25 @@ impl Store {
         let log = logs.remove(&replica);
         let log = log.ok_or_else(|| Error::Refused(format!("there is no replica {replica}")))?;
         let files = log.retire();
-        self.inner.checkpoints.lock().graveyard.extend(files);
+        self.inner.checkpoints.lock().removed_segments.extend(files);
         let mut queue = self.shared().queue.lock();
         queue.removed.push(replica);
         queue.checkpoint_wanted = true;
         drop((queue, logs));
         self.shared().wake.notify_one();
-        self.shared().wake_upkeep.notify_one();
+        self.shared().wake_maintenance.notify_one();
         Ok(())
     }
 
     /// The sequence number of the last group commit found at startup.
-    pub fn recovered_cycle(&self) -> u64 {
-        self.inner.recovered_cycle
+    pub fn recovered_group_commit(&self) -> u64 {
+        self.inner.recovered_group_commit
     }
 
     /// The sequence number of the last synced group commit. Recovery will find at least this one.
     /// Never blocks.
-    pub fn synced_cycle(&self) -> u64 {
-        self.inner.figures.synced_seq.load(Ordering::Relaxed)
+    pub fn synced_group_commit(&self) -> u64 {
+        self.inner.counters.synced_seq.load(Ordering::Relaxed)
     }
 
     /// Whether all replica removals so far are durable. Returns false instead of waiting while the
@@ -250,11 +252,11 @@ impl Store {
     /// Makes the store read-only if the directory or journal was deleted, because further writes
     /// would be lost on exit and only recovery can determine what remains. Also checks all segments
     /// if a reader found one missing.
-    pub fn look_for_directory(&self) {
+    pub fn check_directory(&self) {
         let shared = self.shared();
         if !self.inner.lock.is_there() {
-            let why = "the data directory was deleted or replaced while the broker was running";
-            return shared.poison(why.to_owned());
+            let reason = "the data directory was deleted or replaced while the broker was running";
+            return shared.poison(reason.to_owned());
         }
         let journal = shared.dir.join(JOURNAL);
         let opened = shared.disk.open(&journal, OpenMode::ReadOnly);
@@ -275,8 +277,8 @@ impl Store {
 
     /// Checks liveness by having the flusher run `callback` on its next iteration. The callback
     /// must not block and is dropped during shutdown. A caller should have at most one pending.
-    pub fn ask_flusher(&self, turned: impl FnOnce() + Send + 'static) {
-        self.shared().ask_flusher(Box::new(turned));
+    pub fn probe_flusher(&self, callback: impl FnOnce() + Send + 'static) {
+        self.shared().probe_flusher(Box::new(callback));
     }
 
     /// Returns current statistics without waiting for writers. Visits all logs, so avoid calling it
@@ -289,7 +291,7 @@ impl Store {
             segments += log.segments();
             pending_bytes += log.pending_bytes();
         }
-        let journal = &self.inner.figures;
+        let journal = &self.inner.counters;
         let (disk_free_bytes, fullest) = shared.least_free().unzip();
         StoreStats {
             log_bytes,
@@ -298,7 +300,7 @@ impl Store {
             pool_bytes: shared.pool.bytes.load(Ordering::Relaxed),
             reused_segments: shared.pool.reused.load(Ordering::Relaxed),
             pending_bytes,
-            journal_cycles: journal.cycles.load(Ordering::Relaxed),
+            group_commits: journal.group_commits.load(Ordering::Relaxed),
             journal_position: journal.head.load(Ordering::Relaxed),
             direct_syncs: journal.direct_syncs.load(Ordering::Relaxed),
             checkpoints: self.inner.checkpoints.lock().done,

@@ -34,9 +34,9 @@ const TABLE_BYTES_MAX: u64 = 1 << 30;
 /// Flags of a replica.
 const TAIL_CLOSED: u8 = 1;
 const BROKEN: u8 = 2;
-const UNPROVEN: u8 = 4;
+const UNVERIFIED: u8 = 4;
 /// Marks a segment as sealed and compacted.
-const KEPT: u8 = 2;
+const COMPACTED: u8 = 2;
 /// Minimum space reserved for a table, in bytes.
 const SLOT_BYTES_MIN: u64 = 64 << 10;
 
@@ -50,7 +50,7 @@ pub(crate) struct TableFile {
     pub(crate) end: u64,
     pub(crate) sealed: bool,
     /// The chain hash of the last frame, if the segment is compacted.
-    pub(crate) kept: Option<u64>,
+    pub(crate) compacted: Option<u64>,
 }
 
 /// One replica at the moment of the checkpoint.
@@ -64,7 +64,7 @@ pub(crate) struct TableReplica {
     /// Whether damage hides the last entry. Appends are then rejected, even after a restart.
     pub(crate) broken: bool,
     /// Whether terms or config entries were lost to damage.
-    pub(crate) unproven: bool,
+    pub(crate) unverified: bool,
     /// The position after the last entry. All entries are durable once the table is.
     pub(crate) tail: LogPosition,
     /// The position after the last committed entry.
@@ -187,7 +187,7 @@ impl Table {
     /// I/O errors, and [`Error::NewerFormat`].
     pub(crate) fn read(slot: &dyn DiskFile, from_cache: bool) -> Result<Option<Table>> {
         let what = "the checkpoint table";
-        let Some((version, body)) = read_whole(slot, MAGIC, what, from_cache)? else {
+        let Some((version, body)) = read_checked(slot, MAGIC, what, from_cache)? else {
             return Ok(None);
         };
         Table::decode(version, &body)
@@ -227,7 +227,7 @@ impl TableReplica {
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
     pub(crate) fn read_install(file: &dyn DiskFile, id: FileId) -> Result<Option<TableReplica>> {
-        let Some((version, body)) = read_whole(
+        let Some((version, body)) = read_checked(
             file,
             INSTALL_MAGIC,
             "the checkpoint row of an installed snapshot",
@@ -257,7 +257,7 @@ impl TableReplica {
         let flags = [
             (self.tail_closed, TAIL_CLOSED),
             (self.broken, BROKEN),
-            (self.unproven, UNPROVEN),
+            (self.unverified, UNVERIFIED),
         ];
         let set = flags.iter().filter(|(is_set, _)| *is_set);
         out.u8(set.fold(0, |all, (_, flag)| all | flag));
@@ -268,9 +268,9 @@ impl TableReplica {
             out.u64(file.id.0);
             file.first.encode(out);
             out.u64(file.end);
-            match file.kept {
+            match file.compacted {
                 Some(chain) => {
-                    out.u8(KEPT);
+                    out.u8(COMPACTED);
                     out.u64(chain);
                 }
                 None => out.u8(u8::from(file.sealed)),
@@ -309,7 +309,7 @@ impl TableReplica {
                 first,
                 end,
                 sealed: form != 0,
-                kept: (form == KEPT).then(|| reader.u64()).transpose()?,
+                compacted: (form == COMPACTED).then(|| reader.u64()).transpose()?,
             });
         }
         let producers = Arc::new(reader.blob()?.to_vec());
@@ -329,7 +329,7 @@ impl TableReplica {
             log_start,
             tail_closed: flags & TAIL_CLOSED != 0,
             broken: flags & BROKEN != 0,
-            unproven: flags & UNPROVEN != 0,
+            unverified: flags & UNVERIFIED != 0,
             tail,
             committed,
             files,
@@ -346,7 +346,10 @@ impl TableReplica {
 fn version_for(replicas: &[TableReplica]) -> u32 {
     let is_compacted = |row: &TableReplica| {
         row.compaction != CompactionState::default()
-            || row.files.first().is_some_and(|file| file.kept.is_some())
+            || row
+                .files
+                .first()
+                .is_some_and(|file| file.compacted.is_some())
     };
     if replicas.iter().any(is_compacted) {
         return VERSION;
@@ -359,7 +362,7 @@ fn version_for(replicas: &[TableReplica]) -> u32 {
 }
 
 /// Returns the version and body of a checksummed file, or `None` if it is damaged.
-fn read_whole(
+fn read_checked(
     file: &dyn DiskFile,
     wanted: &[u8; 8],
     name: &str,
@@ -410,9 +413,9 @@ fn read_whole(
 /// Infers the terms up to the commit position from the segment positions. Recovery scans the later
 /// entries.
 fn terms_of_version_1(files: &[TableFile], committed: &LogPosition) -> TermRuns {
-    let mut places: Vec<LogPosition> = files.iter().map(|f| f.first).collect();
-    if places.is_empty() {
-        places.push(*committed);
+    let mut positions: Vec<LogPosition> = files.iter().map(|f| f.first).collect();
+    if positions.is_empty() {
+        positions.push(*committed);
     }
-    TermRuns::of_places(places.iter(), committed)
+    TermRuns::of_positions(positions.iter(), committed)
 }

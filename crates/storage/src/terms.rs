@@ -36,11 +36,11 @@ impl TermRuns {
 
     /// Infers the last run from ordered positions. Terms never decrease, so all entries between two
     /// positions of one term have that term.
-    pub(crate) fn of_places<'a>(
-        places: impl DoubleEndedIterator<Item = &'a LogPosition>,
+    pub(crate) fn of_positions<'a>(
+        positions: impl DoubleEndedIterator<Item = &'a LogPosition>,
         last: &LogPosition,
     ) -> TermRuns {
-        let same = places
+        let same = positions
             .rev()
             .filter(|p| p.index <= last.index)
             .take_while(|p| p.term == last.term);
@@ -60,7 +60,7 @@ impl TermRuns {
     }
 
     /// Whether an entry of this term can follow without raising the base above `committed`.
-    pub(crate) fn has_room(&self, term: u64, committed: u64) -> bool {
+    pub(crate) fn has_capacity(&self, term: u64, committed: u64) -> bool {
         let grows = self.runs.back().is_some_and(|r| r.term != term);
         !grows
             || self.runs.len() < TERM_RUNS_MAX
@@ -165,35 +165,38 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_below_the_base_leaves_what_it_is_told() {
+    fn truncation_below_the_base_uses_the_given_term() {
         let mut terms = runs(&[(10, 5), (12, 6)]);
         terms.cut(8, 3);
         assert_eq!(terms, runs(&[(8, 3)]));
     }
 
     #[test]
-    fn the_bound_raises_the_base_over_committed_entries_alone() {
+    fn run_limit_drops_only_committed_runs() {
         let mut terms = TermRuns::at(0, 0);
         for n in 1..TERM_RUNS_MAX as u64 {
             terms.push(n, n, 0);
         }
         let next = TERM_RUNS_MAX as u64;
-        assert!(terms.has_room(next - 1, 0), "the same term needs no run");
-        assert!(!terms.has_room(next, 0) && terms.has_room(next, 1));
+        assert!(
+            terms.has_capacity(next - 1, 0),
+            "the same term needs no run"
+        );
+        assert!(!terms.has_capacity(next, 0) && terms.has_capacity(next, 1));
         terms.push(next, next, 5);
         assert_eq!((terms.base(), terms.runs.len()), (1, TERM_RUNS_MAX));
         assert_eq!(terms.get(next), Some(next));
     }
 
     #[test]
-    fn places_tell_the_last_terms_entries_only() {
+    fn positions_determine_only_the_last_term() {
         let place = |index, term| LogPosition {
             index,
             term,
             ..LogPosition::default()
         };
-        let places = [place(0, 0), place(10, 2), place(20, 3), place(30, 3)];
-        let known = |last: LogPosition| TermRuns::of_places(places.iter(), &last);
+        let positions = [place(0, 0), place(10, 2), place(20, 3), place(30, 3)];
+        let known = |last: LogPosition| TermRuns::of_positions(positions.iter(), &last);
         assert_eq!(known(place(40, 3)), runs(&[(20, 3)]));
         assert_eq!(known(place(40, 4)), runs(&[(40, 4)]));
         assert_eq!(known(place(25, 3)), runs(&[(20, 3)]));
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn encoded_runs_come_back_and_disorder_is_refused() {
+    fn encoding_round_trips_and_rejects_unordered_runs() {
         for (of, good) in [
             (runs(&[(0, 0), (1, 3), (9, 4)]), true),
             (runs(&[]), false),

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The bit that marks the position as read and frozen.
-const ASKED: u64 = 1 << 63;
+const FROZEN: u64 = 1 << 63;
 
 /// A file position that can advance until it is first read.
 #[derive(Debug)]
@@ -14,20 +14,20 @@ pub(crate) struct TrustedFrom(AtomicU64);
 
 impl TrustedFrom {
     pub(crate) fn new(pos: u64) -> TrustedFrom {
-        TrustedFrom(AtomicU64::new(pos.min(!ASKED)))
+        TrustedFrom(AtomicU64::new(pos.min(!FROZEN)))
     }
 
     /// Returns the position and freezes it.
     pub(crate) fn get(&self) -> u64 {
         match self.0.load(Ordering::Acquire) {
-            pos if pos & ASKED != 0 => pos & !ASKED,
-            _ => self.0.fetch_or(ASKED, Ordering::AcqRel) & !ASKED,
+            pos if pos & FROZEN != 0 => pos & !FROZEN,
+            _ => self.0.fetch_or(FROZEN, Ordering::AcqRel) & !FROZEN,
         }
     }
 
     /// Advances the position. Returns false if it is frozen or already at least `to`.
     pub(crate) fn raise(&self, to: u64) -> bool {
-        let raised = |pos| (pos & ASKED == 0 && pos < to).then_some(to);
+        let raised = |pos| (pos & FROZEN == 0 && pos < to).then_some(to);
         self.0
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, raised)
             .is_ok()
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rises_until_somebody_asks() {
+    fn position_advances_until_first_read() {
         let from = TrustedFrom::new(512);
         assert!(!from.raise(512));
         assert!(from.raise(4096));

@@ -75,7 +75,7 @@ pub struct VerifiedLog {
     pub next_offset: i64,
     /// Bytes after the checkpoint that do not continue the log. Journal replay may still recover
     /// them.
-    pub unproven_bytes: u64,
+    pub unverified_bytes: u64,
 }
 
 /// A damaged range of a file.
@@ -155,7 +155,7 @@ struct Verifier<'a> {
 
 /// The progress of a frame scan.
 struct Walk {
-    place: LogPosition,
+    position: LogPosition,
     pos: u64,
     frames: u64,
     records: u64,
@@ -213,8 +213,8 @@ impl Verifier<'_> {
         let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
         let rules = ScanRules::default();
         let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, rules)?;
-        self.report.clean = table.clean && scan.cycles.is_empty() && !lost;
-        self.report.journal_cycles = scan.cycles.iter().filter(|(c, _)| !c.closing).count() as u64;
+        self.report.clean = table.clean && scan.commits.is_empty() && !lost;
+        self.report.journal_cycles = scan.commits.iter().filter(|(c, _)| !c.closing).count() as u64;
         if let Some((at, what)) = scan.damaged {
             self.damaged(VerifiedDamage {
                 file: self.dir.join(JOURNAL).display().to_string(),
@@ -283,7 +283,7 @@ impl Verifier<'_> {
             bytes: 0,
             log_start: replica.log_start,
             next_offset: replica.tail.next_offset,
-            unproven_bytes: 0,
+            unverified_bytes: 0,
         };
         for (at, file) in replica.files.iter().enumerate() {
             let next = replica.files.get(at + 1).map(|next| next.first);
@@ -344,11 +344,11 @@ impl Verifier<'_> {
             self.footer(&*handle, &name, file, last)?;
         } else if is_last && !self.report.clean {
             let len = handle.len().map_err(Error::io(format!("reading {name}")))?;
-            let place = LogPosition {
+            let position = LogPosition {
                 file: file.id,
-                ..walk.place
+                ..walk.position
             };
-            let tail = behind_the_table(&*handle, &name, place, file.end, len, log)?;
+            let tail = scan_after_checkpoint(&*handle, &name, position, file.end, len, log)?;
             self.tails
                 .insert(replica.spec.replica, (self.report.logs.len(), tail));
         }
@@ -366,7 +366,7 @@ impl Verifier<'_> {
     ) -> Result<Walk> {
         let mut scan = FrameScan::new(handle, name.to_owned(), end, true);
         let mut walk = Walk {
-            place: first,
+            position: first,
             pos: FIRST_FRAME,
             frames: 0,
             records: 0,
@@ -375,7 +375,7 @@ impl Verifier<'_> {
         let mut after_damage = false;
         while walk.pos < end {
             let fault = match scan.frame(walk.pos)? {
-                Ok((header, payload)) if after_damage || follows(&header, &walk.place) => {
+                Ok((header, payload)) if after_damage || follows(&header, &walk.position) => {
                     walk.take(&header, payload);
                     after_damage = false;
                     continue;
@@ -383,7 +383,7 @@ impl Verifier<'_> {
                 Ok(_) => FrameFault::Chain,
                 Err(fault) => fault,
             };
-            let next = scan.next_whole(walk.pos, walk.place.index)?;
+            let next = scan.next_intact(walk.pos, walk.position.index)?;
             let (to, offset) = match &next {
                 Some((pos, header)) => (*pos, header.base_offset),
                 None => (end, last.next_offset),
@@ -392,7 +392,7 @@ impl Verifier<'_> {
                 file: name.to_owned(),
                 position: walk.pos,
                 bytes: to - walk.pos,
-                offsets: Some((walk.place.next_offset, offset)),
+                offsets: Some((walk.position.next_offset, offset)),
                 what: fault.to_string(),
             });
             walk.pos = to;
@@ -413,7 +413,7 @@ impl Verifier<'_> {
             Some(footer)
                 if footer.last.pos != file.end
                     || footer.last.index != last.index
-                    || footer.kept != file.kept =>
+                    || footer.compacted != file.compacted =>
             {
                 "the footer disagrees with the checkpoint table"
             }
@@ -476,7 +476,7 @@ impl Verifier<'_> {
                     bytes: 0,
                     log_start: header.cut.next_offset,
                     next_offset: header.cut.next_offset,
-                    unproven_bytes: 0,
+                    unverified_bytes: 0,
                 });
                 (self.report.logs.len() - 1, header.cut)
             }
@@ -491,8 +491,8 @@ impl Verifier<'_> {
             return Ok(false);
         }
         let len = handle.len().map_err(Error::io(format!("reading {name}")))?;
-        let place = LogPosition { file: id, ..cut };
-        let tail = behind_the_table(&*handle, &name, place, FIRST_FRAME, len, log)?;
+        let position = LogPosition { file: id, ..cut };
+        let tail = scan_after_checkpoint(&*handle, &name, position, FIRST_FRAME, len, log)?;
         log.files += 1;
         self.tails.insert(header.spec.replica, (at, tail));
         Ok(true)
@@ -520,31 +520,34 @@ impl Walk {
         }
         self.bytes += header.frame_len();
         self.pos += header.frame_len();
-        self.place = LogPosition {
+        self.position = LogPosition {
             pos: self.pos,
             index: header.index,
             term: header.term,
             chain: header.chain,
             next_offset: header.next_offset(),
             time_ms: header.append_time_ms,
-            ..self.place
+            ..self.position
         };
     }
 }
 
 /// Checks the frames after the checkpoint as far as they continue the log. Returns the position
 /// after them.
-fn behind_the_table(
+fn scan_after_checkpoint(
     handle: &dyn DiskFile,
     name: &str,
-    place: LogPosition,
+    position: LogPosition,
     from: u64,
     len: u64,
     log: &mut VerifiedLog,
 ) -> Result<LogPosition> {
     let mut scan = FrameScan::new(handle, name.to_owned(), len, true);
     let mut walk = Walk {
-        place: LogPosition { pos: from, ..place },
+        position: LogPosition {
+            pos: from,
+            ..position
+        },
         pos: from,
         frames: 0,
         records: 0,
@@ -552,21 +555,23 @@ fn behind_the_table(
     };
     while walk.pos < len {
         match scan.frame(walk.pos)? {
-            Ok((header, payload)) if follows(&header, &walk.place) => walk.take(&header, payload),
+            Ok((header, payload)) if follows(&header, &walk.position) => {
+                walk.take(&header, payload)
+            }
             _ => break,
         }
     }
     log.frames += walk.frames;
     log.records += walk.records;
     log.bytes += walk.bytes;
-    log.next_offset = walk.place.next_offset;
-    log.unproven_bytes += written_bytes(handle, name, walk.pos, len)?;
-    Ok(walk.place)
+    log.next_offset = walk.position.next_offset;
+    log.unverified_bytes += written_bytes(handle, name, walk.pos, len)?;
+    Ok(walk.position)
 }
 
-fn follows(header: &FrameHeader, place: &LogPosition) -> bool {
+fn follows(header: &FrameHeader, position: &LogPosition) -> bool {
     header
-        .check_follows(place.index, place.next_offset, place.chain)
+        .check_follows(position.index, position.next_offset, position.chain)
         .is_ok()
 }
 
@@ -638,7 +643,7 @@ mod tests {
 
     fn settle(store: &Store) {
         loop {
-            let work = store.begin_cycle(false);
+            let work = store.begin_group_commit(false);
             if work.is_empty() {
                 break;
             }
@@ -646,9 +651,9 @@ mod tests {
                 store.run_direct(&direct).unwrap();
                 store.finish_direct(direct);
             }
-            if let Some(cycle) = work.cycle {
-                store.run_cycle(&cycle).unwrap();
-                store.finish_cycle(cycle);
+            if let Some(cycle) = work.group_commit {
+                store.run_group_commit(&cycle).unwrap();
+                store.finish_group_commit(cycle);
             }
         }
     }
@@ -693,14 +698,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_use_is_refused() {
+    fn a_directory_in_use_is_rejected() {
         let disk = FaultDisk::new(1);
         let (_store, _log) = filled(&disk, 1);
         assert!(matches!(verify(&disk), Err(Error::Locked { .. })));
     }
 
     #[test]
-    fn frames_behind_the_checkpoint_are_counted_and_the_rest_is_not_damage() {
+    fn frames_after_the_checkpoint_are_counted_and_the_rest_is_not_damage() {
         let disk = FaultDisk::new(2);
         let (store, log) = filled(&disk, 5);
         drop((store, log));

@@ -181,7 +181,7 @@ fn check_members(opened: &Opened) {
         changing.commit_to(4);
     }
     assert_eq!(changing.membership(), (4, NEXT_MEMBERS.into()));
-    assert_eq!(changing.unproven(), None);
+    assert_eq!(changing.unverified(), None);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn an_install_is_replayed_and_what_it_replaced_is_dead() {
         assert_eq!(values(&log).len(), 3);
         let check = log.check_producer(history::produced("x", 0, 2).header());
         assert!(matches!(check, SequenceCheck::Duplicate { index: 4, .. }));
-        assert_eq!((log.unproven(), log.broken()), (None, None));
+        assert_eq!((log.unverified(), log.broken()), (None, None));
         drop((log, opened));
         let newer = Path::new(DIR).join("table.0");
         let file = disk.open(&newer, OpenMode::Existing);
@@ -328,7 +328,7 @@ fn without_its_row_an_install_is_damage() {
     let opened = open(&disk_with(&tree)).unwrap();
     assert_eq!(opened.report.damage.len(), 1, "{:?}", opened.report);
     let log = log(&opened, 5);
-    assert!(log.broken().is_some() && log.unproven().is_some());
+    assert!(log.broken().is_some() && log.unverified().is_some());
     assert!(matches!(log.reserve(1), Err(Error::Poisoned { .. })));
 }
 
@@ -378,7 +378,7 @@ fn the_older_table_and_the_journal_make_the_same() {
 }
 
 #[test]
-fn a_version_1_row_tells_the_terms_that_its_places_prove() {
+fn version_1_terms_are_inferred_from_positions() {
     let opened = open(&disk_with(&Tree::load(CLOSED_V1))).unwrap();
     let data = log(&opened, 1);
     // The third segment starts after entry 4 (term 1) and ends at entry 6 (term 2), so the start of
@@ -427,7 +427,7 @@ fn a_rotten_version_in_one_table_slot_loses_nothing() {
 }
 
 #[test]
-fn newer_versions_are_refused_and_left_alone() {
+fn newer_versions_are_rejected_and_left_unchanged() {
     // The version's low byte: of the identity, and of both checkpoint tables.
     for (files, known_here) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
         let disk = disk_with(&Tree::load(CLOSED));

@@ -176,15 +176,15 @@ impl Listener for Faulty {
 }
 
 #[test]
-fn a_thread_that_panics_leaves_nobody_waiting() {
+fn thread_panic_poisons_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options()).unwrap();
-    let (told, hears) = channel();
-    let faulty = Arc::new(Faulty(Mutex::new(told)));
+    let (sender, receiver) = channel();
+    let faulty = Arc::new(Faulty(Mutex::new(sender)));
     let running = opened.store.start(faulty).unwrap();
     let log = opened.store.create_replica(spec(1), config()).unwrap();
     log.append_batch(1, &batch(100, 1), 1).unwrap();
-    let why = hears.recv_timeout(STALLED_AFTER).unwrap();
+    let why = receiver.recv_timeout(STALLED_AFTER).unwrap();
     assert!(why.contains("flusher panicked"), "{why}");
     assert!(log.append_batch(1, &batch(100, 2), 2).is_err());
     assert!(running.stop().is_err());

@@ -379,7 +379,9 @@ impl History {
         }
         let (cleaned, least) = (
             decision.cleaned.offset,
-            reports.map(|one| one.state.reached.goal.seen).min(),
+            reports
+                .map(|one| one.state.reached.goal.compact_below)
+                .min(),
         );
         if cleaned > log.compaction().decision.cleaned.offset && Some(cleaned) > least {
             return Err(format!(
@@ -539,13 +541,13 @@ impl History {
         let at = self.rotting.0;
         let replica = &self.replicas[at];
         let mut kept = replica.log.file_ids();
-        kept.retain(|file| replica.log.is_kept(*file));
+        kept.retain(|file| replica.log.is_compacted(*file));
         if kept.is_empty() {
             return Ok(());
         }
         self.rotting.1 = true;
         if self.rng.chance(20) {
-            replica.log.distrust_kept();
+            replica.log.quarantine_compacted();
             return Ok(());
         }
         let name = format!("{:016x}.seg", self.rng.pick(&kept).0);
@@ -596,7 +598,7 @@ impl History {
                     .expect("a start makes both tables")
             });
         })?;
-        if names.len() == 2 && decided.forget > 0 {
+        if names.len() == 2 && decided.purge_below > 0 {
             self.follow(at)?;
             let found = self.replicas[at].log.compaction().decision.goal;
             if !found.covers(&decided) {
@@ -655,7 +657,7 @@ impl History {
                 .into_iter()
                 .try_for_each(|action| self.act(round % REPLICAS, action))?;
         }
-        if self.model.goal.forget > 0 {
+        if self.model.goal.purge_below > 0 {
             self.count("histories that dropped tombstones");
         }
         for (at, replica) in self.replicas.into_iter().enumerate() {
@@ -663,7 +665,7 @@ impl History {
             self.model.check_at_rest(log).map_err(|why| {
                 format!(
                     "r{at}: {why}; {:?}",
-                    (log.quarantined(), log.unproven(), log.compaction())
+                    (log.quarantined(), log.unverified(), log.compaction())
                 )
             })?;
             let files = disk

@@ -59,14 +59,14 @@ impl Replica {
 
     /// Runs one group commit.
     pub(super) fn flush(&mut self) -> Result<()> {
-        let work = self.store.begin_cycle(false);
+        let work = self.store.begin_group_commit(false);
         for direct in work.direct {
             self.store.run_direct(&direct)?;
             self.store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            self.store.run_cycle(&cycle)?;
-            self.store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            self.store.run_group_commit(&cycle)?;
+            self.store.finish_group_commit(cycle);
         }
         Ok(())
     }

@@ -161,7 +161,7 @@ impl Broker {
             return Ok(());
         };
         let log = &running.log;
-        if log.unproven().is_some() || log.broken().is_some() {
+        if log.unverified().is_some() || log.broken().is_some() {
             return Ok(());
         }
         let until = agreed.last().min(log.last_index() + count);
@@ -196,7 +196,7 @@ impl Broker {
         };
         for group in running.parts.values() {
             let log = group.log();
-            if log.unproven().is_some() || log.broken().is_some() {
+            if log.unverified().is_some() || log.broken().is_some() {
                 continue;
             }
             let place = (log.spec().topic, log.spec().partition as i32);
@@ -237,7 +237,7 @@ impl Broker {
     /// restart.
     pub(super) fn lacks_something(&self) -> bool {
         let logs = self.running.iter().flat_map(|running| running.store.logs());
-        self.damaged || logs.into_iter().any(|log| log.unproven().is_some())
+        self.damaged || logs.into_iter().any(|log| log.unverified().is_some())
     }
 
     /// Checks the invariants.
@@ -283,7 +283,7 @@ impl Broker {
                 agreed.last(),
                 log.last_index(),
                 log.commit_index(),
-                log.unproven(),
+                log.unverified(),
                 log.broken(),
                 log.quarantined()
             ));

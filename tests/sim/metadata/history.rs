@@ -190,7 +190,7 @@ impl History {
             return Ok(false);
         };
         let is_whole = |log: &Log| {
-            log.unproven().is_none() && log.broken().is_none() && log.quarantined().is_empty()
+            log.unverified().is_none() && log.broken().is_none() && log.quarantined().is_empty()
         };
         let is_shipped =
             is_whole(&from.log) && ship((&to.store, &to.log), (&from.store, &from.log))?;

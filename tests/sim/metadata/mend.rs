@@ -15,7 +15,7 @@ pub(super) fn whole(others: &[Arc<Log>], log: &Log, all: u64) -> Option<Arc<Log>
         let (one, two) = (other.spec(), log.spec());
         (one.topic, one.partition) == (two.topic, two.partition)
             && other.last_index() >= all
-            && other.unproven().is_none()
+            && other.unverified().is_none()
             && other.broken().is_none()
             && other.quarantined().is_empty()
     };
@@ -57,13 +57,13 @@ pub(super) fn mend(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Opti
             }
             missing += gap.to() + 1 - gap.from();
             let frames = frames(gap.from(), gap.to())?;
-            log.mend(&mut gap, &frames, from.commit_index())
+            log.repair_gap(&mut gap, &frames, from.commit_index())
                 .map_err(failed)?;
         }
         // A clean check clears the recorded damage.
         log.check_file(file, |_| {}).map_err(failed)?;
     }
-    if log.unproven().is_some() && !log.prove().map_err(failed)? {
+    if log.unverified().is_some() && !log.verify_repaired().map_err(failed)? {
         return Err(format!("{} can't be proven", log.spec().replica));
     }
     Ok(Some(missing))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, Limits};
-use timberline_storage::{AbortedOutcome, Error, Log, ReadOutcome, leave_out_aborted};
+use timberline_storage::{AbortedOutcome, Error, Log, ReadOutcome, remove_aborted};
 use timberline_workload::history::LiveRead;
 
 use crate::checker::{Check, ensure};
@@ -29,7 +29,7 @@ fn read(log: &Arc<Log>, from: i64) -> Result<(Vec<u64>, i64), Error> {
             AbortedOutcome::Known(aborted) => aborted,
             AbortedOutcome::Cold(lookup) => lookup.run()?,
         };
-        leave_out_aborted(aborted, &mut batches);
+        remove_aborted(aborted, &mut batches);
     }
     Ok((batches.into_iter().flat_map(values).collect(), to))
 }

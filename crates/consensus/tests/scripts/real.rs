@@ -124,7 +124,7 @@ impl Node {
 
 fn settle(store: &Store) {
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() {
             return;
         }
@@ -132,9 +132,9 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).unwrap();
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).unwrap();
+            store.finish_group_commit(cycle);
         }
     }
 }

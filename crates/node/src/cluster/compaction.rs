@@ -45,7 +45,7 @@ impl Core {
         self.compaction_policy(&topic.config.load())?;
         let state = partition.log.compaction();
         Some(v1::CompactionStatus {
-            compacted_offset: state.reached.goal.seen,
+            compacted_offset: state.reached.goal.compact_below,
             dirty_bytes: partition.log.dirty_bytes() as i64,
             saved_bytes: state.saved_bytes as i64,
             pending: state.is_due(),
@@ -83,7 +83,7 @@ impl Rounds {
         for one in &replicas {
             let state = one.partition.log.compaction();
             let waits = one.partition.lead().here
-                && state.decision.cleaned.offset < state.decision.goal.seen;
+                && state.decision.cleaned.offset < state.decision.goal.compact_below;
             for other in one
                 .others
                 .iter()
@@ -154,7 +154,7 @@ impl CompactedReplica {
             core.metrics.compaction_mismatches.inc();
         }
         if is_outvoted {
-            self.partition.log.distrust_kept();
+            self.partition.log.quarantine_compacted();
             core.damage.meet(self.partition.replica);
         }
         is_final

@@ -82,7 +82,7 @@ fn damaged(core: &Core) -> Vec<Arc<Log>> {
     let mut logs = core.store.logs();
     logs.retain(|log| {
         let lacks = core.damage.has(log.spec().replica)
-            || log.unproven().is_some()
+            || log.unverified().is_some()
             || !log.quarantined().is_empty();
         lacks && !is_replaced(core, log)
     });
@@ -205,16 +205,22 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
         bytes += refill(core, log, others).await?;
     }
     // If this fails, a replica that has not been compacted yet may still have the entries.
-    let repaired = batches::repair(core, log, log.compaction().decision.goal.seen, others).await;
+    let repaired = batches::repair(
+        core,
+        log,
+        log.compaction().decision.goal.compact_below,
+        others,
+    )
+    .await;
     match (repaired, fill_files(core, log, others).await) {
         (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
         // Outside its Raft group the replica receives no compaction decisions, and its peers have
         // compacted the missing data.
         (_, Err(error))
-            if error.reason == Some(Reason::OffsetOutOfRange) && log.unproven().is_some() =>
+            if error.reason == Some(Reason::OffsetOutOfRange) && log.unverified().is_some() =>
         {
             let (leader, _) = source_of_end(core, log, others).ok_or(error)?;
-            log.lose_end(
+            log.mark_tail_lost(
                 "the replica is being replaced: its peers have trimmed or compacted the damaged range".to_owned(),
             );
             bytes += replace(core, log, leader).await? + refill(core, log, others).await?;
@@ -228,7 +234,7 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
             let is_in_active = log
                 .file_ids()
                 .last()
-                .is_some_and(|file| !log.is_whole(*file));
+                .is_some_and(|file| !log.is_intact(*file));
             if is_in_active {
                 blocking(move || closed.close_active(closed.last_index())).await?;
             }
@@ -239,9 +245,9 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
         }
         (Err(error), _) | (_, Err(error)) => return Err(error),
     }
-    if log.unproven().is_some() {
+    if log.unverified().is_some() {
         let proven = Arc::clone(log);
-        if !blocking(move || proven.prove()).await? {
+        if !blocking(move || proven.verify_repaired()).await? {
             return Err(still_damaged("the log cannot be verified"));
         }
     }
@@ -252,8 +258,8 @@ async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, A
 async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     let mut files = log.file_ids();
-    if files.iter().any(|file| !log.is_whole(*file)) {
-        files.retain(|file| !log.is_whole(*file));
+    if files.iter().any(|file| !log.is_intact(*file)) {
+        files.retain(|file| !log.is_intact(*file));
     }
     for file in files {
         let check = || {
@@ -271,7 +277,7 @@ async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, 
                 "the segment is still damaged after its repair",
             ));
         }
-        if !log.is_whole(file) && log.is_kept(file) {
+        if !log.is_intact(file) && log.is_compacted(file) {
             return Err(still_damaged("a compacted segment is waiting for repair"));
         }
     }
@@ -315,7 +321,7 @@ async fn fill_from(
             waiting_bytes = 0;
             let (log, mut part) = (Arc::clone(log), gap.clone());
             let mended = move || {
-                log.mend(&mut part, &frames, came.commit_index)?;
+                log.repair_gap(&mut part, &frames, came.commit_index)?;
                 Ok(part)
             };
             *gap = blocking(mended).await?;
@@ -447,7 +453,7 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
         },
     };
     pull.replace().await?;
-    log.lose_end(why);
+    log.mark_tail_lost(why);
     Ok(log.size_bytes())
 }
 

@@ -58,7 +58,7 @@ impl Core {
             // Skip the metadata replica, which was just confirmed to have all committed entries.
             let logs = self.store.logs().into_iter();
             for log in logs.filter(|log| log.spec().replica != METADATA_REPLICA) {
-                log.lose_end(why.to_string());
+                log.mark_tail_lost(why.to_string());
             }
             self.shards
                 .submit_all(|| Work::LoseEnds(Arc::clone(&why), false));

@@ -49,7 +49,7 @@ pub(crate) async fn answer(
         .store
         .poisoned()
         .map(|why| format!("the broker's disk is read-only until a restart: {why}"))
-        .or_else(|| log.unproven());
+        .or_else(|| log.unverified());
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {
         let lead = hosted.lead();
@@ -98,8 +98,12 @@ fn describe(
 fn check(log: &Arc<Log>, last: u64) -> u64 {
     let began = Instant::now();
     // Compacted segments contain no Raft entries and precede all of them.
-    for file in log.file_ids().into_iter().filter(|file| log.is_kept(*file)) {
-        let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_whole(file);
+    for file in log
+        .file_ids()
+        .into_iter()
+        .filter(|file| log.is_compacted(*file))
+    {
+        let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_intact(file);
         if began.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
             return 0;
         }

@@ -15,7 +15,7 @@ use timberline_consensus::{ConfigEntry, NodeId, SnapshotMark};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_storage::{
-    CompactionState, EntryPlace, Install, Log, Missing, ReplicaId, SegmentManifest, Snapshot,
+    CompactionState, EntryPosition, Install, Log, Missing, ReplicaId, SegmentManifest, Snapshot,
     SnapshotManifest,
 };
 use uuid::Uuid;
@@ -396,7 +396,7 @@ fn gone() -> ApiError {
     ApiError::new(Reason::NotLeader, "the snapshot is no longer available")
 }
 
-fn place_to(place: &EntryPlace) -> pb::EntryPlace {
+fn place_to(place: &EntryPosition) -> pb::EntryPlace {
     pb::EntryPlace {
         index: place.index,
         term: place.term,
@@ -406,8 +406,8 @@ fn place_to(place: &EntryPlace) -> pb::EntryPlace {
     }
 }
 
-fn place_from(place: &pb::EntryPlace) -> EntryPlace {
-    EntryPlace {
+fn place_from(place: &pb::EntryPlace) -> EntryPosition {
+    EntryPosition {
         index: place.index,
         term: place.term,
         chain: place.chain,
@@ -423,7 +423,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
         frames_end: segment.frames_end,
         footer_length: segment.footer_len,
         footer_crc: segment.footer_crc,
-        kept: segment.kept,
+        kept: segment.compacted,
     };
     pb::SnapshotManifest {
         topic_id: id_bytes(manifest.topic),
@@ -445,7 +445,7 @@ fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
             frames_end: segment.frames_end,
             footer_len: segment.footer_length,
             footer_crc: segment.footer_crc,
-            kept: segment.kept,
+            compacted: segment.kept,
         })
     };
     Some(SnapshotManifest {

@@ -211,7 +211,7 @@ impl Frontend {
             for partition in topic.hosted() {
                 hosted += 1;
                 let log = &partition.log;
-                damaged += usize::from(!log.quarantined().is_empty() || log.unproven().is_some());
+                damaged += usize::from(!log.quarantined().is_empty() || log.unverified().is_some());
             }
         }
         (hosted, damaged)

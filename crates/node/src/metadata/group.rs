@@ -32,7 +32,7 @@ pub(crate) fn found_group(log: &Arc<Log>, founders: Vec<Member>, now_ms: i64) ->
 
 /// Accepts an unverified log as it is. Only for groups that never had other members.
 pub(super) fn trust(log: &Arc<Log>) {
-    if log.unproven().is_some() {
+    if log.unverified().is_some() {
         log.commit_to(log.last_index());
         log.trust_members();
     }
@@ -58,7 +58,7 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
         true => Error::Metadata,
         false => Error::Refused,
     };
-    if let Some(why) = log.unproven() {
+    if let Some(why) = log.unverified() {
         let why = format!("replica {} cannot be verified: {why}", spec.replica);
         return Err(refused(why));
     }

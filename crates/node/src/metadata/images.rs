@@ -94,7 +94,7 @@ pub(crate) fn is_long(log: &Log) -> bool {
 /// Read errors. Damaged entries are skipped.
 pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
     let mut end = log.commit_index();
-    for first in log.files_begin().into_iter().rev() {
+    for first in log.segment_first_indexes().into_iter().rev() {
         let mut image = 0;
         if first <= end {
             log.replay_part(first..=end, |entry: EntryRef| {

@@ -46,7 +46,7 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
     let followers = progress.followers.iter();
     let lags = followers.filter_map(|follower| {
         if !follower.voter {
-            *learner_gap_bytes += log.bytes_behind(follower.matched);
+            *learner_gap_bytes += log.bytes_after(follower.matched);
         }
         let records = records_behind(log, &progress, follower.matched)?;
         Some((follower.broker, records))

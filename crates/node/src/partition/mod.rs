@@ -145,7 +145,7 @@ impl Partition {
 
     /// Makes a partition permanently read-only because its last records are lost on all replicas.
     pub(crate) fn serve_what_is_left(&self) {
-        if let Some(why) = self.log.unproven() {
+        if let Some(why) = self.log.unverified() {
             let _ = self.read_only.set(format!(
                 "this partition is read-only because no replica has its last records: {why}; copy what is left into another topic"
             ));

@@ -163,7 +163,7 @@ async fn look_for_directory(core: Arc<Core>) {
             () = &mut draining => return,
         }
         let store = core.store.clone();
-        let _ = tokio::task::spawn_blocking(move || store.look_for_directory()).await;
+        let _ = tokio::task::spawn_blocking(move || store.check_directory()).await;
         warn::update(&core);
     }
 }
@@ -199,7 +199,7 @@ async fn housekeep(core: Arc<Core>) {
 async fn look_at_disk(core: &Core, was_full: bool) -> bool {
     let store = core.store.clone();
     let look = move || {
-        store.keep_spare();
+        store.refill_spare();
         store.is_full()
     };
     let is_full = tokio::task::spawn_blocking(look).await;

@@ -132,7 +132,7 @@ pub(super) async fn run(
         let store = core.store.clone();
         let beating = peers
             .clone()
-            .keep_beating(interval, move || store.synced_cycle());
+            .keep_beating(interval, move || store.synced_group_commit());
         tasks.push(tokio::spawn(beating));
     }
     tasks.push(tokio::spawn(Arc::clone(&core).keep_current()));
@@ -207,7 +207,7 @@ impl Basis {
                 directory: data,
                 boot: boot.number,
                 boot_id: boot.id,
-                recovered_cycle: store.recovered_cycle(),
+                recovered_cycle: store.recovered_group_commit(),
                 address: addresses.peer.clone(),
                 listener: config.listen.peer,
                 version: VERSION_MAX,
@@ -281,7 +281,7 @@ impl Basis {
                 let spec = metadata_spec();
                 let log = self.store.create_replica(spec, metadata_log_config())?;
                 if ends_lost && self.cluster.peers().is_some() {
-                    log.lose_end(LOGS_LOST.to_owned());
+                    log.mark_tail_lost(LOGS_LOST.to_owned());
                 }
                 log
             }
@@ -380,7 +380,7 @@ impl Basis {
             });
             return found_group(log, vec![me], self.clock.now_ms());
         };
-        let is_new = log.last_index() == 0 && log.unproven().is_none();
+        let is_new = log.last_index() == 0 && log.unverified().is_none();
         self.identity.set_past(match is_new {
             true => Past::New,
             false => Past::Hidden,

@@ -42,12 +42,12 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     }
     let mut rest = data.get(FRAMING_HEADER_LEN..).ok_or_else(cut_off)?;
     while !rest.is_empty() {
-        let (len, behind) = rest.split_first_chunk::<4>().ok_or_else(cut_off)?;
+        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(cut_off)?;
         let len = u32::from_be_bytes(*len) as usize;
-        if len > behind.len() {
+        if len > after.len() {
             return Err(cut_off());
         }
-        let (compressed, next) = behind.split_at(len);
+        let (compressed, next) = after.split_at(len);
         block(&mut decoder, compressed, &mut out, limit)?;
         rest = next;
     }

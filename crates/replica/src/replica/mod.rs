@@ -154,9 +154,9 @@ impl<O: Outside> Replica<O> {
             return;
         };
         if !self.end_is_lost {
-            self.log().lose_end(why.to_owned());
+            self.log().mark_tail_lost(why.to_owned());
             self.end_is_lost = true;
-        } else if self.log().unproven().is_none() && self.is_durable() {
+        } else if self.log().unverified().is_none() && self.is_durable() {
             self.end_is_lost = false;
             self.open_again(outside);
         }

@@ -6,11 +6,11 @@ use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::FrameHeader;
 use crate::log::Log;
-use crate::log::kept::Stretch;
+use crate::log::compacted::SegmentSpan;
 use crate::segment::Handle;
 
 pub(super) struct Input {
-    pub(super) file: Stretch,
+    pub(super) file: SegmentSpan,
     /// Keeps the segment readable if retention deletes it.
     handle: Arc<Handle>,
     pos: u64,
@@ -20,7 +20,7 @@ pub(super) struct Input {
 }
 
 impl Input {
-    pub(super) fn open(log: &Log, file: Stretch) -> Result<Input> {
+    pub(super) fn open(log: &Log, file: SegmentSpan) -> Result<Input> {
         let first = file.segment.first;
         let handle = match file.segment.handle(&log.shared) {
             Err(_) if file.segment.is_deleted() => Err(Error::Released {
@@ -37,7 +37,7 @@ impl Input {
     }
 
     /// Begins at the batch with this offset, or shortly before it.
-    pub(super) fn open_at(log: &Log, file: Stretch, offset: i64) -> Result<Input> {
+    pub(super) fn open_at(log: &Log, file: SegmentSpan, offset: i64) -> Result<Input> {
         let mut input = Input::open(log, file)?;
         let segment = &input.file.segment;
         if offset > segment.first.next_offset {
@@ -83,7 +83,7 @@ impl Input {
             self.before = Some((header.index, header.next_offset(), header.chain));
             self.pos += header.frame_len();
         }
-        let last_chain = segment.kept.unwrap_or(self.file.last.chain);
+        let last_chain = segment.compacted.unwrap_or(self.file.last.chain);
         if self.is_at_end() && self.before.is_some_and(|(_, _, chain)| chain != last_chain) {
             segment.add_damage(
                 self.file

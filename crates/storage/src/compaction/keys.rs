@@ -24,7 +24,7 @@ pub(super) struct Hashed {
 /// Open addressing; nothing is ever removed.
 pub(super) struct KeyMap {
     slots: Vec<Slot>,
-    room: usize,
+    remaining_capacity: usize,
     seed: u64,
     /// The offset preceding the first inserted offset.
     before: Option<i64>,
@@ -39,7 +39,7 @@ impl KeyMap {
             .max(2) as usize;
         KeyMap {
             slots: vec![[0; 5]; slots],
-            room: slots * LOAD_PERCENT / 100,
+            remaining_capacity: slots * LOAD_PERCENT / 100,
             seed,
             before: None,
         }
@@ -53,10 +53,10 @@ impl KeyMap {
         };
         let (at, [a, b, c, d]) = (self.slot_of(key), key.words);
         if self.slots[at][4] == 0 {
-            let Some(room) = self.room.checked_sub(1) else {
+            let Some(room) = self.remaining_capacity.checked_sub(1) else {
                 return false;
             };
-            self.room = room;
+            self.remaining_capacity = room;
         }
         self.slots[at] = [a, b, c, d, distance];
         true

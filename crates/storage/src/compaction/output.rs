@@ -16,11 +16,11 @@ use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::footer::Footer;
 use crate::frame::{EntryKind, FrameHeader};
 use crate::ids::FileId;
-use crate::index::{Noted, SparseIndex};
+use crate::index::{PayloadSummary, SparseIndex};
 use crate::install::{create, remove};
 use crate::log::Log;
+use crate::log::compacted::{Claim, SegmentSpan};
 use crate::log::effects::{Effects, Payload};
-use crate::log::kept::{Claim, Stretch};
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::producers::Producers;
@@ -90,7 +90,7 @@ impl Output {
     }
 
     /// Appends the retained part of the batch from frame `original`. Returns the bytes added.
-    pub(super) fn push(&mut self, was: &FrameHeader, batch: &[u8]) -> Result<u64> {
+    pub(super) fn push(&mut self, original: &FrameHeader, batch: &[u8]) -> Result<u64> {
         let inner =
             BatchHeader::decode(batch).map_err(|error| Error::Refused(error.to_string()))?;
         let (pos, (number, chain)) = (self.end(), self.frame);
@@ -99,11 +99,11 @@ impl Output {
             payload_len: batch.len() as u32,
             payload_crc: inner.crc,
             index: number + 1,
-            ..*was
+            ..*original
         };
         header.chain = header.chain_after(chain);
         self.frame = (header.index, header.chain);
-        let noted = Noted::of(&header, pos, Payload::whole(batch));
+        let noted = PayloadSummary::of(&header, pos, Payload::whole(batch));
         self.index
             .push(header.index, header.base_offset, pos, chain, noted);
         self.buffer.extend_from_slice(&header.encode());
@@ -124,7 +124,7 @@ impl Output {
     }
 
     /// Records that all retained batches of `file` have been written.
-    pub(super) fn replaces(&mut self, file: &Stretch) {
+    pub(super) fn replaces(&mut self, file: &SegmentSpan) {
         self.last = file.last;
         self.replaced_bytes += file.segment.end();
         if let Some(state) = state_in(&self.log, &file.segment) {
@@ -194,7 +194,7 @@ impl Output {
             producers,
             index: std::mem::take(&mut self.index),
             membership,
-            kept: Some(self.frame.1),
+            compacted: Some(self.frame.1),
         };
         let header = FileHeader {
             id: self.id,
@@ -208,8 +208,8 @@ impl Output {
         if let Some(dir) = self.path.parent() {
             shared.fatal(shared.dirs.sync(shared, dir))?;
         }
-        let segment = Segment::found(self.id, self.first, self.path.clone(), end, true, end)
-            .with_kept(footer.kept);
+        let segment = Segment::existing(self.id, self.first, self.path.clone(), end, true, end)
+            .with_compacted(footer.compacted);
         segment.set_verified(FIRST_FRAME, end);
         segment.age.learn(footer.index.max_timestamp);
         self.is_live = claim.exchange(segment, self.last.index)?;

@@ -14,7 +14,7 @@ use super::{Goal, Reached};
 use crate::error::{Error, Result};
 use crate::frame::{FrameHeader, chain_seed};
 use crate::log::Log;
-use crate::log::kept::{Claim, Stretch};
+use crate::log::compacted::{Claim, SegmentSpan};
 
 /// Maximum input for one compacted segment, as a multiple of `segment.bytes`. The input's space is
 /// freed only when the output is complete.
@@ -37,7 +37,7 @@ pub struct Pass {
 #[derive(Clone, Copy)]
 enum Phase {
     /// Collects keys, starting at this offset.
-    Learn(i64),
+    CollectKeys(i64),
     /// Checks whether a compacted segment has records to remove. Holds the tally from before that
     /// segment.
     Probe(Tally),
@@ -52,14 +52,14 @@ impl Log {
     pub fn begin_pass(self: &Arc<Self>) -> Option<Pass> {
         if !self.compaction().is_due()
             || !self.quarantined().is_empty()
-            || self.unproven().is_some()
+            || self.unverified().is_some()
             || self.broken().is_some()
             || self.has_uncommitted_decision()
         {
             return None;
         }
         let (claim, state) = self.claim()?;
-        let from = state.reached.goal.seen;
+        let from = state.reached.goal.compact_below;
         let options = &self.shared.options;
         let memory_bytes =
             options.compaction_memory_bytes / options.compaction_threads.max(1) as u64;
@@ -68,7 +68,7 @@ impl Log {
             log: self.clone(),
             rule: Rule::new(from, state.decision.goal, memory_bytes, seed),
             decided: state.decision.goal,
-            phase: Phase::Learn(from),
+            phase: Phase::CollectKeys(from),
             done_index: 0,
             input: None,
             output: None,
@@ -95,8 +95,8 @@ impl Pass {
             .check()
             .and_then(|()| match (self.phase, self.input.take()) {
                 (Phase::Done, _) => Ok(None),
-                (Phase::Learn(from), None) => self.learn_next(from).map(|()| Some(0)),
-                (Phase::Learn(_), Some(input)) => self.learn(input, pause).map(Some),
+                (Phase::CollectKeys(from), None) => self.collect_next(from).map(|()| Some(0)),
+                (Phase::CollectKeys(_), Some(input)) => self.collect_keys(input, pause).map(Some),
                 (_, None) => self.rewrite_next().map(|()| Some(0)),
                 (Phase::Probe(before), Some(input)) => self.probe(input, before, pause).map(Some),
                 (Phase::Rewrite, Some(input)) => self.rewrite(input, pause).map(Some),
@@ -106,13 +106,13 @@ impl Pass {
 
     /// Returns the segment after `index` if it starts below the goal. No list is cached, because
     /// retention may delete segments concurrently.
-    fn file_behind(&self, index: u64) -> Option<Stretch> {
-        let file = self.log.closed_file_behind(index);
-        file.filter(|file| file.segment.first.next_offset < self.rule.goal.seen)
+    fn segment_after(&self, index: u64) -> Option<SegmentSpan> {
+        let file = self.log.closed_segment_after(index);
+        file.filter(|file| file.segment.first.next_offset < self.rule.goal.compact_below)
     }
 
-    fn open(&mut self, file: Stretch, from: i64) -> Result<()> {
-        let to = file.last.next_offset.min(self.rule.goal.seen);
+    fn open(&mut self, file: SegmentSpan, from: i64) -> Result<()> {
+        let to = file.last.next_offset.min(self.rule.goal.compact_below);
         let aborted = self
             .log
             .aborted_blocking(file.segment.first.next_offset, to)?;
@@ -121,8 +121,8 @@ impl Pass {
         Ok(())
     }
 
-    fn learn_next(&mut self, from: i64) -> Result<()> {
-        while let Some(file) = self.file_behind(self.done_index) {
+    fn collect_next(&mut self, from: i64) -> Result<()> {
+        while let Some(file) = self.segment_after(self.done_index) {
             self.done_index = file.last.index;
             if file.last.next_offset > from {
                 return self.open(file, from);
@@ -132,23 +132,23 @@ impl Pass {
         Ok(())
     }
 
-    fn learn(&mut self, mut input: Input, pause: &mut dyn FnMut()) -> Result<u64> {
+    fn collect_keys(&mut self, mut input: Input, pause: &mut dyn FnMut()) -> Result<u64> {
         let options = &self.log.shared.options;
         let bytes = input.read(&self.log, |header, batch| match header.kind.has_records() {
             true => self
                 .rule
-                .learn(batch, options, pause)
+                .collect_keys(batch, options, pause)
                 .map_err(unreadable(header)),
             false => Ok(()),
         })?;
-        if !input.is_at_end() && !input.has_passed(self.rule.goal.seen) {
+        if !input.is_at_end() && !input.has_passed(self.rule.goal.compact_below) {
             self.input = Some(input);
         }
         Ok(bytes)
     }
 
     /// Whether to merge `next` into a compacted segment of size `bytes` that starts at `begins_ms`.
-    fn merges(&self, bytes: u64, begins_ms: i64, next: &Stretch) -> bool {
+    fn merges(&self, bytes: u64, begins_ms: i64, next: &SegmentSpan) -> bool {
         let config = self.log.config();
         // Retention deletes whole segments, so old records must not be merged into newer segments
         // indefinitely.
@@ -158,7 +158,7 @@ impl Pass {
     }
 
     fn rewrite_next(&mut self) -> Result<()> {
-        let next = self.file_behind(self.done_index);
+        let next = self.segment_after(self.done_index);
         let goes_on = self
             .output
             .as_ref()
@@ -176,10 +176,11 @@ impl Pass {
         };
         self.done_index = file.last.index;
         let segment = &file.segment;
-        let takes_more = |after: Stretch| self.merges(segment.end(), segment.first.time_ms, &after);
+        let takes_more =
+            |after: SegmentSpan| self.merges(segment.end(), segment.first.time_ms, &after);
         let may_stay = !goes_on
-            && segment.kept.is_some()
-            && !self.file_behind(file.last.index).is_some_and(takes_more);
+            && segment.compacted.is_some()
+            && !self.segment_after(file.last.index).is_some_and(takes_more);
         self.phase = if may_stay {
             Phase::Probe(self.rule.tally)
         } else {
@@ -242,10 +243,10 @@ impl Pass {
         // If the pass stopped short of the decision, segments that were repaired or recovered
         // without tables may be compacted beyond the goal.
         let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
-        self.claim.reach(Reached {
+        self.claim.set_progress(Reached {
             goal,
             digest: is_comparable.then_some(tally.digest),
-            first_tombstone: tally.first_tombstone.min(goal.seen),
+            first_tombstone: tally.first_tombstone.min(goal.compact_below),
         })
     }
 }

@@ -80,9 +80,9 @@ impl Log {
             }
         }
         self.age_tombstones(&mut next, &state, policy, ages);
-        next.goal.seen = self
-            .compactable_end(last.goal.seen, policy, ages, others)
-            .unwrap_or(last.goal.seen);
+        next.goal.compact_below = self
+            .compactable_end(last.goal.compact_below, policy, ages, others)
+            .unwrap_or(last.goal.compact_below);
         if next.goal != last.goal {
             next.goal.start = own.log_start.max(last.goal.start);
         }
@@ -110,7 +110,7 @@ impl Log {
         if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
             // Avoid a pass that would remove no tombstones.
             if old.offset > state.reached.first_tombstone {
-                next.goal.forget = next.goal.forget.max(old.offset);
+                next.goal.purge_below = next.goal.purge_below.max(old.offset);
             }
             next.aging = next.cleaned;
         }

@@ -17,13 +17,13 @@ use super::{CompactionReport, Goal, Reached};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::frame::{FrameFault, FrameHeader};
-use crate::log::kept::{Claim, Stretch};
-use crate::log::{Log, check_whole};
+use crate::log::compacted::{Claim, SegmentSpan};
+use crate::log::{Log, validate_frame};
 
 /// A repair in progress. Each segment takes effect as soon as it is complete.
 pub struct Repair {
     log: Arc<Log>,
-    files: VecDeque<Stretch>,
+    files: VecDeque<SegmentSpan>,
     /// The first segment in `files` is rebuilt up to this offset.
     next_offset: i64,
     output: Option<Output>,
@@ -35,16 +35,17 @@ impl Log {
     /// if there are none, the log was never compacted, or a repair cannot start now.
     pub fn begin_repair(self: &Arc<Self>, below: i64) -> Option<Repair> {
         let (claim, state) = self.claim()?;
-        let is_damaged = |file: &Stretch| !file.segment.damage().is_empty();
-        let mut files = self.files_at_rest();
+        let is_damaged = |file: &SegmentSpan| !file.segment.damage().is_empty();
+        let mut files = self.replaceable_segments();
         files.retain(|file| {
-            file.segment.kept.is_some() || state.index > 0 && file.segment.first.next_offset < below
+            file.segment.compacted.is_some()
+                || state.index > 0 && file.segment.first.next_offset < below
         });
         files.truncate(files.iter().rposition(is_damaged)? + 1);
         // An uncompacted segment must not precede a compacted one. If the source may have removed
         // tombstones, the earlier values must be removed first.
         files.retain(|file| {
-            is_damaged(file) || file.segment.kept.is_none() || state.withheld_below() > 0
+            is_damaged(file) || file.segment.compacted.is_none() || state.withheld_below() > 0
         });
         Some(Repair {
             log: self.clone(),
@@ -57,11 +58,11 @@ impl Log {
 
     /// Marks all compacted segments as damaged, because a majority of replicas has different
     /// records.
-    pub fn distrust_kept(&self) {
+    pub fn quarantine_compacted(&self) {
         for file in self
             .closed_files()
             .iter()
-            .filter(|file| file.segment.kept.is_some())
+            .filter(|file| file.segment.compacted.is_some())
         {
             file.segment.add_damage(
                 file.as_damage("most replicas have different records after compaction"),
@@ -161,7 +162,7 @@ impl Repair {
         }
         output.replaces(file);
         let reached = self.log.compaction().reached;
-        self.claim.reach(Reached {
+        self.claim.set_progress(Reached {
             digest: None,
             ..reached
         })?;
@@ -170,19 +171,19 @@ impl Repair {
         Ok(())
     }
 
-    fn check_source(&self, source: &CompactionReport, file: &Stretch) -> Result<()> {
+    fn check_source(&self, source: &CompactionReport, file: &SegmentSpan) -> Result<()> {
         let (own, theirs) = (self.log.compaction(), source.state);
         // A range without tombstones is equivalent to one whose tombstones were removed.
         let done = Goal {
-            forget: theirs
+            purge_below: theirs
                 .reached
                 .goal
-                .forget
+                .purge_below
                 .max(theirs.reached.first_tombstone),
             ..theirs.reached.goal
         };
         let is_as_far = done.covers(&own.reached.goal)
-            && theirs.reached.goal.seen >= own.decision.cleaned.offset
+            && theirs.reached.goal.compact_below >= own.decision.cleaned.offset
             || self.log.shared.has_bug(Bug::RepairFromAny);
         let has_all =
             source.commit_index >= file.last.index && source.log_start <= self.log.log_start();
@@ -202,7 +203,7 @@ fn check_frames(frames: &[(FrameHeader, Bytes)], mut left: Range<i64>) -> Result
             index: header.index,
             fault,
         };
-        check_whole(header, batch).map_err(invalid)?;
+        validate_frame(header, batch).map_err(invalid)?;
         if !header.kind.has_records()
             || header.base_offset < left.start
             || header.next_offset() > left.end

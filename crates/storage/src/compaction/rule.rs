@@ -1,8 +1,8 @@
 //! Selects the records that compaction retains. Performs no I/O.
 //!
-//! Aborted and superseded records are removed below [`Goal::seen`]. Tombstones and markers are
-//! removed below [`Goal::forget`]. Records without a key are retained. Empty batches are removed,
-//! except the last one, which advances readers to the end of the compacted range.
+//! Aborted and superseded records are removed below [`Goal::compact_below`]. Tombstones and markers
+//! are removed below [`Goal::purge_below`]. Records without a key are retained. Empty batches are
+//! removed, except the last one, which advances readers to the end of the compacted range.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::Goal;
 use super::keys::{Hashed, KeyMap};
-use crate::bugs::{Bug, planted};
+use crate::bugs::{Bug, is_injected};
 use crate::index::Aborted;
 use crate::options::StoreOptions;
 
@@ -71,21 +71,26 @@ impl Rule {
                 first_tombstone: i64::MAX,
             },
             from,
-            keys: KeyMap::new((goal.seen - from).max(0) as u64, memory_bytes, seed),
+            keys: KeyMap::new(
+                (goal.compact_below - from).max(0) as u64,
+                memory_bytes,
+                seed,
+            ),
         }
     }
 
     /// Adds a batch's keys to the map. Calls `pause` every few records.
-    pub(super) fn learn(
+    pub(super) fn collect_keys(
         &mut self,
         batch: &[u8],
         options: &StoreOptions,
         pause: &mut dyn FnMut(),
     ) -> Result<()> {
         let header = BatchHeader::decode(batch)?;
-        let is_outside = header.next_offset() <= self.from || header.base_offset >= self.goal.seen;
-        let is_marker = header.is_control() && !planted(options, Bug::MarkerIsKey);
-        let is_aborted = self.aborted.has(&header) && !planted(options, Bug::SeeAborted);
+        let is_outside =
+            header.next_offset() <= self.from || header.base_offset >= self.goal.compact_below;
+        let is_marker = header.is_control() && !is_injected(options, Bug::MarkerIsKey);
+        let is_aborted = self.aborted.has(&header) && !is_injected(options, Bug::SeeAborted);
         if is_outside || is_marker || is_aborted {
             return Ok(());
         }
@@ -95,12 +100,12 @@ impl Rule {
             self.keys.hash_all(records, &mut keys);
             for (record, key) in records.iter().zip(&keys) {
                 if let Some(key) = *key
-                    && (self.from..self.goal.seen).contains(&record.offset)
+                    && (self.from..self.goal.compact_below).contains(&record.offset)
                     && !self.keys.insert(key, record.offset)
-                    && !planted(options, Bug::MapTellsResult)
+                    && !is_injected(options, Bug::MapTellsResult)
                 {
-                    self.goal.seen = record.offset;
-                    self.goal.forget = self.goal.forget.min(record.offset);
+                    self.goal.compact_below = record.offset;
+                    self.goal.purge_below = self.goal.purge_below.min(record.offset);
                 }
             }
         })
@@ -114,10 +119,10 @@ impl Rule {
         pause: &mut dyn FnMut(),
     ) -> Result<Retained> {
         let header = BatchHeader::decode(batch)?;
-        if header.base_offset >= self.goal.seen {
+        if header.base_offset >= self.goal.compact_below {
             return Ok(Retained::All);
         }
-        let left = match self.aborted.has(&header) && !planted(options, Bug::KeepAborted) {
+        let left = match self.aborted.has(&header) && !is_injected(options, Bug::KeepAborted) {
             true => Retained::Nothing,
             false => {
                 let mut keys = Vec::new();
@@ -125,13 +130,13 @@ impl Rule {
                     pause();
                     self.keys.hash_all(records, &mut keys);
                     for ((record, key), stays) in records.iter().zip(&keys).zip(stay) {
-                        *stays = self.stays(&header, record, *key, options);
+                        *stays = self.retains(&header, record, *key, options);
                     }
                 })?
             }
         };
-        let is_last =
-            header.next_offset() >= self.goal.seen && !planted(options, Bug::DropLastBatch);
+        let is_last = header.next_offset() >= self.goal.compact_below
+            && !is_injected(options, Bug::DropLastBatch);
         Ok(match left {
             Retained::Nothing if is_last && header.record_count == 0 => Retained::All,
             Retained::Nothing if is_last => Retained::Some(Batch::empty(
@@ -143,24 +148,25 @@ impl Rule {
         })
     }
 
-    fn stays(
+    fn retains(
         &mut self,
         batch: &BatchHeader,
         record: &RecordRef<'_>,
         key: Option<Hashed>,
         options: &StoreOptions,
     ) -> bool {
-        if record.offset >= self.goal.seen {
+        if record.offset >= self.goal.compact_below {
             return true;
         }
         let key = key.filter(|_| !batch.is_control());
         let newest = key.and_then(|key| self.keys.newest(key));
-        if newest.is_some_and(|newest| newest > record.offset || planted(options, Bug::DropNewest))
+        if newest
+            .is_some_and(|newest| newest > record.offset || is_injected(options, Bug::DropNewest))
         {
             return false;
         }
         if batch.is_control() || key.is_some() && !record.has_value {
-            if record.offset < self.goal.forget {
+            if record.offset < self.goal.purge_below {
                 return false;
             }
             self.tally.first_tombstone = self.tally.first_tombstone.min(record.offset);

@@ -14,22 +14,22 @@ pub struct Goal {
     /// The leader's log start offset. Digests cover the records from this offset.
     pub start: i64,
     /// Records that are superseded or aborted below this offset are removed.
-    pub seen: i64,
+    pub compact_below: i64,
     /// Tombstones and markers below this offset are removed.
-    pub forget: i64,
+    pub purge_below: i64,
 }
 
 impl Goal {
     /// Whether this goal removes everything that `other` removes.
     pub fn covers(&self, other: &Goal) -> bool {
-        self.seen >= other.seen && self.forget >= other.forget
+        self.compact_below >= other.compact_below && self.purge_below >= other.purge_below
     }
 }
 
 /// An offset up to which all replicas have compacted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cleaned {
-    /// The lowest [`Goal::seen`] that the replicas reported.
+    /// The lowest [`Goal::compact_below`] that the replicas reported.
     pub offset: i64,
     /// When the leader learned the offset, in Unix milliseconds.
     pub since_ms: i64,
@@ -80,7 +80,7 @@ impl Decision {
             })
         };
         let (cleaned, aging) = (next()?, next()?);
-        match [0, goal.forget, cleaned.offset, goal.seen].is_sorted()
+        match [0, goal.purge_below, cleaned.offset, goal.compact_below].is_sorted()
             && aging.offset <= cleaned.offset
         {
             true => Ok(Decision {
@@ -128,7 +128,7 @@ impl CompactionState {
     /// tombstones other replicas have dropped (INV-13).
     pub(crate) fn withheld_below(&self) -> i64 {
         let cleaned = self.decision.cleaned.offset;
-        if self.reached.goal.seen < cleaned {
+        if self.reached.goal.compact_below < cleaned {
             cleaned
         } else {
             0
@@ -143,8 +143,8 @@ impl CompactionState {
         self.decision = Decision {
             goal: Goal {
                 start: new.goal.start.max(old.goal.start),
-                seen: new.goal.seen.max(old.goal.seen),
-                forget: new.goal.forget.max(old.goal.forget),
+                compact_below: new.goal.compact_below.max(old.goal.compact_below),
+                purge_below: new.goal.purge_below.max(old.goal.purge_below),
             },
             cleaned: if new.cleaned.offset < old.cleaned.offset {
                 old.cleaned
@@ -219,15 +219,15 @@ impl CompactionReport {
 
 fn put_goal(goal: &Goal, out: &mut Vec<u8>) {
     out.i64(goal.start);
-    out.i64(goal.seen);
-    out.i64(goal.forget);
+    out.i64(goal.compact_below);
+    out.i64(goal.purge_below);
 }
 
 fn read_goal(reader: &mut Reader<'_>) -> Result<Goal, Malformed> {
     Ok(Goal {
         start: reader.i64()?,
-        seen: reader.i64()?,
-        forget: reader.i64()?,
+        compact_below: reader.i64()?,
+        purge_below: reader.i64()?,
     })
 }
 

@@ -19,14 +19,14 @@ use crate::log::Log;
 use crate::store::Store;
 
 /// Poll interval for logs whose pass is due but cannot start.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Backoff after a failed pass.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Minimum work between pauses. Much shorter slices increased the latency of other threads in a
 /// virtual machine.
 const SLICE: Duration = Duration::from_micros(500);
 /// A pause lasts as long as the preceding work, up to this limit. Longer work is mostly disk wait.
-const REST_MAX: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(1);
 /// A pass uses the full rate when log growth exceeds its I/O divided by this value. Each produced
 /// byte costs about four bytes of I/O.
 const GROWTH_PART_MAX: u64 = 8;
@@ -48,7 +48,7 @@ pub(crate) struct Compactors {
 #[derive(Debug, Default)]
 struct Schedule {
     /// Incremented whenever the logs need to be checked again.
-    news: u64,
+    notifications: u64,
     stop: bool,
     /// The time at which the I/O of all completed steps no longer exceeds the rate limit.
     within_rate_at: Option<Instant>,
@@ -91,18 +91,22 @@ impl Backlog {
 
 /// Returns how long to pause after working since `rested_at`. A thread that is slower than the rate
 /// limit does not pause.
-fn rest(now: Instant, rested_at: Instant, within_rate_at: Option<Instant>) -> Option<Duration> {
+fn pause_duration(
+    now: Instant,
+    rested_at: Instant,
+    within_rate_at: Option<Instant>,
+) -> Option<Duration> {
     let (worked, spare) = (
         now - rested_at,
         within_rate_at?.checked_duration_since(now)?,
     );
-    (worked >= SLICE).then(|| worked.min(spare).min(REST_MAX))
+    (worked >= SLICE).then(|| worked.min(spare).min(PAUSE_MAX))
 }
 
 impl Compactors {
     /// Signals that a compaction pass may be due.
     pub(crate) fn notify(&self) {
-        self.schedule.lock().news += 1;
+        self.schedule.lock().notifications += 1;
         self.wake.notify_all();
     }
 
@@ -120,7 +124,7 @@ impl Compactors {
             let began = Instant::now();
             let (within_rate_at, mut rested_at) = (self.schedule.lock().within_rate_at, began);
             let mut pause = || {
-                if let Some(time) = rest(Instant::now(), rested_at, within_rate_at) {
+                if let Some(time) = pause_duration(Instant::now(), rested_at, within_rate_at) {
                     std::thread::sleep(time);
                     rested_at = Instant::now();
                 }
@@ -131,9 +135,9 @@ impl Compactors {
             };
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             backlog.done += bytes;
-            backlog.appended = log.bytes_behind(began_at);
+            backlog.appended = log.bytes_after(began_at);
             let mut schedule = self.schedule.lock();
-            backlog.others_wait = withholds || alone_at != Some(schedule.news);
+            backlog.others_wait = withholds || alone_at != Some(schedule.notifications);
             let bytes_per_second = backlog.rate(log.shared.options.compaction_bytes_per_second);
             let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
             let until = schedule.count(began, takes);
@@ -152,11 +156,11 @@ pub(crate) fn run(store: &Store) {
     let shared = store.shared();
     let all = &shared.compactors;
     loop {
-        let news = all.schedule.lock().news;
+        let notifications = all.schedule.lock().notifications;
         let mut due = store.logs();
         due.retain(|log| log.compaction().is_due() && shared.poisoned().is_none());
         let (is_idle, mut has_worked) = (due.is_empty(), false);
-        let alone_at = (due.len() == 1).then_some(news);
+        let alone_at = (due.len() == 1).then_some(notifications);
         for log in due {
             let replica = log.spec().replica;
             if all.schedule.lock().failed.contains_key(&replica) {
@@ -177,9 +181,9 @@ pub(crate) fn run(store: &Store) {
             }
         }
         let mut schedule = all.schedule.lock();
-        while !schedule.stop && !has_worked && schedule.news == news {
+        while !schedule.stop && !has_worked && schedule.notifications == notifications {
             if !is_idle {
-                all.wake.wait_for(&mut schedule, LOOK_EVERY);
+                all.wake.wait_for(&mut schedule, POLL_INTERVAL);
                 break;
             }
             all.wake.wait_for(&mut schedule, RETURN_EVERY);
@@ -201,7 +205,7 @@ mod tests {
 
     /// Simulates 100 steps of `chunks` chunks. Returns the time per step and the longest
     /// uninterrupted work in the last step.
-    fn paced(chunks: u32) -> (Duration, Duration) {
+    fn simulate_throttling(chunks: u32) -> (Duration, Duration) {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         let (mut now, mut longest) = (start, Duration::ZERO);
         for _ in 0..100 {
@@ -210,7 +214,7 @@ mod tests {
             for _ in 0..chunks {
                 now += CHUNK;
                 longest = longest.max(now - rested_at);
-                if let Some(time) = rest(now, rested_at, schedule.within_rate_at) {
+                if let Some(time) = pause_duration(now, rested_at, schedule.within_rate_at) {
                     now += time;
                     rested_at = now;
                 }
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_takes_all_of_the_rate_where_half_would_fall_behind() {
+    fn pass_uses_full_rate_when_half_rate_would_lag() {
         let rate = |others_wait, appended, done| {
             let backlog = Backlog {
                 others_wait,
@@ -238,17 +242,24 @@ mod tests {
     }
 
     #[test]
-    fn rests_keep_the_rate_and_cost_none_of_it() {
+    fn pauses_preserve_the_configured_rate() {
         for chunks in [10, 150, 250, 310] {
-            let (step, _) = paced(chunks);
+            let (step, _) = simulate_throttling(chunks);
             let off = step.abs_diff(STEP_AT_THE_RATE);
             assert!(off < STEP_AT_THE_RATE / 50, "{chunks}: {step:?}");
         }
-        assert_eq!(paced(400), (400 * CHUNK, 400 * CHUNK), "too slow to rest");
+        assert_eq!(
+            simulate_throttling(400),
+            (400 * CHUNK, 400 * CHUNK),
+            "too slow to rest"
+        );
     }
 
     #[test]
     fn a_pass_that_needs_half_a_core_or_less_works_in_slices() {
-        assert_eq!([paced(20).1, paced(150).1], [SLICE; 2]);
+        assert_eq!(
+            [simulate_throttling(20).1, simulate_throttling(150).1],
+            [SLICE; 2]
+        );
     }
 }

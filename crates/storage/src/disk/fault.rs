@@ -100,7 +100,7 @@ impl FaultDisk {
     /// An operation is a sector write, the start, middle or end of a sync, or a change to a
     /// directory, length or reservation.
     pub fn crash_after(&self, ops: u64) {
-        self.world.lock().fuse = Some(ops);
+        self.world.lock().ops_until_crash = Some(ops);
     }
 
     /// Whether the crash scheduled by [`FaultDisk::crash_after`] has occurred.
@@ -143,7 +143,7 @@ impl FaultDisk {
 
     /// Cancels all pending injected faults.
     pub fn forget_planned(&self) {
-        self.world.lock().forget_planned();
+        self.world.lock().clear_planned();
     }
 
     /// Makes the next sync of a matching path fail with EIO and mark its sectors clean. At least

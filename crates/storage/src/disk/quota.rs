@@ -19,14 +19,14 @@ impl Quota {
         if error.kind() != ErrorKind::QuotaExceeded {
             return error;
         }
-        if !self.was_met_lately() {
+        if !self.recently_exceeded() {
             tracing::warn!(%error, "disk quota exceeded; treating the disk as full");
         }
         *self.0.lock() = Some(Instant::now());
         io::Error::new(ErrorKind::StorageFull, error)
     }
 
-    pub(super) fn was_met_lately(&self) -> bool {
+    pub(super) fn recently_exceeded(&self) -> bool {
         self.0.lock().is_some_and(|at| at.elapsed() < FULL_FOR)
     }
 }
@@ -38,10 +38,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_refusal_by_a_quota_makes_the_disk_full() {
+    fn only_quota_errors_mark_the_disk_full() {
         let quota = Quota::default();
-        let told = |errno: Errno| (quota.as_full(errno.into()).kind(), quota.was_met_lately());
-        assert_eq!(told(Errno::NOENT), (ErrorKind::NotFound, false));
-        assert_eq!(told(Errno::DQUOT), (ErrorKind::StorageFull, true));
+        let outcome = |errno: Errno| {
+            (
+                quota.as_full(errno.into()).kind(),
+                quota.recently_exceeded(),
+            )
+        };
+        assert_eq!(outcome(Errno::NOENT), (ErrorKind::NotFound, false));
+        assert_eq!(outcome(Errno::DQUOT), (ErrorKind::StorageFull, true));
     }
 }

@@ -35,7 +35,7 @@ const DIR_MODE: u32 = 0o750;
 /// The operating system's disk. Clones share the direct I/O and quota status.
 #[derive(Clone, Debug, Default)]
 pub struct RealDisk {
-    direct_refused: Arc<AtomicBool>,
+    direct_unsupported: Arc<AtomicBool>,
     quota: Arc<Quota>,
 }
 
@@ -50,7 +50,7 @@ impl RealDisk {
     /// bypass the page cache.
     #[must_use]
     pub fn direct_reads_refused(&self) -> bool {
-        self.direct_refused.load(Ordering::Relaxed)
+        self.direct_unsupported.load(Ordering::Relaxed)
     }
 }
 
@@ -72,7 +72,7 @@ impl Disk for RealDisk {
         }
         Ok(Arc::new(RealFile {
             file,
-            direct_refused: Arc::clone(&self.direct_refused),
+            direct_unsupported: Arc::clone(&self.direct_unsupported),
             quota: Arc::clone(&self.quota),
         }))
     }
@@ -148,13 +148,13 @@ impl Disk for RealDisk {
             // Other errors do not imply that the path was removed.
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        Ok(DirLock::watched(file, is_there))
+        Ok(DirLock::with_presence_check(file, is_there))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(path)?;
         // A new segment needs an inode. File systems without an inode limit report 0 of 0.
-        match stat.f_files > 0 && stat.f_favail == 0 || self.quota.was_met_lately() {
+        match stat.f_files > 0 && stat.f_favail == 0 || self.quota.recently_exceeded() {
             true => Ok(0),
             false => Ok(stat.f_bavail.saturating_mul(stat.f_frsize)),
         }
@@ -179,7 +179,7 @@ pub fn is_in_memory(path: &Path) -> bool {
 #[derive(Debug)]
 struct RealFile {
     file: File,
-    direct_refused: Arc<AtomicBool>,
+    direct_unsupported: Arc<AtomicBool>,
     quota: Arc<Quota>,
 }
 
@@ -200,10 +200,10 @@ impl RealFile {
     /// assumed.
     fn has_direct_reads(&self) -> bool {
         let wanted = StatxFlags::DIOALIGN;
-        let said = rustix::fs::statx(&self.file, c"", AtFlags::EMPTY_PATH, wanted);
-        said.is_ok_and(|said| {
-            let says = StatxFlags::from_bits_retain(said.stx_mask).contains(wanted);
-            !says || said.stx_dio_mem_align > 0
+        let stat = rustix::fs::statx(&self.file, c"", AtFlags::EMPTY_PATH, wanted);
+        stat.is_ok_and(|stat| {
+            let is_reported = StatxFlags::from_bits_retain(stat.stx_mask).contains(wanted);
+            !is_reported || stat.stx_dio_mem_align > 0
         })
     }
 
@@ -234,7 +234,7 @@ impl RealFile {
 
     /// Fallback without direct I/O: drops the clean pages, then reads through the cache.
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
-        if !self.direct_refused.swap(true, Ordering::Relaxed) {
+        if !self.direct_unsupported.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "direct reads are unavailable: the file system does not support O_DIRECT (for example, ext4 with data=journal), /proc is not mounted, or statx is not allowed; after a failed sync, recovery cannot determine which data is on the device"
             );
@@ -290,7 +290,7 @@ impl DiskFile for RealFile {
     fn read_device_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         match self.read_direct(pos, buf) {
             // `NotFound` means that `/proc` is missing, for example in a chroot.
-            Err(e) if refuses_direct(&e) || e.kind() == ErrorKind::NotFound => {
+            Err(e) if is_direct_unsupported(&e) || e.kind() == ErrorKind::NotFound => {
                 self.read_dropping_cache(pos, buf)
             }
             other => other,
@@ -344,8 +344,8 @@ impl DiskFile for RealFile {
                 self.set_len(before)?;
             }
             if error.kind() == ErrorKind::Unsupported {
-                let why = "the file system does not support fallocate; use a file system such as ext4 or xfs";
-                return Err(io::Error::new(ErrorKind::Unsupported, why));
+                let message = "the file system does not support fallocate; use a file system such as ext4 or xfs";
+                return Err(io::Error::new(ErrorKind::Unsupported, message));
             }
             return Err(error);
         }
@@ -414,7 +414,7 @@ impl AlignedBuf {
 }
 
 /// Whether a direct open or read failed because the file system has no direct reads.
-fn refuses_direct(error: &io::Error) -> bool {
+fn is_direct_unsupported(error: &io::Error) -> bool {
     [Errno::INVAL, Errno::OPNOTSUPP]
         .iter()
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::disk::DiskFile;
 use crate::error::{Error, Result};
-use crate::journal::cycle::{self, BLOCK, CycleHeader};
+use crate::journal::encoding::{self, BLOCK, GroupCommitHeader};
 
 /// The number of bytes zero-filled ahead of the head before the ring first wraps around.
 const AHEAD: u64 = 4 << 20;
@@ -17,7 +17,7 @@ const AHEAD_DUE: u64 = 256 << 10;
 /// One prewrite chunk. A group commit waits for at most one chunk.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Maximum size of a group commit in bytes.
-pub(crate) const CYCLE_BYTES_MAX: u64 = 8 << 20;
+pub(crate) const COMMIT_BYTES_MAX: u64 = 8 << 20;
 /// Minimum read size during recovery. Most group commits are one block long and would otherwise
 /// need one read each.
 const READ_BYTES: u64 = 1 << 20;
@@ -55,15 +55,15 @@ impl Window<'_> {
     }
 
     /// Returns the intact group commit that starts at `at`, if any.
-    fn cycle(&mut self, at: u64) -> Result<Option<(CycleHeader, &[u8])>> {
-        let Some(header) = cycle::peek(self.get(at, BLOCK)?) else {
+    fn commit_at(&mut self, at: u64) -> Result<Option<(GroupCommitHeader, &[u8])>> {
+        let Some(header) = encoding::peek(self.get(at, BLOCK)?) else {
             return Ok(None);
         };
-        if header.len > self.ring.cycle_bytes_max() {
+        if header.len > self.ring.commit_bytes_max() {
             return Ok(None);
         }
         let bytes = self.get(at, header.len)?;
-        Ok(cycle::is_whole(bytes).then_some((header, bytes)))
+        Ok(encoding::is_intact(bytes).then_some((header, bytes)))
     }
 }
 
@@ -71,7 +71,7 @@ impl Window<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     /// The intact group commits and their bytes, in order.
-    pub(crate) cycles: Vec<(CycleHeader, Vec<u8>)>,
+    pub(crate) commits: Vec<(GroupCommitHeader, Vec<u8>)>,
     /// The absolute position after the last group commit.
     pub(crate) head: u64,
     /// The last sequence number, or the initial value if nothing was found.
@@ -108,8 +108,8 @@ impl Ring {
     }
 
     /// Maximum size of a group commit in this ring, in bytes.
-    pub(crate) fn cycle_bytes_max(&self) -> u64 {
-        CYCLE_BYTES_MAX.min(self.len / 8)
+    pub(crate) fn commit_bytes_max(&self) -> u64 {
+        COMMIT_BYTES_MAX.min(self.len / 8)
     }
 
     /// Writes a padded group commit at an absolute position, without syncing.
@@ -203,7 +203,7 @@ impl Ring {
             if scan.head - from >= self.len {
                 return Ok(scan);
             }
-            let Some((at, later)) = self.look_behind(&scan, rules)? else {
+            let Some((at, later)) = self.find_later_commit(&scan, rules)? else {
                 return Ok(scan);
             };
             let what = format!(
@@ -228,7 +228,7 @@ impl Ring {
     fn scan_on(&self, from: u64, scan: &mut Scan, rules: ScanRules) -> Result<()> {
         let mut window = self.window(rules);
         while scan.head - from < self.len {
-            let Some((header, bytes)) = window.cycle(scan.head)? else {
+            let Some((header, bytes)) = window.commit_at(scan.head)? else {
                 break;
             };
             let follows = header.seq == scan.seq + 1 && header.boot >= scan.boot;
@@ -238,25 +238,29 @@ impl Ring {
             scan.seq = header.seq;
             scan.boot = header.boot.max(scan.boot);
             scan.head += header.len.next_multiple_of(BLOCK);
-            scan.cycles.push((header, bytes.to_vec()));
+            scan.commits.push((header, bytes.to_vec()));
         }
         Ok(())
     }
 
     /// Searches for a later intact group commit that proves the missing one was synced. It must
     /// start within the maximum commit size. Returns its absolute position.
-    fn look_behind(&self, scan: &Scan, rules: ScanRules) -> Result<Option<(u64, CycleHeader)>> {
-        let len = (self.cycle_bytes_max() + 2 * BLOCK).min(self.len);
+    fn find_later_commit(
+        &self,
+        scan: &Scan,
+        rules: ScanRules,
+    ) -> Result<Option<(u64, GroupCommitHeader)>> {
+        let len = (self.commit_bytes_max() + 2 * BLOCK).min(self.len);
         let mut window = self.window(rules);
         for block in 0..len / BLOCK {
             let at = scan.head + block * BLOCK;
-            let Some(header) = cycle::peek(window.get(at, BLOCK)?) else {
+            let Some(header) = encoding::peek(window.get(at, BLOCK)?) else {
                 continue;
             };
             let later = header.seq > scan.seq
                 && header.boot >= scan.boot
                 && header.synced_through > scan.seq;
-            if later && window.cycle(at)?.is_some() {
+            if later && window.commit_at(at)?.is_some() {
                 return Ok(Some((at, header)));
             }
         }
@@ -268,21 +272,21 @@ impl Ring {
     /// or `None` for an empty journal.
     pub(crate) fn oldest(&self) -> Result<Option<(u64, u64, u64)>> {
         let mut window = self.window(ScanRules::default());
-        let mut cycles = std::collections::BTreeMap::new();
+        let mut commits = std::collections::BTreeMap::new();
         let mut at = 0;
         while at < self.len {
-            match window.cycle(at)? {
+            match window.commit_at(at)? {
                 Some((header, _)) => {
-                    cycles.insert(header.seq, (at, header));
+                    commits.insert(header.seq, (at, header));
                     at += header.len.next_multiple_of(BLOCK);
                 }
                 None => at += BLOCK,
             }
         }
-        let mut oldest: Option<(u64, CycleHeader)> = None;
-        for (_, (at, header)) in cycles.into_iter().rev() {
+        let mut oldest: Option<(u64, GroupCommitHeader)> = None;
+        for (_, (at, header)) in commits.into_iter().rev() {
             let end = (at + header.len.next_multiple_of(BLOCK)) % self.len;
-            let follows = |(next, later): &(u64, CycleHeader)| {
+            let follows = |(next, later): &(u64, GroupCommitHeader)| {
                 later.seq == header.seq + 1 && later.boot >= header.boot && end == *next
             };
             if !oldest.as_ref().is_none_or(follows) {
@@ -338,13 +342,13 @@ mod tests {
     }
 
     #[test]
-    fn zeros_stay_ahead_of_the_head_and_off_its_cycles() {
+    fn prewrite_never_overwrites_group_commits() {
         let mut ring = ring(16 << 20, 0);
-        let cycle = vec![7; 2 * BLOCK as usize];
+        let commit = vec![7; 2 * BLOCK as usize];
         let (mut head, mut pieces) = (0, 0);
         while head < 2 * ring.len() {
             let at = head;
-            head += cycle.len() as u64;
+            head += commit.len() as u64;
             // The group commit is not written yet, but its range is reserved.
             if ring.is_prewrite_due(head) {
                 while ring.prewrite(head).unwrap() {
@@ -352,7 +356,7 @@ mod tests {
                 }
                 assert!(!ring.is_prewrite_due(head));
             }
-            ring.write(at, &cycle).unwrap();
+            ring.write(at, &commit).unwrap();
             assert_eq!(byte(&ring, at % ring.len()), 7);
             assert!(head >= ring.len() || ring.prewritten >= head);
         }
@@ -366,11 +370,11 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_may_overtake_the_zeros() {
+    fn group_commit_may_overtake_the_zeros() {
         let mut ring = ring(16 << 20, 0);
         assert!(ring.prewrite(0).unwrap());
-        let cycle = vec![7; 1 << 20];
-        ring.write(0, &cycle).unwrap();
+        let commit = vec![7; 1 << 20];
+        ring.write(0, &commit).unwrap();
         while ring.prewrite(1 << 20).unwrap() {}
         assert_eq!((byte(&ring, 0), byte(&ring, (1 << 20) - 1)), (7, 7));
         assert_eq!(ring.prewritten, (1 << 20) + AHEAD);

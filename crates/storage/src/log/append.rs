@@ -14,7 +14,7 @@ use crate::compaction::Decision;
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::frame::{self, EntryKind, FRAME_HEADER_LEN, FrameHeader, PAYLOAD_LEN_MAX};
-use crate::index::Noted;
+use crate::index::PayloadSummary;
 use crate::membership::CONFIG_LEN_MAX;
 use crate::position::LogPosition;
 use crate::segment::Segment;
@@ -154,7 +154,9 @@ impl Log {
         now_ms: i64,
     ) -> Result<Appended> {
         let payload = decision.encode();
-        if decision.goal.seen > self.high_watermark() || Decision::decode(&payload).is_none() {
+        if decision.goal.compact_below > self.high_watermark()
+            || Decision::decode(&payload).is_none()
+        {
             return Err(Error::Refused(format!(
                 "{decision:?} is not valid for this log"
             )));
@@ -227,10 +229,10 @@ impl Log {
                 state.tail.term
             )));
         }
-        if !state.terms.has_room(term, state.committed.index) {
+        if !state.terms.has_capacity(term, state.committed.index) {
             return Err(Error::Refused("too many terms are uncommitted".into()));
         }
-        if kind == EntryKind::Config && !state.memberships.has_room() {
+        if kind == EntryKind::Config && !state.memberships.has_capacity() {
             return Err(Error::Refused(
                 "too many changes of membership are uncommitted".into(),
             ));
@@ -271,7 +273,7 @@ impl Log {
             header.base_offset,
             pos,
             state.tail.chain,
-            Noted::of(header, pos, payload),
+            PayloadSummary::of(header, pos, payload),
         );
         let mut effects = Effects::of(header, payload);
         // Whether the frame was replicated from another replica.
@@ -282,7 +284,7 @@ impl Log {
         if is_copy && self.shared.has_bug(Bug::ForgetFollowersProducers) {
             effects.producer = None;
         }
-        let place = LogPosition {
+        let position = LogPosition {
             file: segment.id,
             pos: pos + len,
             index: header.index,
@@ -291,7 +293,7 @@ impl Log {
             next_offset: header.next_offset(),
             time_ms: header.append_time_ms,
         };
-        self.remember(state, place, effects, is_copy);
+        self.track_entry(state, position, effects, is_copy);
         state.pending_bytes += len;
         state.pending.push_back(Pending {
             _held: Held::new(&self.shared.held_bytes, len + Held::PER_ENTRY),
@@ -313,32 +315,39 @@ impl Log {
         })
     }
 
-    fn remember(&self, state: &mut LogState, place: LogPosition, effects: Effects, is_copy: bool) {
-        let forgotten = effects.producer.as_ref();
-        let silent_ms = forgotten.and_then(|write| state.producers.apply(write));
-        let known_ms = self.config().producer_expiry_ms;
+    fn track_entry(
+        &self,
+        state: &mut LogState,
+        position: LogPosition,
+        effects: Effects,
+        is_copy: bool,
+    ) {
+        let producer = effects.producer.as_ref();
+        let idle_ms = producer.and_then(|write| state.producers.apply(write));
+        let expiry_ms = self.config().producer_expiry_ms;
         // All replicas evict the same producers, so only the leader counts the eviction.
-        if silent_ms.is_some_and(|silent| silent.unsigned_abs() <= known_ms) && !is_copy {
+        if idle_ms.is_some_and(|idle| idle.unsigned_abs() <= expiry_ms) && !is_copy {
             let shared = &self.shared;
             shared.producers_dropped.fetch_add(1, Ordering::Relaxed);
             let last = &shared.producer_dropped_ms;
-            last.fetch_max(place.time_ms, Ordering::Relaxed);
+            last.fetch_max(position.time_ms, Ordering::Relaxed);
         }
         state
             .terms
-            .push(place.index, place.term, state.committed.index);
+            .push(position.index, position.term, state.committed.index);
         if let Some(config) = effects.config {
-            state.memberships.push(place.index, config);
+            state.memberships.push(position.index, config);
         }
-        state.active_since_ms.get_or_insert(place.time_ms);
+        state.active_since_ms.get_or_insert(position.time_ms);
         state.entries.push_back(Entry {
-            place,
+            position,
             producer: effects.producer,
             log_start: effects.log_start,
             decision: effects.decision,
         });
-        state.tail = place;
-        self.end_offset.store(place.next_offset, Ordering::Release);
+        state.tail = position;
+        self.end_offset
+            .store(position.next_offset, Ordering::Release);
     }
 
     /// Returns the segment for the next `len` bytes, with the space reserved.
@@ -351,7 +360,7 @@ impl Log {
         let need = match kind {
             _ if self.config().makes_space => Need::All,
             // Moving a replica off a full disk requires membership changes.
-            EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Need::Some,
+            EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Need::Half,
             _ => Need::None,
         };
         let small = kind == EntryKind::LogStart;

@@ -26,7 +26,7 @@ impl Log {
         payload: Bytes,
     ) -> Result<Appended> {
         // Validate before taking the lock.
-        check_whole(header, &payload).map_err(|fault| Error::InvalidFrame {
+        validate_frame(header, &payload).map_err(|fault| Error::InvalidFrame {
             index: header.index,
             fault,
         })?;
@@ -47,7 +47,7 @@ impl Log {
 }
 
 /// Checks that the frame is well formed and that the payload matches the header.
-pub(crate) fn check_whole(header: &FrameHeader, payload: &[u8]) -> Result<(), FrameFault> {
+pub(crate) fn validate_frame(header: &FrameHeader, payload: &[u8]) -> Result<(), FrameFault> {
     header.check_shape()?;
     header.check_payload(payload)?;
     match header.kind {
@@ -57,7 +57,7 @@ pub(crate) fn check_whole(header: &FrameHeader, payload: &[u8]) -> Result<(), Fr
             agrees.then_some(()).ok_or(FrameFault::BatchHeader)
         }
         EntryKind::Decision => match Decision::decode(payload) {
-            Some(decision) if decision.goal.seen <= header.base_offset => Ok(()),
+            Some(decision) if decision.goal.compact_below <= header.base_offset => Ok(()),
             _ => Err(FrameFault::Shape),
         },
         EntryKind::LogStart if payload.len() != 8 => Err(FrameFault::Shape),

@@ -48,7 +48,7 @@ impl Log {
             first: f.first,
             end: f.end(),
             sealed: f.is_sealed(),
-            kept: f.kept,
+            compacted: f.compacted,
         });
         let producers = if self.shared.has_bug(Bug::ForgetProducers) {
             Arc::new(vec![0; 4])
@@ -63,7 +63,7 @@ impl Log {
             // frames after its end.
             tail_closed: state.tail_closed && !state.closed_at_start,
             broken: state.broken.is_some(),
-            unproven: state.unproven.is_some(),
+            unverified: state.unverified.is_some(),
             tail: state.tail,
             committed: state.committed,
             files: listed.collect(),
@@ -103,7 +103,7 @@ impl Log {
             .take_while(|pair| {
                 let next = &pair[1].first;
                 let trimmed = any && next.next_offset <= log_start;
-                (trimmed || next.index < state.restated_at)
+                (trimmed || next.index < state.superseded_before)
                     && next.index < state.committed.index
                     && !state.sealing.contains(&pair[0].id)
             })

@@ -16,8 +16,8 @@ impl Log {
         let state = &mut *state;
         let mut log_start: Option<i64> = None;
         let mut members_change = false;
-        while let Some(entry) = state.entries.front().filter(|e| e.place.index <= index) {
-            if entry.place.file != state.committed.file {
+        while let Some(entry) = state.entries.front().filter(|e| e.position.index <= index) {
+            if entry.position.file != state.committed.file {
                 // All entries of the previous segment are now committed.
                 self.seal_due(state);
             }
@@ -29,12 +29,12 @@ impl Log {
                 state.producers_encoded = None;
             }
             if let Some(start) = entry.log_start {
-                log_start = log_start.max(Some(start.min(entry.place.next_offset)));
+                log_start = log_start.max(Some(start.min(entry.position.next_offset)));
             }
             if let Some(decision) = &entry.decision {
-                self.change_compaction(|state| state.commit(entry.place.index, decision));
+                self.change_compaction(|state| state.commit(entry.position.index, decision));
             }
-            state.committed = entry.place;
+            state.committed = entry.position;
             members_change |= state.memberships.commit(state.committed.index);
         }
         release(&mut state.entries);
@@ -51,7 +51,7 @@ impl Log {
         self.seal_due(state);
         self.high_watermark
             .fetch_max(state.committed.next_offset, Ordering::AcqRel);
-        self.tell_stable(state);
+        self.publish_stable_offset(state);
         if let Some(start) = log_start {
             self.log_start.fetch_max(start, Ordering::AcqRel);
             self.shared.want_checkpoint();

@@ -5,8 +5,8 @@ use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
 
 use crate::compaction::Decision;
 use crate::frame::{EntryKind, FrameHeader};
-use crate::index::{Aborted, Noted};
-use crate::marker::Written;
+use crate::index::{Aborted, PayloadSummary};
+use crate::marker::StoredMarker;
 use crate::producers::ProducerWrite;
 
 /// A payload, whose batch may lie in two pieces.
@@ -48,9 +48,9 @@ impl Effects {
         match header.kind {
             EntryKind::Data => {
                 let batch = BatchHeader::decode(payload.front).ok();
-                let place = (header.base_offset, header.index, header.append_time_ms);
+                let position = (header.base_offset, header.index, header.append_time_ms);
                 effects.producer =
-                    batch.and_then(|batch| ProducerWrite::of(&batch, payload.records, place));
+                    batch.and_then(|batch| ProducerWrite::of(&batch, payload.records, position));
             }
             EntryKind::LogStart => {
                 let start = payload.front.first_chunk::<8>();
@@ -64,17 +64,17 @@ impl Effects {
     }
 }
 
-impl Noted {
+impl PayloadSummary {
     /// Summarizes a validated frame at `pos` for the index.
-    pub(crate) fn of(header: &FrameHeader, pos: u64, payload: Payload<'_>) -> Noted {
+    pub(crate) fn of(header: &FrameHeader, pos: u64, payload: Payload<'_>) -> PayloadSummary {
         let batch = match header.kind {
             EntryKind::Data | EntryKind::Kept => BatchHeader::decode(payload.front).ok(),
             _ => None,
         };
         let Some(batch) = batch else {
-            return Noted::default();
+            return PayloadSummary::default();
         };
-        let ended = Written::of(&batch, payload.records).filter(|end| !end.marker.commits);
+        let ended = StoredMarker::of(&batch, payload.records).filter(|end| !end.marker.commits);
         let aborted = ended.and_then(|end| {
             Some(Aborted {
                 producer_id: end.marker.producer_id,
@@ -84,7 +84,7 @@ impl Noted {
                 pos,
             })
         });
-        Noted {
+        PayloadSummary {
             // Markers are excluded from timestamp lookups.
             max_timestamp: match batch.is_control() || batch.record_count == 0 {
                 true => i64::MIN,

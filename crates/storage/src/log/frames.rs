@@ -55,7 +55,7 @@ struct Hint {
 
 impl Hints {
     /// Removes the hints after `index`, whose entries may be replaced.
-    pub(super) fn forget_behind(&self, index: u64) {
+    pub(super) fn invalidate_after(&self, index: u64) {
         let mut ring = self.0.lock();
         for hint in &mut ring.hints {
             hint.take_if(|h| h.index > index);
@@ -87,7 +87,7 @@ struct Walk {
     /// The next index to read.
     next: u64,
     to: u64,
-    room: usize,
+    remaining_bytes: usize,
     frames: Vec<(FrameHeader, Bytes)>,
     segment: Arc<Segment>,
     pos: u64,
@@ -130,7 +130,7 @@ impl Log {
 
     /// Estimates the bytes after entry `index`, without I/O. Overestimates by up to about
     /// `INDEX_EVERY`, or counts the whole segment if its index is not loaded.
-    pub fn bytes_behind(&self, index: u64) -> u64 {
+    pub fn bytes_after(&self, index: u64) -> u64 {
         if index >= self.last_index() {
             return 0;
         }
@@ -156,14 +156,14 @@ impl Log {
 
     /// Locates an uncommitted entry's frame: after its predecessor, or at the start of its segment.
     fn start_of_uncommitted(&self, state: &LogState, from: u64) -> Result<(Arc<Segment>, u64)> {
-        let at = state.entries.partition_point(|e| e.place.index < from);
+        let at = state.entries.partition_point(|e| e.position.index < from);
         let before = match at.checked_sub(1) {
-            Some(before) => state.entries[before].place,
+            Some(before) => state.entries[before].position,
             None => state.committed,
         };
-        let entry = state.entries.get(at).filter(|e| e.place.index == from);
+        let entry = state.entries.get(at).filter(|e| e.position.index == from);
         let files = self.files.read();
-        let segment = entry.and_then(|e| files.iter().rev().find(|f| f.id == e.place.file));
+        let segment = entry.and_then(|e| files.iter().rev().find(|f| f.id == e.position.file));
         let Some(segment) = segment.filter(|_| before.index + 1 == from) else {
             return Err(lost(from, before.next_offset));
         };
@@ -183,7 +183,7 @@ impl Log {
                 None => return Err(Error::IndexOutOfRange { index: from }),
             }
         };
-        if segment.kept.is_some() {
+        if segment.compacted.is_some() {
             return Err(Error::IndexOutOfRange { index: from });
         }
         if segment.first.index + 1 == from {
@@ -226,7 +226,7 @@ impl Log {
         let mut walk = Walk {
             next: from,
             to,
-            room: max_bytes,
+            remaining_bytes: max_bytes,
             frames: Vec::new(),
             segment,
             pos,
@@ -257,7 +257,7 @@ impl Log {
         if walk.pos >= segment.end() {
             // The entries may have been compacted in the meantime.
             let next = self.file_after(&segment).filter(|next| {
-                next.kept.is_none() && (next.first.index < walk.next || !segment.is_replaced())
+                next.compacted.is_none() && (next.first.index < walk.next || !segment.is_replaced())
             });
             walk.segment = next.ok_or(Error::IndexOutOfRange { index: walk.next })?;
             walk.pos = FIRST_FRAME;
@@ -270,14 +270,15 @@ impl Log {
                 what: damage.what,
             });
         }
-        let want = (walk.room as u64).saturating_add(WINDOW_SPARE);
+        let want = (walk.remaining_bytes as u64).saturating_add(WINDOW_SPARE);
         let window = segment.window(&self.shared, walk.pos, want)?;
         if window.is_empty() {
             return Ok(Some(ColdTask::Verify { pos: walk.pos }));
         }
         let mut rest = 0;
         while walk.wants_more() && rest + FRAME_HEADER_LEN <= window.len() {
-            let bad = || self.trusted_is_bad(&segment, walk.pos, segment.first.next_offset);
+            let bad =
+                || self.corrupt_after_verification(&segment, walk.pos, segment.first.next_offset);
             let header = FrameHeader::decode(&window[rest..]).map_err(|_| bad())?;
             let len = header.frame_len() as usize;
             let mut frame = window.slice(rest..window.len().min(rest + len));
@@ -295,20 +296,24 @@ impl Log {
                 if header.index > walk.next {
                     return Err(lost(walk.next, header.base_offset));
                 }
-                if len > walk.room && !walk.frames.is_empty() {
-                    walk.room = 0;
+                if len > walk.remaining_bytes && !walk.frames.is_empty() {
+                    walk.remaining_bytes = 0;
                     break;
                 }
                 let payload = FRAME_HEADER_LEN..FRAME_HEADER_LEN + header.payload_len as usize;
                 walk.frames.push((header, frame.slice(payload)));
-                walk.room = walk.room.saturating_sub(len);
+                walk.remaining_bytes = walk.remaining_bytes.saturating_sub(len);
                 walk.next += 1;
             }
             walk.pos += len as u64;
             rest += len;
         }
         if rest == 0 && walk.wants_more() {
-            return Err(self.trusted_is_bad(&segment, walk.pos, segment.first.next_offset));
+            return Err(self.corrupt_after_verification(
+                &segment,
+                walk.pos,
+                segment.first.next_offset,
+            ));
         }
         Ok(None)
     }
@@ -316,7 +321,7 @@ impl Log {
 
 impl Walk {
     fn wants_more(&self) -> bool {
-        let full = self.room == 0 && !self.frames.is_empty();
+        let full = self.remaining_bytes == 0 && !self.frames.is_empty();
         self.next <= self.to && !full && self.frames.len() < FRAMES_MAX
     }
 }

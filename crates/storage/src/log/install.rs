@@ -18,7 +18,7 @@ use crate::ids::FileId;
 use crate::install::Install;
 use crate::log::snapshot::Sealed;
 use crate::membership::Memberships;
-use crate::snapshot::EntryPlace;
+use crate::snapshot::EntryPosition;
 
 /// An install record waiting for a group commit.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl Log {
         if let Some(file) = self.files.read().iter().find(|f| f.id == committed.file) {
             file.cut_at(committed.pos);
         }
-        state.forget_tail();
+        state.clear_tail();
         if state.hard.term < row.tail.term {
             state.hard.term = row.tail.term;
             state.hard.vote = 0;
@@ -92,7 +92,7 @@ impl Log {
             membership: row.membership.clone(),
         });
         state.memberships = Memberships::new(row.membership);
-        state.unproven = None;
+        state.unverified = None;
         state.broken = None;
         let size = files.iter().map(|f| f.end()).sum();
         // Replaced segments count towards the size until a checkpoint drops them.
@@ -103,12 +103,12 @@ impl Log {
         state.pins.release();
         state.dead.extend(replaced);
         state.dead.push(holder);
-        self.hints.forget_behind(0);
+        self.hints.invalidate_after(0);
         self.end_offset
             .store(row.tail.next_offset, Ordering::Release);
         self.high_watermark
             .fetch_max(row.tail.next_offset, Ordering::AcqRel);
-        self.tell_stable(&state);
+        self.publish_stable_offset(&state);
         self.log_start.fetch_max(row.log_start, Ordering::AcqRel);
         self.enqueue(&mut state);
         drop(state);
@@ -117,11 +117,11 @@ impl Log {
     }
 
     /// Injected bug: journals a staged segment like a regular new one.
-    pub(crate) fn announce_staged(self: &Arc<Self>, id: FileId, first: &EntryPlace) {
+    pub(crate) fn announce_staged(self: &Arc<Self>, id: FileId, first: &EntryPosition) {
         if self.shared.has_bug(Bug::StagedLive) {
             let first = first.within(FileId::NONE, 0);
             let path = self.shared.segment_path(&self.spec, id);
-            let segment = crate::segment::Segment::found(id, first, path, 0, false, 0);
+            let segment = crate::segment::Segment::existing(id, first, path, 0, false, 0);
             let mut state = self.state.lock();
             state.new_files.push(Arc::new(segment));
             self.enqueue(&mut state);
@@ -131,7 +131,7 @@ impl Log {
 
 impl LogState {
     /// Discards all pending work for the replaced segments.
-    fn forget_tail(&mut self) {
+    fn clear_tail(&mut self) {
         self.entries.clear();
         self.pending.clear();
         self.pending_bytes = 0;

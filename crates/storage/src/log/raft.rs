@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Log;
-use super::kept::dense;
+use super::compacted::uncompacted;
 use crate::options::HardState;
 
 /// The parts of a log that are on stable storage.
@@ -23,7 +23,7 @@ pub struct Durability {
 impl Log {
     /// Term, vote and commit index as they were set last.
     pub fn hard_state(&self) -> HardState {
-        self.state.look(|log| log.hard)
+        self.state.with_summary(|log| log.hard)
     }
 
     /// Sets the term and vote, which become durable with the next group commit. Returns the version
@@ -47,17 +47,17 @@ impl Log {
     /// Whether the hard state set last is on stable storage.
     pub fn is_hard_state_durable(&self) -> bool {
         self.state
-            .look(|log| log.durability.hard_version == log.hard_version)
+            .with_summary(|log| log.durability.hard_version == log.hard_version)
     }
 
     /// Returns a consistent view of the durable entries and hard state.
     pub fn durability(&self) -> Durability {
-        self.state.look(|log| log.durability)
+        self.state.with_summary(|log| log.durability)
     }
 
     /// Every entry up to this index is on stable storage.
     pub fn durable_index(&self) -> u64 {
-        self.state.look(|log| log.durability.index)
+        self.state.with_summary(|log| log.durability.index)
     }
 
     /// Returns the term of the entry at `index`, or `None` outside the range from
@@ -78,7 +78,7 @@ impl Log {
 
     pub(super) fn first_index_of(&self, state: &super::LogState) -> u64 {
         let files = self.files.read();
-        let before = dense(&files)
+        let before = uncompacted(&files)
             .first()
             .map_or(state.committed.index, |f| f.first.index);
         before.max(state.terms.base()) + 1
@@ -87,19 +87,19 @@ impl Log {
     /// The payload of the last committed config entry and the entry's index; `(0, empty)` before
     /// any.
     pub fn membership(&self) -> (u64, Bytes) {
-        let membership = self.state.look(|log| log.membership.clone());
+        let membership = self.state.with_summary(|log| log.membership.clone());
         (membership.index, membership.payload)
     }
 
     /// The payload of the newest config entry, committed or not, and the entry's index;
     /// `(0, empty)` before any.
     pub fn last_membership(&self) -> (u64, Bytes) {
-        let membership = self.state.look(|log| log.last_membership.clone());
+        let membership = self.state.with_summary(|log| log.last_membership.clone());
         (membership.index, membership.payload)
     }
 
     /// The indexes and payloads of uncommitted config entries, oldest first. Entries lost to damage
-    /// are omitted, which [`Log::unproven`] reports.
+    /// are omitted, which [`Log::unverified`] reports.
     pub fn uncommitted_memberships(&self) -> Vec<(u64, Bytes)> {
         let state = self.state.lock();
         let uncommitted = state.memberships.uncommitted();
@@ -110,21 +110,21 @@ impl Log {
 
     /// Records that this log lost entries that other replicas know it acknowledged. Appends are
     /// rejected until a peer restores them. The next checkpoint persists this status.
-    pub fn lose_end(&self, why: String) {
-        self.state.lock().broken.get_or_insert(why);
+    pub fn mark_tail_lost(&self, reason: String) {
+        self.state.lock().broken.get_or_insert(reason);
         self.shared.want_checkpoint();
     }
 
     /// Returns the reason if this replica must not vote until it is repaired (INV-6): damage hides
     /// its last entry, or destroyed terms or config entries.
-    pub fn unproven(&self) -> Option<String> {
+    pub fn unverified(&self) -> Option<String> {
         self.state
-            .look(|log| log.broken.clone().or_else(|| log.unproven.clone()))
+            .with_summary(|log| log.broken.clone().or_else(|| log.unverified.clone()))
     }
 
     /// Accepts the last known membership, after the caller has confirmed that no config entry was
     /// lost. Does not repair a lost tail.
     pub fn trust_members(&self) {
-        self.state.lock().unproven = None;
+        self.state.lock().unverified = None;
     }
 }

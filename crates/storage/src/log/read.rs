@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::footer::Footer;
 use crate::frame::{FRAME_HEADER_LEN, FrameHeader};
-use crate::index::{Noted, SparseIndex};
+use crate::index::{PayloadSummary, SparseIndex};
 use crate::scan::FrameScan;
 use crate::segment::{DamagedRange, Segment};
 
@@ -232,7 +232,11 @@ impl Log {
                     while pos < trusted {
                         let bytes = segment.slice(&self.shared, pos, FRAME_HEADER_LEN)?;
                         let Ok(header) = FrameHeader::decode(&bytes) else {
-                            return Err(self.trusted_is_bad(&segment, pos, cursor.offset));
+                            return Err(self.corrupt_after_verification(
+                                &segment,
+                                pos,
+                                cursor.offset,
+                            ));
                         };
                         if header.kind.has_records() && header.next_offset() > cursor.offset {
                             return Ok(Some(header));
@@ -379,11 +383,11 @@ impl Log {
                     // The window ends inside a header.
                     break;
                 }
-                return Err(self.trusted_is_bad(segment, pos, cursor.offset));
+                return Err(self.corrupt_after_verification(segment, pos, cursor.offset));
             };
             let end = pos + header.frame_len();
             if end > trusted {
-                return Err(self.trusted_is_bad(segment, pos, cursor.offset));
+                return Err(self.corrupt_after_verification(segment, pos, cursor.offset));
             }
             if header.kind.has_records() && header.next_offset() > cursor.offset {
                 let len = header.payload_len as usize;
@@ -395,7 +399,7 @@ impl Log {
                     window = segment.window(&self.shared, pos, end - pos)?;
                     window_at = pos;
                     if (window.len() as u64) < end - pos {
-                        return Err(self.trusted_is_bad(segment, pos, cursor.offset));
+                        return Err(self.corrupt_after_verification(segment, pos, cursor.offset));
                     }
                 }
                 let from = (pos - window_at) as usize + FRAME_HEADER_LEN;
@@ -414,7 +418,12 @@ impl Log {
     }
 
     /// The error for previously verified bytes that are now corrupt.
-    pub(super) fn trusted_is_bad(&self, segment: &Segment, pos: u64, offset: i64) -> Error {
+    pub(super) fn corrupt_after_verification(
+        &self,
+        segment: &Segment,
+        pos: u64,
+        offset: i64,
+    ) -> Error {
         Error::Damaged {
             from: offset,
             to: offset + 1,
@@ -474,7 +483,7 @@ impl Log {
         index: u64,
         fault: crate::frame::FrameFault,
     ) -> Result<DamagedRange> {
-        let (pos_to, to) = match scan.next_whole(at, index)? {
+        let (pos_to, to) = match scan.next_intact(at, index)? {
             Some((pos, header)) => (pos, header.base_offset),
             None => (segment.end(), self.offset_after(segment)),
         };
@@ -524,7 +533,12 @@ impl Log {
                 let checked = match scan.frame(pos)? {
                     Ok((header, payload)) => header
                         .check_follows(last_index, next_offset, chain)
-                        .map(|()| (header, Noted::of(&header, pos, Payload::whole(payload)))),
+                        .map(|()| {
+                            (
+                                header,
+                                PayloadSummary::of(&header, pos, Payload::whole(payload)),
+                            )
+                        }),
                     Err(fault) => Err(fault),
                 };
                 match checked {
@@ -555,7 +569,7 @@ impl Log {
                                 header.base_offset,
                                 pos,
                                 header.chain,
-                                Noted {
+                                PayloadSummary {
                                     max_timestamp: i64::MAX,
                                     aborted: None,
                                 },

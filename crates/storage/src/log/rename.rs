@@ -29,7 +29,7 @@ impl Store {
         }
         let log = logs.get(&old);
         let log = log.ok_or_else(|| Error::Refused(format!("there is no replica {old}")))?;
-        let renamed = log.hand_on(new)?;
+        let renamed = log.transfer_to(new)?;
         logs.remove(&old);
         logs.insert(new, renamed.clone());
         drop(logs);
@@ -42,24 +42,24 @@ impl Store {
 impl Log {
     /// Creates the log with the new ID. This log is marked as removed but keeps its row for a
     /// running checkpoint.
-    fn hand_on(self: &Arc<Self>, new: ReplicaId) -> Result<Arc<Log>> {
+    fn transfer_to(self: &Arc<Self>, new: ReplicaId) -> Result<Arc<Log>> {
         let mut state = self.state.lock();
         self.check_writable(&state)?;
-        if let Some(why) = &state.unproven {
-            return Err(Error::Refused(why.clone()));
+        if let Some(reason) = &state.unverified {
+            return Err(Error::Refused(reason.clone()));
         }
         let mut queue = self.shared.queue.lock();
         let mine = |log: &Arc<Log>| Arc::ptr_eq(log, self);
-        let seals = queue.seals.iter().chain(&queue.refused_seals);
+        let seals = queue.seals.iter().chain(&queue.deferred_seals);
         let seals = seals.filter(|seal| mine(&seal.log)).count();
         let staging = self.staging.load(Ordering::Acquire);
-        if staging || seals != state.sealing.len() || !state.is_settled() {
+        if staging || seals != state.sealing.len() || !state.is_flushed() {
             let what = format!("the log of replica {}", self.spec.replica);
             return Err(Error::InUse { what });
         }
         let parts = LogParts {
             hard: state.hard,
-            unborn: false,
+            create_pending: false,
             tail: state.tail,
             // New entries must not go into segments that carry the old ID.
             tail_closed: true,
@@ -71,7 +71,7 @@ impl Log {
             producers_committed: state.producers_committed.clone(),
             terms: state.terms.clone(),
             memberships: state.memberships.clone(),
-            unproven: None,
+            unverified: None,
             files: self.files.read().clone(),
             compaction: self.compaction(),
             dead: std::mem::take(&mut state.dead),
@@ -94,7 +94,7 @@ impl Log {
         }
         let Queue {
             seals,
-            refused_seals,
+            deferred_seals: refused_seals,
             ..
         } = &mut *queue;
         let seals = seals.iter_mut().chain(refused_seals);
@@ -108,11 +108,15 @@ impl Log {
 
 impl LogState {
     /// Whether nothing is waiting for a group commit or sync.
-    fn is_settled(&self) -> bool {
+    fn is_flushed(&self) -> bool {
         let nothing_new = self.pending.is_empty() && self.new_files.is_empty();
         let nothing_under_way =
             self.marks.is_empty() && self.complete.is_empty() && self.install.is_none();
-        let told = self.durable == self.tail.index && self.hard_durable == self.hard_version;
-        nothing_new && nothing_under_way && told && !self.unborn && self.renamed_from.is_none()
+        let durable = self.durable == self.tail.index && self.hard_durable == self.hard_version;
+        nothing_new
+            && nothing_under_way
+            && durable
+            && !self.create_pending
+            && self.renamed_from.is_none()
     }
 }

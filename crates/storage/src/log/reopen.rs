@@ -18,7 +18,7 @@ use crate::file_header::{ENCODED_LEN, FileHeader};
 use crate::segment::Segment;
 
 /// Maximum bytes to check after the last entry. A segment with more trailing space is not reopened.
-const LOOKED_AT_MAX: u64 = 64 << 10;
+const CHECKED_BYTES_MAX: u64 = 64 << 10;
 
 impl Log {
     /// At the first append, reopens the segment that recovery closed, if that is safe.
@@ -27,15 +27,15 @@ impl Log {
             return;
         }
         let last = self.files.read().last().cloned();
-        let goes_on = last.is_some_and(|last| {
+        let can_reopen = last.is_some_and(|last| {
             last.id == state.tail.file
                 && last.end() == state.tail.pos
                 && !last.is_sealed()
                 && !state.sealing.contains(&last.id)
                 && last.damage().is_empty()
-                && self.is_blank_behind(&last).unwrap_or(false)
+                && self.is_blank_after_end(&last).unwrap_or(false)
         });
-        state.tail_closed = !goes_on;
+        state.tail_closed = !can_reopen;
     }
 
     /// Whether the next append is known to start a new segment.
@@ -44,7 +44,7 @@ impl Log {
     }
 
     /// Whether the segment belongs to this replica and contains only zeros after its last entry.
-    fn is_blank_behind(&self, segment: &Arc<Segment>) -> std::io::Result<bool> {
+    fn is_blank_after_end(&self, segment: &Arc<Segment>) -> std::io::Result<bool> {
         let handle = segment.handle(&self.shared);
         let handle = handle.map_err(std::io::Error::other)?;
         let mut header = [0; ENCODED_LEN];
@@ -53,12 +53,12 @@ impl Log {
             return Ok(false);
         }
         let (end, len) = (segment.end(), handle.file.len()?);
-        let behind = len.saturating_sub(end);
+        let trailing = len.saturating_sub(end);
         // A sealed or transferred segment has no trailing space.
-        if behind == 0 || behind > LOOKED_AT_MAX {
+        if trailing == 0 || trailing > CHECKED_BYTES_MAX {
             return Ok(false);
         }
-        let mut bytes = vec![0; behind as usize];
+        let mut bytes = vec![0; trailing as usize];
         let is_blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         handle.file.read_at(end, &mut bytes)?;
         if !is_blank(&bytes) {

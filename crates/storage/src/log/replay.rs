@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Log;
-use super::kept::dense;
+use super::compacted::uncompacted;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::{EntryKind, FrameFault};
@@ -69,7 +69,7 @@ impl Log {
     }
 
     /// Index of the first entry in each segment, oldest first.
-    pub fn files_begin(&self) -> Vec<u64> {
+    pub fn segment_first_indexes(&self) -> Vec<u64> {
         self.with_state(|_, files| files.read().iter().map(|f| f.first.index + 1).collect())
     }
 
@@ -81,7 +81,9 @@ impl Log {
         self: &Arc<Self>,
         each: impl FnMut(EntryRef) -> Result<()>,
     ) -> Result<()> {
-        let (committed, last) = self.state.look(|log| (log.commit_index, log.last_index));
+        let (committed, last) = self
+            .state
+            .with_summary(|log| (log.commit_index, log.last_index));
         self.replay_range(committed + 1, last, false, each)
             .map(drop)
     }
@@ -105,7 +107,7 @@ impl Log {
         if from_index > to_index {
             return Ok(true);
         }
-        let files = self.with_state(|_, files| dense(&files.read()).to_vec());
+        let files = self.with_state(|_, files| uncompacted(&files.read()).to_vec());
         let first = files.first().map_or(to_index, |f| f.first.index);
         if from_index <= first {
             return Err(Error::IndexOutOfRange { index: from_index });
@@ -127,7 +129,7 @@ impl Log {
     /// known, so it may lie below [`Log::first_index`].
     pub fn first_stored_index(&self) -> u64 {
         self.with_state(|state, files| {
-            dense(&files.read())
+            uncompacted(&files.read())
                 .first()
                 .map_or(state.committed.index, |f| f.first.index)
                 + 1
@@ -174,7 +176,7 @@ impl Log {
                     return Err(damaged());
                 }
                 // Ignore damage before the requested range.
-                let next = scan.next_whole(pos, last)?;
+                let next = scan.next_intact(pos, last)?;
                 let hits = next.as_ref().is_none_or(|(_, next)| next.index > from);
                 if hits && !skip {
                     return Err(damaged());

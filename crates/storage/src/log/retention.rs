@@ -20,13 +20,15 @@ impl Log {
     /// Declares that committed entry `index` of a state log supersedes all earlier entries. The
     /// next checkpoint deletes segments that contain only such entries. The index itself is not
     /// persisted.
-    pub fn forget_before(&self, index: u64) {
+    pub fn discard_before(&self, index: u64) {
         let goes = {
             let mut state = self.state.lock();
-            state.restated_at = state.restated_at.max(index.min(state.committed.index));
+            state.superseded_before = state
+                .superseded_before
+                .max(index.min(state.committed.index));
             let files = self.files.read();
             let second = files.get(1);
-            second.is_some_and(|second| second.first.index < state.restated_at)
+            second.is_some_and(|second| second.first.index < state.superseded_before)
         };
         if goes {
             self.shared.want_checkpoint();
@@ -46,7 +48,7 @@ impl Log {
             for (segment, next) in files.iter().zip(files.iter().skip(1)) {
                 segment
                     .age
-                    .see(ages.now_ms, next.first.time_ms, segment.end());
+                    .observe(ages.now_ms, next.first.time_ms, segment.end());
             }
         }
         let mut target = None;
@@ -62,8 +64,8 @@ impl Log {
                     .is_some_and(|max| size > max && size - segment.end() >= max);
             let too_old = config.retention_ms.is_some_and(|max| {
                 let (appended_ms, end) = (last.time_ms, segment.end());
-                let too_old = segment.age.is_over(ages, max, appended_ms, end);
-                if !too_old && segment.is_sealed() && segment.age.ask() {
+                let too_old = segment.age.is_expired(ages, max, appended_ms, end);
+                if !too_old && segment.is_sealed() && segment.age.request_load() {
                     self.shared.read_age(segment);
                 }
                 too_old
@@ -151,7 +153,7 @@ impl Log {
         if kind == EntryKind::Decision
             && Decision::decode(payload)
                 .zip(newest)
-                .is_some_and(|(decision, first)| first < decision.goal.seen)
+                .is_some_and(|(decision, first)| first < decision.goal.compact_below)
         {
             return self.start_file(
                 state,
@@ -165,7 +167,7 @@ impl Log {
         if leaves_nothing {
             let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
             let shared = self.shared.clone();
-            match shared.with_spare(Need::Some, || self.start_file(state, len, limit)) {
+            match shared.with_spare(Need::Half, || self.start_file(state, len, limit)) {
                 Err(Error::StorageFull { .. }) => {}
                 other => return other,
             }

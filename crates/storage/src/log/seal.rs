@@ -36,8 +36,8 @@ pub(crate) struct Complete {
 
 impl LogState {
     /// The committed membership, or an empty one if config entries may be lost.
-    fn proven_membership(&self) -> Membership {
-        match &self.unproven {
+    fn verified_membership(&self) -> Membership {
+        match &self.unverified {
             None => self.memberships.committed.clone(),
             Some(_) => Membership::default(),
         }
@@ -77,7 +77,7 @@ impl Log {
             segment: segment.clone(),
             last: state.committed,
             producers,
-            membership: state.proven_membership(),
+            membership: state.verified_membership(),
         });
         drop(files);
         self.release_seals(state);
@@ -119,12 +119,12 @@ impl Log {
             queue.seals.push_back(SealDue { log, file });
         }
         drop(queue);
-        self.shared.wake_upkeep.notify_one();
+        self.shared.wake_maintenance.notify_one();
     }
 
     /// Queues the closed but unsealed segments found at startup. Their footers omit producers and
     /// membership unless they end at the commit index; the checkpoint table holds that state.
-    pub(crate) fn seal_found(self: &Arc<Self>) {
+    pub(crate) fn seal_recovered(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let files = self.files.read().clone();
         for pair in files.windows(2) {
@@ -140,7 +140,10 @@ impl Log {
                 // The state is known only as of the commit position.
                 let known = next.first.index == state.committed.index;
                 let (producers, membership) = match known {
-                    true => (state.producers_committed.clone(), state.proven_membership()),
+                    true => (
+                        state.producers_committed.clone(),
+                        state.verified_membership(),
+                    ),
                     false => (Producers::default(), Membership::default()),
                 };
                 let due = SealDue {
@@ -167,7 +170,7 @@ impl Store {
     /// Moves deferred seals to the back of the queue.
     pub fn retry_seals(&self) {
         let mut queue = self.shared().queue.lock();
-        let refused = std::mem::take(&mut queue.refused_seals);
+        let refused = std::mem::take(&mut queue.deferred_seals);
         queue.seals.extend(refused);
     }
 
@@ -178,15 +181,15 @@ impl Store {
     /// segment unsealed. Other errors poison the directory.
     pub fn run_seal(&self, seal: SealDue) -> Result<()> {
         let result = seal.run();
-        if result.as_ref().is_err_and(is_refused_for_now) {
-            self.shared().queue.lock().refused_seals.push(seal);
+        if result.as_ref().is_err_and(is_retriable) {
+            self.shared().queue.lock().deferred_seals.push(seal);
         }
         result
     }
 }
 
 /// Whether sealing can be retried after this error.
-fn is_refused_for_now(error: &Error) -> bool {
+fn is_retriable(error: &Error) -> bool {
     matches!(error, Error::InUse { .. }) || error.is_shortage()
 }
 
@@ -201,7 +204,7 @@ impl SealDue {
         if self.file.segment.is_deleted() {
             result = Ok(());
         }
-        if result.as_ref().is_err_and(is_refused_for_now) {
+        if result.as_ref().is_err_and(is_retriable) {
             // Keep the segment marked until the retry, so that its footer is written only once.
             return result;
         }
@@ -261,7 +264,7 @@ impl SealDue {
             last: self.file.last,
             producers: self.file.producers.clone(),
             index: SparseIndex::clone(&index),
-            kept: None,
+            compacted: None,
             membership: self.file.membership.clone(),
         };
         segment.age.learn(index.max_timestamp);

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::midway::Midway;
+use super::mid_segment::MidSegmentBoundary;
 use super::{Log, LogState};
 use crate::compaction::CompactionState;
 use crate::error::{Error, Result};
@@ -21,7 +21,7 @@ use crate::ids::FileId;
 use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::segment::Segment;
-use crate::snapshot::{EntryPlace, SegmentManifest, SnapshotManifest};
+use crate::snapshot::{EntryPosition, SegmentManifest, SnapshotManifest};
 
 /// Snapshots of one log that may be held at a time.
 pub const SNAPSHOTS_MAX: usize = 8;
@@ -120,8 +120,8 @@ pub struct Snapshot {
 /// The pinned segments of a snapshot and their end positions.
 struct Pinned {
     files: Vec<Arc<Segment>>,
-    ends: Vec<EntryPlace>,
-    midway: Option<Midway>,
+    ends: Vec<EntryPosition>,
+    midway: Option<MidSegmentBoundary>,
     compaction: CompactionState,
     hold: Arc<Hold>,
 }
@@ -143,19 +143,19 @@ impl Log {
     /// for recent indexes.
     pub fn sealed_bytes_from(&self, index: u64) -> u64 {
         let files = self.files.read();
-        let behind = files
+        let after = files
             .iter()
             .rev()
             .take_while(|f| f.first.index + 1 >= index);
-        behind.filter(|f| f.is_sealed()).map(|f| f.end()).sum()
+        after.filter(|f| f.is_sealed()).map(|f| f.end()).sum()
     }
 
     /// Total size of the segments, sealed or not, that start at or after `index`. Like
     /// [`Log::sealed_bytes_from`], performs no I/O.
     pub fn bytes_from(&self, index: u64) -> u64 {
         let files = self.files.read();
-        let behind = files.iter().rev();
-        behind
+        let after = files.iter().rev();
+        after
             .take_while(|f| f.first.index + 1 >= index)
             .map(|f| f.end())
             .sum()
@@ -172,7 +172,7 @@ impl Log {
         let committed = &state.committed;
         let at_commit = files.iter().find(|f| f.id == committed.file);
         let ends_there = at_commit.is_some_and(|f| f.is_sealed() && f.end() == committed.pos);
-        if ends_there && state.memberships.committed.index > 0 && state.unproven.is_none() {
+        if ends_there && state.memberships.committed.index > 0 && state.unverified.is_none() {
             return Some(Sealed {
                 last: *committed,
                 membership: state.memberships.committed.clone(),
@@ -240,10 +240,10 @@ impl Log {
                 false => (0, 0),
             };
             segments.push(SegmentManifest {
-                first: EntryPlace::of(&file.first),
+                first: EntryPosition::of(&file.first),
                 last: *last,
                 frames_end: file.end(),
-                kept: file.kept,
+                compacted: file.compacted,
                 footer_len,
                 footer_crc,
             });
@@ -295,8 +295,8 @@ impl Log {
         self.check_poison_or_removed(&state)?;
         let files = self.files.read();
         let end_of = |at: usize| match files.get(at + 1) {
-            Some(next) => Some(EntryPlace::of(&next.first)),
-            None => (files[at].id == state.tail.file).then(|| EntryPlace::of(&state.tail)),
+            Some(next) => Some(EntryPosition::of(&next.first)),
+            None => (files[at].id == state.tail.file).then(|| EntryPosition::of(&state.tail)),
         };
         let mut ends: Vec<_> = (0..files.len()).filter_map(end_of).collect();
         let sealed = ends.iter().position(|end| end.index == index);
@@ -308,14 +308,13 @@ impl Log {
         let midway_at = midway
             .as_ref()
             .and_then(|m| files.iter().position(|f| f.id == m.end.last.file));
-        let Some(last) = sealed
-            .or(midway_at)
-            .filter(|&at| at < ends.len() && files[at].kept.is_none() && self.may_end_at(index))
-        else {
+        let Some(last) = sealed.or(midway_at).filter(|&at| {
+            at < ends.len() && files[at].compacted.is_none() && self.may_end_at(index)
+        }) else {
             return Ok(None);
         };
         if let Some(midway) = &midway {
-            ends[last] = EntryPlace::of(&midway.end.last);
+            ends[last] = EntryPosition::of(&midway.end.last);
         }
         let log_start = self.log_start();
         let first = ends[..last]
@@ -395,8 +394,8 @@ impl Snapshot {
                 Error::corrupt(file.name(), "the file is shorter than its frames")
             }));
         }
-        let behind = (pos + in_file as u64).saturating_sub(manifest.frames_end) as usize;
-        let rest = made.and_then(|footer| footer.get(behind..behind + len - in_file));
+        let after = (pos + in_file as u64).saturating_sub(manifest.frames_end) as usize;
+        let rest = made.and_then(|footer| footer.get(after..after + len - in_file));
         bytes.extend_from_slice(rest.unwrap_or_default());
         Ok(bytes)
     }

@@ -14,11 +14,11 @@ use crate::producers::ProducerWrite;
 use crate::segment::Segment;
 
 /// Maximum capacity that an empty queue retains, since there may be thousands of logs.
-const KEPT_ROOM: usize = 256;
+const RETAINED_CAPACITY: usize = 256;
 
 /// Frees the buffer of a large, empty queue.
 pub(crate) fn release<T>(queue: &mut VecDeque<T>) {
-    if queue.is_empty() && queue.capacity() > KEPT_ROOM {
+    if queue.is_empty() && queue.capacity() > RETAINED_CAPACITY {
         *queue = VecDeque::new();
     }
 }
@@ -27,7 +27,7 @@ pub(crate) fn release<T>(queue: &mut VecDeque<T>) {
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     /// The position after the entry.
-    pub(crate) place: LogPosition,
+    pub(crate) position: LogPosition,
     /// The update to the producer state.
     pub(crate) producer: Option<ProducerWrite>,
     /// The log start offset that the entry sets.
@@ -95,7 +95,7 @@ pub(crate) struct Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MarkKind {
     /// The group commit in flight.
-    Cycle,
+    GroupCommit,
     /// A direct sync of `file` up to `upto`, complete once a group commit records it. `synced`
     /// means that only the record is outstanding.
     Direct {

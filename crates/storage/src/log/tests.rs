@@ -1,12 +1,12 @@
 //! Log tests on an in-memory disk, with manually driven group commits.
 
 mod cache;
-mod mend;
-mod outline;
 mod raft;
 mod rename;
+mod repair;
 mod retention;
 mod snapshots;
+mod summary;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn batch(values: &[&str], timestamp: i64, producer: Option<ProducerStamp>) -> Ba
 /// Runs all pending work to completion.
 fn settle(store: &Store) {
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() {
             break;
         }
@@ -71,9 +71,9 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).unwrap();
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).unwrap();
+            store.finish_group_commit(cycle);
         }
     }
 }
@@ -124,15 +124,15 @@ fn bytes_count_as_held_until_they_are_durable() {
             .unwrap();
         assert!(store.held_bytes() > bytes as u64);
         // Beginning a group commit does not release the bytes.
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         assert!(store.held_bytes() > bytes as u64);
         for direct in work.direct {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).unwrap();
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).unwrap();
+            store.finish_group_commit(cycle);
         }
         settle(store);
         assert_eq!(store.held_bytes(), 0);
@@ -189,7 +189,7 @@ fn what_was_synced_is_there_after_power_loss_and_the_rest_is_gone() {
 }
 
 #[test]
-fn a_clean_stop_needs_no_replay_and_goes_on_in_the_same_file() {
+fn clean_shutdown_needs_no_replay_and_reuses_the_segment() {
     let disk = FaultDisk::new(2);
     let opened = open(&disk);
     let log = opened
@@ -213,7 +213,7 @@ fn a_clean_stop_needs_no_replay_and_goes_on_in_the_same_file() {
 }
 
 #[test]
-fn large_appends_are_synced_directly_and_named() {
+fn large_appends_are_synced_directly_and_recorded() {
     let disk = FaultDisk::new(3);
     let opened = open(&disk);
     let log = opened
@@ -233,7 +233,7 @@ fn large_appends_are_synced_directly_and_named() {
 }
 
 #[test]
-fn segments_roll_seal_and_go() {
+fn segments_are_rolled_sealed_and_deleted() {
     let disk = FaultDisk::new(4);
     let opened = open(&disk);
     let config = LogConfig {
@@ -276,7 +276,7 @@ fn segments_roll_seal_and_go() {
 }
 
 #[test]
-fn a_truncation_is_a_cut_and_survives() {
+fn truncation_survives_restart() {
     let disk = FaultDisk::new(5);
     let opened = open(&disk);
     let log = opened
@@ -347,7 +347,7 @@ fn producers_are_remembered_over_restarts() {
 
 /// A producer eviction is counted unless the producer was due to expire.
 #[test]
-fn producers_that_are_forgotten_too_early_are_counted_by_the_leader() {
+fn leader_counts_early_producer_evictions() {
     let (leader, follower) = (open(&FaultDisk::new(8)), open(&FaultDisk::new(9)));
     let config = LogConfig {
         producer_expiry_ms: 1_000_000,
@@ -428,7 +428,7 @@ fn a_removed_replica_leaves_nothing() {
 }
 
 #[test]
-fn a_full_disk_refuses_and_recovers() {
+fn full_disk_rejects_appends_and_recovers() {
     let disk = FaultDisk::new(9);
     let opened = open(&disk);
     let log = opened
@@ -458,7 +458,7 @@ fn a_full_disk_refuses_and_recovers() {
 }
 
 #[test]
-fn a_second_store_is_refused() {
+fn second_store_is_rejected() {
     let disk = FaultDisk::new(10);
     let _opened = open(&disk);
     let second = Store::open(

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use timberline_record::{Batch, Limits};
 
 use super::Log;
+use super::compacted::retry_if_replaced;
 use super::effects::Payload;
 use super::frames::FramesOutcome;
-use super::kept::past_exchanges;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::frame::FrameHeader;
-use crate::index::{IndexEntry, Noted};
+use crate::index::{IndexEntry, PayloadSummary};
 use crate::segment::Segment;
 
 impl Log {
@@ -22,10 +22,10 @@ impl Log {
     /// # Errors
     /// I/O errors, and [`Error::Damaged`] if the matching batch is unreadable.
     pub fn offset_for_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
-        past_exchanges(|| self.look_for_time(timestamp_ms))
+        retry_if_replaced(|| self.find_by_time(timestamp_ms))
     }
 
-    fn look_for_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
+    fn find_by_time(self: &Arc<Self>, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
         let files = self.files.read().clone();
         for segment in &files {
             if segment.is_missing() {
@@ -51,10 +51,10 @@ impl Log {
     /// # Errors
     /// As [`Log::offset_for_time`].
     pub fn newest_time(self: &Arc<Self>) -> Result<Option<(i64, i64)>> {
-        past_exchanges(|| self.look_for_newest_time())
+        retry_if_replaced(|| self.find_newest_time())
     }
 
-    fn look_for_newest_time(self: &Arc<Self>) -> Result<Option<(i64, i64)>> {
+    fn find_newest_time(self: &Arc<Self>) -> Result<Option<(i64, i64)>> {
         let files = self.files.read().clone();
         let mut newest = i64::MIN;
         for segment in files.iter().filter(|segment| !segment.is_missing()) {
@@ -81,7 +81,7 @@ impl Log {
         let (first, last) = (self.first_index(), self.commit_index());
         let term_of = |index: u64| self.term_at(index).unwrap_or(0);
         if last < first || term_of(first) > term {
-            return Ok(Some((term, self.first_offset_behind(term)?)));
+            return Ok(Some((term, self.first_offset_after(term)?)));
         }
         // Terms never decrease, so binary-search for the first entry of a later term.
         let (mut low, mut high) = (first, last + 1);
@@ -108,7 +108,7 @@ impl Log {
 
     /// Returns the offset of the first batch of a later term. Batches retain their terms after the
     /// Raft entries are gone.
-    fn first_offset_behind(self: &Arc<Self>, term: u64) -> Result<i64> {
+    fn first_offset_after(self: &Arc<Self>, term: u64) -> Result<i64> {
         let (start, mut found) = (self.log_start(), self.high_watermark());
         let (mut low, mut high) = (start, found);
         while low < high {
@@ -169,7 +169,7 @@ impl Log {
             if header.base_offset >= self.high_watermark() {
                 return Ok(None);
             }
-            let noted = Noted::of(&header, pos, Payload::whole(payload));
+            let noted = PayloadSummary::of(&header, pos, Payload::whole(payload));
             let candidate = header.kind.has_records()
                 && header.next_offset() > self.log_start()
                 && noted.max_timestamp >= timestamp_ms;

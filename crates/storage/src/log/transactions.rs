@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::append::Draft;
-use super::kept::past_exchanges;
+use super::compacted::retry_if_replaced;
 use super::{Appended, Log, LogState};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::index::{Aborted, SparseIndex};
-use crate::marker::{Marker, Written};
+use crate::marker::{Marker, StoredMarker};
 use crate::position::LogPosition;
 use crate::producers::{ProducerView, Producers, TransactionState};
 use crate::segment::Segment;
@@ -57,17 +57,17 @@ impl ColdLookup {
 }
 
 fn for_readers(aborted: Vec<Aborted>) -> Vec<AbortedTransaction> {
-    let told = |one: Aborted| AbortedTransaction {
+    let convert = |one: Aborted| AbortedTransaction {
         producer_id: one.producer_id,
         first: one.first,
     };
-    aborted.into_iter().map(told).collect()
+    aborted.into_iter().map(convert).collect()
 }
 
 /// Returns the last stable offset and the offset of the last abort marker, which is -1 if there is
 /// none.
-pub(super) fn bounds(committed: &Producers, place: &LogPosition) -> (i64, i64) {
-    let stable = committed.stable().unwrap_or(place.next_offset);
+pub(super) fn bounds(committed: &Producers, position: &LogPosition) -> (i64, i64) {
+    let stable = committed.stable().unwrap_or(position.next_offset);
     (stable, committed.last_abort().unwrap_or(-1))
 }
 
@@ -84,14 +84,14 @@ impl Log {
     ) -> Result<Appended> {
         let mut state = self.state.lock();
         let producers = &state.producers;
-        let behind = state.tail.next_offset + 1;
+        let after = state.tail.next_offset + 1;
         let first = producers.open_since(marker.producer_id);
-        let written = Written {
+        let written = StoredMarker {
             marker: *marker,
             first: first.filter(|_| !self.shared.has_bug(Bug::ForgetFirst)),
             stable: producers
                 .stable_without(marker.producer_id)
-                .unwrap_or(behind),
+                .unwrap_or(after),
         };
         let batch = written.to_batch(now_ms)?;
         self.append_in(&mut state, Draft::of(term, &batch, now_ms))
@@ -130,7 +130,7 @@ impl Log {
     /// # Errors
     /// [`Error::Damaged`] where a marker may be missing.
     pub fn aborted(self: &Arc<Self>, from: i64, to: i64) -> Result<AbortedOutcome> {
-        let known = self.look_for_aborted(from, to, |file| Ok(file.index()))?;
+        let known = self.find_aborted(from, to, |file| Ok(file.index()))?;
         Ok(match known {
             Some(known) => AbortedOutcome::Known(for_readers(known)),
             None => AbortedOutcome::Cold(ColdLookup {
@@ -149,11 +149,11 @@ impl Log {
             Some(index) => Ok(Some(index)),
             None => self.load_index(file).map(Some),
         };
-        past_exchanges(|| self.look_for_aborted(from, to, index)).map(Option::unwrap_or_default)
+        retry_if_replaced(|| self.find_aborted(from, to, index)).map(Option::unwrap_or_default)
     }
 
     /// Returns `None` if an index is not loaded.
-    fn look_for_aborted(
+    fn find_aborted(
         &self,
         from: i64,
         to: i64,
@@ -170,12 +170,12 @@ impl Log {
             if file.first.next_offset > last {
                 break;
             }
-            check_whole_from(&file, from)?;
+            check_intact_from(&file, from)?;
             let Some(index) = index(&file)? else {
                 return Ok(None);
             };
             // A rebuilt index may have skipped a damaged marker.
-            check_whole_from(&file, from)?;
+            check_intact_from(&file, from)?;
             for one in index.aborted().iter().filter(|one| one.marker >= from) {
                 if one.first < to {
                     found.push(*one);
@@ -190,7 +190,7 @@ impl Log {
 
     /// Publishes the last stable offset. Call after updating the commit position and high
     /// watermark.
-    pub(super) fn tell_stable(&self, state: &LogState) {
+    pub(super) fn publish_stable_offset(&self, state: &LogState) {
         let producers = match self.shared.has_bug(Bug::StableUncommitted) {
             true => &state.producers,
             false => &state.producers_committed,
@@ -201,7 +201,7 @@ impl Log {
     }
 }
 
-fn check_whole_from(file: &Segment, from: i64) -> Result<()> {
+fn check_intact_from(file: &Segment, from: i64) -> Result<()> {
     match file.damage().into_iter().find(|one| one.offsets.1 > from) {
         Some(damage) => Err(Error::Damaged {
             from: damage.offsets.0,

@@ -27,15 +27,19 @@ impl Log {
         if index == state.tail.index {
             return Ok(());
         }
-        while state.entries.back().is_some_and(|e| e.place.index > index) {
+        while state
+            .entries
+            .back()
+            .is_some_and(|e| e.position.index > index)
+        {
             state.entries.pop_back();
         }
-        state.tail = state.entries.back().map_or(state.committed, |e| e.place);
+        state.tail = state.entries.back().map_or(state.committed, |e| e.position);
         if !self.shared.has_bug(Bug::KeepTerms) {
             state.terms.cut(state.tail.index, state.tail.term);
         }
         state.memberships.cut(index);
-        self.hints.forget_behind(index);
+        self.hints.invalidate_after(index);
         state.closed_at_start = false;
         state.tail_closed = !self.shared.has_bug(Bug::RewriteInPlace);
         let mut files = self.files.write();

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{BATCHES_REMEMBERED, Ended, Mark, Producer, Producers, Transactions};
+use super::{BATCHES_REMEMBERED, BatchMetadata, LastMarker, Producer, Producers, Transactions};
 use crate::codec::{Malformed, Put, Reader};
 
 /// Flag in the producer count: the last abort offset follows, and producers may have transaction
@@ -34,12 +34,16 @@ impl Producers {
         }
         for (id, producer) in &self.map {
             out.i64(*id);
-            let began = if producer.whole { 0 } else { BEGAN_LATER };
+            let began = if producer.started_at_zero {
+                0
+            } else {
+                BEGAN_LATER
+            };
             let transactions = producer.transactions.as_deref();
             let follows = transactions.map_or(0, |_| IN_TRANSACTIONS);
             out.u32(u32::from(producer.epoch as u16) | began | follows);
-            out.u32(producer.marks.len() as u32);
-            for mark in &producer.marks {
+            out.u32(producer.batches.len() as u32);
+            for mark in &producer.batches {
                 out.u32(mark.first_sequence as u32);
                 out.u32(mark.last_sequence as u32);
                 out.i64(mark.base_offset);
@@ -75,7 +79,7 @@ impl Producers {
             }
             let mut marks = Vec::with_capacity(count);
             for _ in 0..count {
-                marks.push(Mark {
+                marks.push(BatchMetadata {
                     first_sequence: reader.u32()? as i32,
                     last_sequence: reader.u32()? as i32,
                     base_offset: reader.i64()?,
@@ -87,7 +91,7 @@ impl Producers {
                 0 => None,
                 _ => Some(Box::new(Transactions {
                     open: Some(reader.i64()?).filter(|offset| *offset >= 0),
-                    ended: Ended {
+                    ended: LastMarker {
                         number: reader.u32()? as i32,
                         index: reader.u64()?,
                         time_ms: reader.i64()?,
@@ -97,13 +101,13 @@ impl Producers {
             };
             let producer = Producer {
                 epoch: epoch as u16 as i16,
-                whole: epoch & BEGAN_LATER == 0,
-                marks,
+                started_at_zero: epoch & BEGAN_LATER == 0,
+                batches: marks,
                 transactions,
             };
-            let standing = producer.standing();
+            let standing = producer.sort_key();
             producers.map.insert(id, Arc::new(producer));
-            producers.moved(id, standing, standing);
+            producers.reindex(id, standing, standing);
         }
         Ok(producers)
     }

@@ -127,7 +127,7 @@ fn create(shared: &Shared, report: &mut RecoveryReport) -> Result<Uuid> {
         let slot = open_file(shared, &shared.dir.join(name), OpenMode::CreateOrOpen)?;
         table.write(&*slot)?;
     }
-    sync_names_above(shared)?;
+    sync_ancestors(shared)?;
     write_identity(shared, directory)?;
     Ok(directory)
 }
@@ -175,7 +175,7 @@ fn is_never_synced(error: &std::io::Error) -> bool {
 }
 
 /// Syncs all ancestor directories, because their creator may have stopped before doing so.
-fn sync_names_above(shared: &Shared) -> Result<()> {
+fn sync_ancestors(shared: &Shared) -> Result<()> {
     for above in shared.dir.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() {
             Path::new(".")

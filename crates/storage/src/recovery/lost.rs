@@ -18,7 +18,7 @@ use crate::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
 use crate::footer::Footer;
 use crate::frame::EntryKind;
 use crate::ids::{FileId, ReplicaId};
-use crate::journal::cycle::Record;
+use crate::journal::encoding::Record;
 use crate::journal::ring::Ring;
 use crate::scan::FrameScan;
 use crate::shared::Shared;
@@ -35,8 +35,10 @@ struct FoundFile {
 
 impl FoundFile {
     /// The footer, if this is a complete compacted segment.
-    fn kept(&self) -> Option<&Footer> {
-        self.footer.as_ref().filter(|footer| footer.kept.is_some())
+    fn compacted(&self) -> Option<&Footer> {
+        self.footer
+            .as_ref()
+            .filter(|footer| footer.compacted.is_some())
     }
 
     /// Whether a snapshot or compaction produced the segment. It may never have become part of the
@@ -83,7 +85,7 @@ fn files(disk: &dyn Disk, paths: &Paths, footers: bool) -> Result<Vec<FoundFile>
 
 /// Replaces lost journal records: adds the segments created since the checkpoint, and their maximum
 /// extents.
-pub(super) fn tell(
+pub(super) fn reconstruct_records(
     shared: &Shared,
     listing: &Listing,
     table: &Table,
@@ -99,7 +101,7 @@ pub(super) fn tell(
             replay.record(&Record::Create { spec: header.spec })?;
             replay.record(&Record::NewFile { header })?;
         }
-        replay.record(&Record::Named {
+        replay.record(&Record::DirectSynced {
             file: header.id,
             upto: file.len,
         })?;
@@ -150,7 +152,9 @@ pub(crate) fn table(
     let max_id = paths.last_key_value().map_or(0, |(id, _)| id.0);
     let boot = max_id >> super::BOOT_SHIFT;
     let (from, seq, boot) = oldest.unwrap_or((0, 0, boot));
-    let rows = logs.values().map(|files| with_kept(files, chain(files)));
+    let rows = logs
+        .values()
+        .map(|files| with_compacted(files, chain(files)));
     let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
     for row in &mut replicas {
         find_decision(disk, paths, row)?;
@@ -174,22 +178,22 @@ pub(crate) fn table(
 /// Restores a compacted log's last decision up to the commit position; the scan finds later ones. A
 /// leader that lost the decision would let other replicas keep tombstones that it has removed.
 fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Result<()> {
-    if row.files.iter().all(|file| file.kept.is_none()) {
+    if row.files.iter().all(|file| file.compacted.is_none()) {
         return Ok(());
     }
-    let dense = row
+    let uncompacted = row
         .files
         .iter()
         .rev()
-        .take_while(|file| file.kept.is_none());
-    for listed in dense.filter(|file| file.first.index < row.committed.index) {
+        .take_while(|file| file.compacted.is_none());
+    for listed in uncompacted.filter(|file| file.first.index < row.committed.index) {
         let Some(path) = paths.get(&listed.id) else {
             continue;
         };
         let name = path.display().to_string();
         let file = disk.open(path, OpenMode::ReadOnly);
         let file = file.map_err(Error::io(format!("opening {name}")))?;
-        let mut scan = FrameScan::new(&*file, name, listed.end, false).behind(listed.first.index);
+        let mut scan = FrameScan::new(&*file, name, listed.end, false).after(listed.first.index);
         let mut pos = FIRST_FRAME;
         while let Ok((header, payload)) = scan.frame(pos)?
             && header.index <= row.committed.index
@@ -232,35 +236,38 @@ fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
 /// Prepends compacted segments, which may replace leading uncompacted ones. Segments link by index
 /// and chain hash. Replaced segments may still exist, so the sequence that reaches furthest back
 /// wins, then the newest.
-fn with_kept<'a>(files: &'a [FoundFile], dense: Vec<&'a FoundFile>) -> Vec<&'a FoundFile> {
+fn with_compacted<'a>(
+    files: &'a [FoundFile],
+    uncompacted: Vec<&'a FoundFile>,
+) -> Vec<&'a FoundFile> {
     let begin = |file: &FoundFile| (file.header.cut.index, file.header.cut.chain);
-    let mut kept: Vec<_> = files
+    let mut compacted: Vec<_> = files
         .iter()
-        .filter_map(|file| Some((file.kept()?.last, file)))
+        .filter_map(|file| Some((file.compacted()?.last, file)))
         .collect();
-    kept.retain(|(last, file)| file.header.cut.index < last.index);
-    kept.sort_by_key(|(last, file)| (last.index, file.header.id));
+    compacted.retain(|(last, file)| file.header.cut.index < last.index);
+    compacted.sort_by_key(|(last, file)| (last.index, file.header.id));
     // Maps each end position to the lowest reachable index and the segment that leads there.
     let mut ways: BTreeMap<(u64, u64), (u64, &FoundFile)> = BTreeMap::new();
     let reach = |ways: &BTreeMap<_, (u64, _)>, file| {
         ways.get(&begin(file)).map_or(begin(file).0, |way| way.0)
     };
-    for (last, file) in kept {
+    for (last, file) in compacted {
         let (end, reached) = ((last.index, last.chain), reach(&ways, file));
         if ways.get(&end).is_none_or(|known| reached <= known.0) {
             ways.insert(end, (reached, file));
         }
     }
-    let Some(from) = (0..dense.len())
+    let Some(from) = (0..uncompacted.len())
         .rev()
-        .min_by_key(|&at| reach(&ways, dense[at]))
+        .min_by_key(|&at| reach(&ways, uncompacted[at]))
     else {
-        return dense;
+        return uncompacted;
     };
     let before = |file: &&FoundFile| ways.get(&begin(file)).map(|way| way.1);
-    let mut chain: Vec<_> = std::iter::successors(before(&dense[from]), before).collect();
+    let mut chain: Vec<_> = std::iter::successors(before(&uncompacted[from]), before).collect();
     chain.reverse();
-    chain.extend(&dense[from..]);
+    chain.extend(&uncompacted[from..]);
     chain
 }
 
@@ -269,7 +276,7 @@ fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
     let shipped = || {
         files
             .iter()
-            .filter(|file| file.is_shipped() && file.kept().is_none())
+            .filter(|file| file.is_shipped() && file.compacted().is_none())
     };
     let mut chain = Vec::new();
     let mut next = shipped().find(|file| file.header.id == last);
@@ -296,7 +303,7 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     let mut row = empty_row(first.header.spec);
     let ends = chain.iter().zip(chain.iter().skip(1));
     let ends = ends.map(|(file, next)| match &file.footer {
-        Some(footer) if next.is_shipped() || footer.kept.is_some() => footer.last.pos,
+        Some(footer) if next.is_shipped() || footer.compacted.is_some() => footer.last.pos,
         _ => next.header.cut.pos,
     });
     let ends = ends.chain(chain.last().map(|last| last.len.max(FIRST_FRAME)));
@@ -308,12 +315,12 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
             first: file.header.cut,
             end,
             sealed: file.footer.is_some(),
-            kept: file.kept().and_then(|footer| footer.kept),
+            compacted: file.compacted().and_then(|footer| footer.compacted),
         })
         .collect();
     let begins = first.header.cut;
-    let last_kept = chain.iter().rev().find_map(|file| file.kept());
-    if begins.index == 0 && last_kept.is_none() {
+    let last_compacted = chain.iter().rev().find_map(|file| file.compacted());
+    if begins.index == 0 && last_compacted.is_none() {
         return Some(row);
     }
     // Earlier membership and producer state exist only in footers.
@@ -321,11 +328,14 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     let known = footers.find(|footer| footer.membership.index > 0);
     row.log_start = begins.next_offset;
     // Compacted segments have no Raft entries to scan.
-    let ends = known.into_iter().chain(last_kept).map(|footer| footer.last);
+    let ends = known
+        .into_iter()
+        .chain(last_compacted)
+        .map(|footer| footer.last);
     row.committed = ends.max_by_key(|last| last.index).unwrap_or(begins);
     row.tail = row.committed;
     row.hard.commit = row.committed.index;
-    row.terms = TermRuns::of_places(row.files.iter().map(|file| &file.first), &row.committed);
+    row.terms = TermRuns::of_positions(row.files.iter().map(|file| &file.first), &row.committed);
     if let Some(footer) = known {
         let mut producers = Vec::new();
         footer.producers.encode(&mut producers);

@@ -13,7 +13,7 @@ use crate::disk::OpenMode;
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
-use crate::journal::cycle::Record;
+use crate::journal::encoding::Record;
 use crate::log::LogParts;
 use crate::membership::{Membership, Memberships};
 use crate::options::{HardState, LogConfig};
@@ -25,12 +25,12 @@ use crate::shared::Shared;
 use crate::table::{Table, TableReplica};
 
 /// The journal records of one replica.
-struct Story<'a> {
+struct ReplicaReplay<'a> {
     row: TableReplica,
     /// Segments created since the checkpoint, in order.
     new_files: Vec<FileHeader>,
     frames: Vec<(FileId, u64, &'a [u8])>,
-    proven: BTreeMap<FileId, Ranges>,
+    durable: BTreeMap<FileId, Ranges>,
     /// Whether the log needs a scan because it has new or uncommitted entries.
     touched: bool,
 }
@@ -43,11 +43,11 @@ pub(crate) struct Replay<'a> {
     /// Whether the table describes the state at the end of the replayed records instead of the
     /// start.
     pub(crate) table_is_later: bool,
-    stories: BTreeMap<ReplicaId, Story<'a>>,
+    replicas: BTreeMap<ReplicaId, ReplicaReplay<'a>>,
     owners: BTreeMap<FileId, ReplicaId>,
     /// Install files that the journal references. A replay from the other table may need them
     /// again.
-    named_installs: Vec<FileId>,
+    referenced_installs: Vec<FileId>,
     damage: Vec<String>,
 }
 
@@ -73,9 +73,9 @@ impl<'a> Replay<'a> {
             listing,
             clean,
             table_is_later: false,
-            stories: BTreeMap::new(),
+            replicas: BTreeMap::new(),
             owners: BTreeMap::new(),
-            named_installs: Vec::new(),
+            referenced_installs: Vec::new(),
             damage: Vec::new(),
         };
         for row in &table.replicas {
@@ -85,22 +85,22 @@ impl<'a> Replay<'a> {
     }
 
     fn begin(&mut self, row: TableReplica) {
-        let mut proven: BTreeMap<FileId, Ranges> = BTreeMap::new();
+        let mut durable: BTreeMap<FileId, Ranges> = BTreeMap::new();
         for file in &row.files {
             self.owners.insert(file.id, row.spec.replica);
-            proven
+            durable
                 .entry(file.id)
                 .or_default()
                 .add(FIRST_FRAME, file.end);
         }
-        let story = Story {
+        let replayed = ReplicaReplay {
             touched: row.committed.index < row.tail.index,
             row,
             new_files: Vec::new(),
             frames: Vec::new(),
-            proven,
+            durable,
         };
-        self.stories.insert(story.row.spec.replica, story);
+        self.replicas.insert(replayed.row.spec.replica, replayed);
     }
 
     /// Applies one record. Records of unknown replicas or segments are ignored, because every live
@@ -116,42 +116,46 @@ impl<'a> Replay<'a> {
                 last_file,
             } => self.install(replica, file, last_file)?,
             Record::Create { spec } => {
-                if !self.stories.contains_key(&spec.replica) {
+                if !self.replicas.contains_key(&spec.replica) {
                     self.begin(empty_row(spec));
                 }
             }
             Record::Remove { replica } => {
-                self.stories.remove(&replica);
+                self.replicas.remove(&replica);
             }
             Record::Rename { old, new } => self.rename(old, new),
             Record::HardState { replica, state } => {
-                if let Some(story) = self.stories.get_mut(&replica) {
-                    let commit = story.row.hard.commit.max(state.commit);
-                    story.row.hard = state;
-                    story.row.hard.commit = commit;
+                if let Some(replayed) = self.replicas.get_mut(&replica) {
+                    let commit = replayed.row.hard.commit.max(state.commit);
+                    replayed.row.hard = state;
+                    replayed.row.hard.commit = commit;
                 }
             }
             Record::NewFile { header } => {
                 let later = self.table_is_later;
-                if let Some(story) = self.stories.get_mut(&header.spec.replica)
+                if let Some(replayed) = self.replicas.get_mut(&header.spec.replica)
                     // Skip a segment that was truncated or replaced by a snapshot.
-                    && !(later && story.row.files.iter().any(|file| file.kept.is_none() && file.id > header.id))
+                    && !(later && replayed.row.files.iter().any(|file| file.compacted.is_none() && file.id > header.id))
                     && self.owners.insert(header.id, header.spec.replica).is_none()
                 {
-                    story.new_files.push(header);
-                    story.touched = true;
+                    replayed.new_files.push(header);
+                    replayed.touched = true;
                 }
             }
             Record::Frame { file, pos, bytes } => {
-                if let Some(story) = self.story_of(file) {
-                    story.frames.push((file, pos, bytes));
-                    story.touched = true;
+                if let Some(replayed) = self.replica_of(file) {
+                    replayed.frames.push((file, pos, bytes));
+                    replayed.touched = true;
                 }
             }
-            Record::Named { file, upto } => {
-                if let Some(story) = self.story_of(file) {
-                    story.proven.entry(file).or_default().add(FIRST_FRAME, upto);
-                    story.touched = true;
+            Record::DirectSynced { file, upto } => {
+                if let Some(replayed) = self.replica_of(file) {
+                    replayed
+                        .durable
+                        .entry(file)
+                        .or_default()
+                        .add(FIRST_FRAME, upto);
+                    replayed.touched = true;
                 }
             }
         }
@@ -160,28 +164,28 @@ impl<'a> Replay<'a> {
 
     /// Replaces the log with a snapshot, unless the table already reflects the installation.
     fn install(&mut self, replica: ReplicaId, file: FileId, last_file: FileId) -> Result<()> {
-        self.named_installs.push(file);
-        let Some(story) = self.stories.get_mut(&replica) else {
+        self.referenced_installs.push(file);
+        let Some(replayed) = self.replicas.get_mut(&replica) else {
             return Ok(());
         };
-        if story.row.files.iter().any(|f| f.id == last_file) {
+        if replayed.row.files.iter().any(|f| f.id == last_file) {
             return Ok(());
         }
-        let path = self.shared.install_path(&story.row.spec, file);
+        let path = self.shared.install_path(&replayed.row.spec, file);
         let row = match self.shared.disk.open(&path, OpenMode::Existing) {
             Ok(handle) => TableReplica::read_install(&*handle, file)?,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
             Err(e) => return Err(Error::io(format!("opening {}", path.display()))(e)),
         };
-        match row.filter(|row| row.spec == story.row.spec) {
+        match row.filter(|row| row.spec == replayed.row.spec) {
             Some(row) => {
                 let owned = row.files.iter().map(|f| (f.id, replica));
                 self.owners.extend(owned);
-                story.replace(row, self.shared.has_bug(Bug::KeepReplaced));
+                replayed.replace(row, self.shared.has_bug(Bug::KeepReplaced));
             }
             None => {
                 // The previous log was replaced and must not be used.
-                story.row.broken = true;
+                replayed.row.broken = true;
                 let what = format!(
                     "{}: the checkpoint row of an installed snapshot is missing or damaged",
                     path.display()
@@ -194,27 +198,27 @@ impl<'a> Replay<'a> {
 
     /// Reassigns a log to a new replica ID, unless the table already reflects the rename.
     fn rename(&mut self, old: ReplicaId, new: ReplicaId) {
-        if self.stories.contains_key(&new) {
+        if self.replicas.contains_key(&new) {
             return;
         }
-        if let Some(mut story) = self.stories.remove(&old) {
-            story.row.spec.replica = new;
+        if let Some(mut replayed) = self.replicas.remove(&old) {
+            replayed.row.spec.replica = new;
             let files = self.owners.values_mut().filter(|owner| **owner == old);
             files.for_each(|owner| *owner = new);
-            self.stories.insert(new, story);
+            self.replicas.insert(new, replayed);
         }
     }
 
     /// Sorts new segments by creation order, since only some may come from the journal.
     pub(super) fn order_new_files(&mut self) {
-        for story in self.stories.values_mut() {
-            story.new_files.sort_by_key(|header| header.id);
+        for replayed in self.replicas.values_mut() {
+            replayed.new_files.sort_by_key(|header| header.id);
         }
     }
 
-    fn story_of(&mut self, file: FileId) -> Option<&mut Story<'a>> {
+    fn replica_of(&mut self, file: FileId) -> Option<&mut ReplicaReplay<'a>> {
         let owner = self.owners.get(&file)?;
-        self.stories.get_mut(owner)
+        self.replicas.get_mut(owner)
     }
 
     /// Builds the logs and lists the files that belong to none of them.
@@ -223,21 +227,21 @@ impl<'a> Replay<'a> {
             shared,
             listing,
             clean,
-            stories,
-            named_installs,
+            replicas,
+            referenced_installs: named_installs,
             damage,
             ..
         } = self;
         report.damage.extend(damage);
         let mut logs = Vec::new();
         let mut live = BTreeMap::new();
-        for story in stories.into_values() {
-            let spec = story.row.spec;
-            let mut parts = story.finish(shared, listing, clean, report)?;
+        for replayed in replicas.into_values() {
+            let spec = replayed.row.spec;
+            let mut parts = replayed.finish(shared, listing, clean, report)?;
             if report.ends_lost {
                 // A sole replica may accept the recovered log and continue.
                 match shared.options.alone {
-                    true => parts.unproven.get_or_insert_with(end_lost),
+                    true => parts.unverified.get_or_insert_with(end_lost),
                     false => parts.broken.get_or_insert_with(end_lost),
                 };
             }
@@ -248,7 +252,7 @@ impl<'a> Replay<'a> {
         }
         let file = |(id, path): (&FileId, &PathBuf)| {
             let path = path.clone();
-            Arc::new(Segment::found(
+            Arc::new(Segment::existing(
                 *id,
                 LogPosition::default(),
                 path,
@@ -273,7 +277,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-impl<'a> Story<'a> {
+impl<'a> ReplicaReplay<'a> {
     /// Replaces the log with an installed row, keeping the term and vote.
     fn replace(&mut self, row: TableReplica, keep_replaced: bool) {
         let before = std::mem::replace(&mut self.row, row);
@@ -288,11 +292,11 @@ impl<'a> Story<'a> {
         } else {
             self.new_files.clear();
             self.frames.clear();
-            self.proven.clear();
+            self.durable.clear();
         }
         for file in &self.row.files {
-            let proven = self.proven.entry(file.id).or_default();
-            proven.add(FIRST_FRAME, file.end);
+            let durable = self.durable.entry(file.id).or_default();
+            durable.add(FIRST_FRAME, file.end);
         }
         self.touched = keep_replaced;
     }
@@ -321,7 +325,7 @@ impl<'a> Story<'a> {
         let open = open_file(&links, &segments).filter(|_| !report.ends_lost);
         let mut parts = if self.touched {
             report.logs_walked += 1;
-            let outcome = walk::walk(shared, &self.row, &links, &segments, &self.proven, report)?;
+            let outcome = walk::walk(shared, &self.row, &links, &segments, &self.durable, report)?;
             self.walked(shared, outcome, segments, producers)
         } else {
             self.untouched(segments, producers, clean)
@@ -359,7 +363,7 @@ impl<'a> Story<'a> {
                 first: cut,
                 end: u64::MAX,
                 sealed: false,
-                kept: None,
+                compacted: None,
                 header: Some(*header),
             });
         }
@@ -371,14 +375,14 @@ impl<'a> Story<'a> {
         let segment = |link: &Link| {
             let path = shared.segment_path(&self.row.spec, link.id);
             let known = self
-                .proven
+                .durable
                 .get(&link.id)
                 .and_then(Ranges::end)
                 .unwrap_or(FIRST_FRAME);
             let end = link.end.min(known.max(self.frames_end(link.id)));
             Arc::new(
-                Segment::found(link.id, link.first, path, end, link.sealed, map_len)
-                    .with_kept(link.kept),
+                Segment::existing(link.id, link.first, path, end, link.sealed, map_len)
+                    .with_compacted(link.compacted),
             )
         };
         links.iter().map(segment).collect()
@@ -436,7 +440,7 @@ impl<'a> Story<'a> {
                 report.frames += 1;
                 wrote = true;
             }
-            self.proven.entry(link.id).or_default().add(*pos, end);
+            self.durable.entry(link.id).or_default().add(*pos, end);
         }
         if wrote || link.header.is_some() || self.touched {
             segment.mark_unsynced();
@@ -453,8 +457,8 @@ impl<'a> Story<'a> {
     ) {
         for (file, pos, bytes) in &self.frames {
             if *file == segment.id {
-                let proven = self.proven.entry(*file).or_default();
-                proven.add(*pos, pos + bytes.len() as u64);
+                let durable = self.durable.entry(*file).or_default();
+                durable.add(*pos, pos + bytes.len() as u64);
             }
         }
         // Appends cannot continue in a missing segment.
@@ -469,7 +473,7 @@ impl<'a> Story<'a> {
         let membership = row.membership;
         LogParts {
             hard: bounded(row.hard, &row.tail),
-            unborn: false,
+            create_pending: false,
             tail: row.tail,
             tail_closed: row.tail_closed || !clean,
             may_reopen: false,
@@ -481,7 +485,7 @@ impl<'a> Story<'a> {
             terms: row.terms,
             compaction: row.compaction,
             memberships: Memberships::new(membership),
-            unproven: row.unproven.then(unproven_before),
+            unverified: row.unverified.then(unverified_before),
             files,
             dead: Vec::new(),
             broken: row.broken.then(broken_before),
@@ -511,8 +515,8 @@ impl<'a> Story<'a> {
         let mut committed = self.row.committed;
         let mut log_start = self.row.log_start;
         let mut compaction = self.row.compaction;
-        while let Some(entry) = entries.front().filter(|e| e.place.index <= hard.commit) {
-            committed = entry.place;
+        while let Some(entry) = entries.front().filter(|e| e.position.index <= hard.commit) {
+            committed = entry.position;
             if let Some(write) = &entry.producer {
                 producers.apply(write);
             }
@@ -537,7 +541,7 @@ impl<'a> Story<'a> {
         memberships.commit(committed.index);
         LogParts {
             hard,
-            unborn: false,
+            create_pending: false,
             tail: outcome.tail,
             tail_closed: true,
             may_reopen: false,
@@ -548,7 +552,9 @@ impl<'a> Story<'a> {
             producers_committed: producers,
             terms: outcome.terms,
             memberships,
-            unproven: outcome.unproven.or(self.row.unproven.then(unproven_before)),
+            unverified: outcome
+                .unverified
+                .or(self.row.unverified.then(unverified_before)),
             files: segments,
             compaction,
             dead,
@@ -578,7 +584,7 @@ fn broken_before() -> String {
 }
 
 /// The reason given for a log that an earlier startup marked as unverified.
-fn unproven_before() -> String {
+fn unverified_before() -> String {
     "an earlier startup found terms or config entries damaged; they must be restored from another replica"
         .into()
 }
@@ -602,7 +608,7 @@ pub(super) fn empty_row(spec: ReplicaSpec) -> TableReplica {
         log_start: 0,
         tail_closed: false,
         broken: false,
-        unproven: false,
+        unverified: false,
         tail: parts.tail,
         committed: parts.committed,
         files: Vec::new(),

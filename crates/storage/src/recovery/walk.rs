@@ -32,7 +32,7 @@ pub(crate) struct Link {
     /// The byte position from which the next segment continues; `u64::MAX` for the last segment.
     pub(crate) end: u64,
     pub(crate) sealed: bool,
-    pub(crate) kept: Option<u64>,
+    pub(crate) compacted: Option<u64>,
     /// The header, if the segment's creation is in the journal.
     pub(crate) header: Option<FileHeader>,
 }
@@ -44,7 +44,7 @@ impl Link {
             first: file.first,
             end: file.end,
             sealed: file.sealed,
-            kept: file.kept,
+            compacted: file.compacted,
             header: None,
         }
     }
@@ -64,7 +64,7 @@ pub(crate) struct Outcome {
     /// Set if the last entry cannot be verified.
     pub(crate) broken: Option<String>,
     /// Terms or config entries were lost.
-    pub(crate) unproven: Option<String>,
+    pub(crate) unverified: Option<String>,
 }
 
 struct Walker<'a> {
@@ -72,17 +72,17 @@ struct Walker<'a> {
     row: &'a TableReplica,
     links: &'a [Link],
     segments: &'a [Arc<Segment>],
-    proven: &'a BTreeMap<FileId, Ranges>,
+    durable: &'a BTreeMap<FileId, Ranges>,
     report: &'a mut RecoveryReport,
     /// Index into `links`.
     at: usize,
     pos: u64,
-    place: LogPosition,
+    position: LogPosition,
     entries: VecDeque<Entry>,
     terms: TermRuns,
     memberships: Memberships,
     broken: Option<String>,
-    unproven: Option<String>,
+    unverified: Option<String>,
 }
 
 /// Scans the log of one replica.
@@ -91,40 +91,40 @@ pub(crate) fn walk(
     row: &TableReplica,
     links: &[Link],
     segments: &[Arc<Segment>],
-    proven: &BTreeMap<FileId, Ranges>,
+    durable: &BTreeMap<FileId, Ranges>,
     report: &mut RecoveryReport,
 ) -> Result<Outcome> {
-    let place = row.committed;
+    let position = row.committed;
     let mut terms = row.terms.clone();
-    terms.cut(place.index, place.term);
-    let found = links.iter().position(|l| l.id == place.file);
+    terms.cut(position.index, position.term);
+    let found = links.iter().position(|l| l.id == position.file);
     let mut walker = Walker {
         shared,
         row,
         links,
         segments,
-        proven,
+        durable,
         report,
         at: found.unwrap_or(0),
         pos: if found.is_some() {
-            place.pos
+            position.pos
         } else {
             FIRST_FRAME
         },
-        place,
+        position,
         entries: VecDeque::new(),
         terms,
         memberships: Memberships::new(row.membership.clone()),
         broken: None,
-        unproven: None,
+        unverified: None,
     };
     while walker.file()? {}
     Ok(Outcome {
         entries: walker.entries,
-        tail: walker.place,
+        tail: walker.position,
         terms: walker.terms,
         memberships: walker.memberships,
-        unproven: walker.unproven,
+        unverified: walker.unverified,
         broken: walker.broken,
     })
 }
@@ -144,11 +144,11 @@ impl Walker<'_> {
                 if self.pos >= link.end {
                     break;
                 }
-                let proven = self
-                    .proven
+                let durable = self
+                    .durable
                     .get(&link.id)
                     .map_or(self.pos, |r| r.end_at(self.pos));
-                let mut limit = proven.min(link.end);
+                let mut limit = durable.min(link.end);
                 if count_all {
                     limit = link.end.min(handle.file.len().unwrap_or(limit));
                 }
@@ -174,8 +174,11 @@ impl Walker<'_> {
         limit: u64,
     ) -> Result<bool> {
         while self.pos < limit {
-            let (index, offset, chain) =
-                (self.place.index, self.place.next_offset, self.place.chain);
+            let (index, offset, chain) = (
+                self.position.index,
+                self.position.next_offset,
+                self.position.chain,
+            );
             let checked = scan.frame(self.pos)?.and_then(|(header, payload)| {
                 header.check_follows(index, offset, chain)?;
                 Ok((header, Effects::of(&header, Payload::whole(payload))))
@@ -211,11 +214,11 @@ impl Walker<'_> {
     /// Whether no intact frame follows. If the log's end is unknown, this position is the end.
     fn is_end(&self, scan: &mut FrameScan<'_>) -> Result<bool> {
         let is_last = self.at + 1 == self.links.len();
-        Ok(is_last && scan.next_whole(self.pos, self.place.index)?.is_none())
+        Ok(is_last && scan.next_intact(self.pos, self.position.index)?.is_none())
     }
 
     fn accept(&mut self, segment: &Segment, header: &FrameHeader, pos: u64, effects: Effects) {
-        self.place = LogPosition {
+        self.position = LogPosition {
             file: segment.id,
             pos: pos + header.frame_len(),
             index: header.index,
@@ -224,14 +227,14 @@ impl Walker<'_> {
             next_offset: header.next_offset(),
             time_ms: header.append_time_ms,
         };
-        self.pos = self.place.pos;
+        self.pos = self.position.pos;
         let committed = self.row.committed.index;
         self.terms.push(header.index, header.term, committed);
         if let Some(config) = effects.config {
             self.memberships.push(header.index, config);
         }
         self.entries.push_back(Entry {
-            place: self.place,
+            position: self.position,
             producer: effects.producer,
             log_start: effects.log_start,
             decision: effects.decision,
@@ -246,20 +249,24 @@ impl Walker<'_> {
         scan: &mut FrameScan<'_>,
         fault: FrameFault,
     ) -> Result<bool> {
-        let (from, pos) = (self.place.next_offset, self.pos);
+        let (from, pos) = (self.position.next_offset, self.pos);
         let what = format!("{} at {pos}: {fault}", segment.name());
         self.report.damage.push(what.clone());
         if let Ok(header) = scan.header(pos)?
             && header
-                .check_follows(self.place.index, self.place.next_offset, self.place.chain)
+                .check_follows(
+                    self.position.index,
+                    self.position.next_offset,
+                    self.position.chain,
+                )
                 .is_ok()
         {
             // The entry is known, only its payload is lost.
             if header.kind == EntryKind::Config {
-                self.unproven.get_or_insert_with(|| what.clone());
+                self.unverified.get_or_insert_with(|| what.clone());
             }
             self.accept(segment, &header, pos, Effects::default());
-        } else if let Some((at, header)) = scan.next_whole(pos, self.place.index)? {
+        } else if let Some((at, header)) = scan.next_intact(pos, self.position.index)? {
             self.pos = at;
             let lost_to = header.base_offset;
             self.quarantine(segment, (pos, at), (from, lost_to), what);
@@ -270,7 +277,7 @@ impl Walker<'_> {
             self.accept(segment, &header, at, effects.unwrap_or_default());
             return Ok(true);
         } else if self.row.tail.file == segment.id
-            && self.row.tail.index > self.place.index
+            && self.row.tail.index > self.position.index
             && self.row.tail.pos > pos
             && self.row.tail.pos <= self.links[self.at].end
         {
@@ -279,7 +286,7 @@ impl Walker<'_> {
         } else if let Some(next) = self
             .links
             .get(self.at + 1)
-            .filter(|n| n.first.index > self.place.index)
+            .filter(|n| n.first.index > self.position.index)
         {
             self.jump(next.first);
         } else {
@@ -291,7 +298,7 @@ impl Walker<'_> {
         self.quarantine(
             segment,
             (pos, self.pos),
-            (from, self.place.next_offset),
+            (from, self.position.next_offset),
             what,
         );
         Ok(true)
@@ -302,12 +309,12 @@ impl Walker<'_> {
     }
 
     /// Continues after an entry whose position is known although its frame is lost.
-    fn jump(&mut self, place: LogPosition) {
-        self.bridge(place.index, place.term);
-        self.place = place;
-        self.pos = place.pos;
+    fn jump(&mut self, position: LogPosition) {
+        self.bridge(position.index, position.term);
+        self.position = position;
+        self.pos = position.pos;
         self.entries.push_back(Entry {
-            place,
+            position,
             producer: None,
             log_start: None,
             decision: None,
@@ -317,7 +324,7 @@ impl Walker<'_> {
     /// Fills in the known terms of unreadable entries up to `index`. Marks the log as unverified,
     /// because any of them may have been a config entry.
     fn bridge(&mut self, index: u64, term: u64) {
-        let from = self.place;
+        let from = self.position;
         if index <= from.index {
             return;
         }
@@ -334,7 +341,7 @@ impl Walker<'_> {
             }
         }
         let lost = || format!("entries after {} up to {index} cannot be read", from.index);
-        self.unproven.get_or_insert_with(lost);
+        self.unverified.get_or_insert_with(lost);
     }
 
     /// Skips a missing segment. Returns false if it was the last one.
@@ -344,15 +351,19 @@ impl Walker<'_> {
             self.pos = link.end;
             return true;
         }
-        let proven = self.proven.get(&link.id).and_then(Ranges::end).unwrap_or(0);
+        let durable = self
+            .durable
+            .get(&link.id)
+            .and_then(Ranges::end)
+            .unwrap_or(0);
         let mut known = FIRST_FRAME;
         if self.row.tail.file == link.id {
             known = self.row.tail.pos;
-            if self.row.tail.index > self.place.index {
+            if self.row.tail.index > self.position.index {
                 self.jump(self.row.tail);
             }
         }
-        if proven > known {
+        if durable > known {
             self.broken = Some("the segment that held the last entries is missing".into());
         }
         false
@@ -365,7 +376,7 @@ impl Walker<'_> {
         let Some(next) = self.links.get(self.at + 1) else {
             return Ok(false);
         };
-        if (next.first.index, next.first.chain) != (self.place.index, self.place.chain) {
+        if (next.first.index, next.first.chain) != (self.position.index, self.position.chain) {
             return Ok(false);
         }
         self.at += 1;

@@ -86,7 +86,7 @@ pub(crate) fn produced(value: &str, timestamp: i64, base_sequence: i32) -> Batch
 /// Runs all pending work to completion.
 fn settle(store: &Store) {
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() {
             return;
         }
@@ -94,17 +94,17 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).unwrap();
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).unwrap();
+            store.finish_group_commit(cycle);
         }
     }
 }
 
 fn closing_mark(store: &Store) {
-    let mark = store.begin_cycle(true).cycle.unwrap();
-    store.run_cycle(&mark).unwrap();
-    store.finish_cycle(mark);
+    let mark = store.begin_group_commit(true).group_commit.unwrap();
+    store.run_group_commit(&mark).unwrap();
+    store.finish_group_commit(mark);
 }
 
 fn vote(log: &Arc<Log>, term: u64, vote: u64) {
@@ -373,7 +373,7 @@ pub(crate) fn write_compacted() -> Tree {
         log.commit_to(log.last_index());
         let decision = Decision {
             goal: Goal {
-                seen,
+                compact_below: seen,
                 ..Goal::default()
             },
             ..Decision::default()

@@ -76,7 +76,7 @@ fn write(dir: &Path, group: &str, record: &str) {
     let batch = Batch::parse(batch(&[record], None)).unwrap();
     log.append_batch(log.last_term(), &batch, 0).unwrap();
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() {
             break;
         }
@@ -84,9 +84,9 @@ fn write(dir: &Path, group: &str, record: &str) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle).unwrap();
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle).unwrap();
+            store.finish_group_commit(cycle);
         }
     }
     drop(log);

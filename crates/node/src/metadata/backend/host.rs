@@ -222,7 +222,7 @@ impl Backend {
         let log = self.store.create_replica(spec, config)?;
         let doubt = self.doubt.as_ref();
         if let Some(doubt) = doubt.filter(|doubt| spec.replica.0 < doubt.below) {
-            log.lose_end(doubt.why.to_string());
+            log.mark_tail_lost(doubt.why.to_string());
         }
         Ok(log)
     }

@@ -121,7 +121,7 @@ impl Backend {
             table.feature_level() >= CUT_LEVEL && table.brokers().contains_key(&self.broker_id)
         };
         if may_cut {
-            self.log.forget_before(index);
+            self.log.discard_before(index);
         }
     }
 }

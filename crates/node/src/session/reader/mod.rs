@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::access::Rights;
 use timberline_storage::{
-    AbortedOutcome, AbortedTransaction, ColdLookup, ColdRead, Cursor, ReadOutcome,
-    leave_out_aborted,
+    AbortedOutcome, AbortedTransaction, ColdLookup, ColdRead, Cursor, ReadOutcome, remove_aborted,
 };
 use uuid::Uuid;
 
@@ -360,7 +359,7 @@ impl Reader {
     fn leave_out(&mut self, aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
         match self.isolation {
             Isolation::Listed => self.aborted.extend(aborted),
-            _ => leave_out_aborted(aborted, batches),
+            _ => remove_aborted(aborted, batches),
         }
     }
 

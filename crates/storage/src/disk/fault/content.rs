@@ -269,7 +269,7 @@ impl Content {
         }
         self.lens.truncate(1);
         self.stale.clear();
-        self.forget_cache();
+        self.discard_cache();
         lost
     }
 
@@ -346,11 +346,11 @@ impl Content {
                 sector.dev = Arc::clone(&ZEROS);
             }
         }
-        self.drop_zero_sectors_behind(durable);
+        self.drop_zero_sectors_after(durable);
     }
 
     /// Drops empty sectors, so that a repeatedly truncated file uses little memory.
-    fn drop_zero_sectors_behind(&mut self, len: u64) {
+    fn drop_zero_sectors_after(&mut self, len: u64) {
         let empty: Vec<u64> = self
             .sectors
             .range(sectors_for(len.max(self.len()))..)
@@ -380,7 +380,7 @@ impl Content {
 
     /// Resets the cache to the device state after a power loss, and discards data past the file
     /// length.
-    fn forget_cache(&mut self) {
+    fn discard_cache(&mut self) {
         let len = self.len();
         let keep = sectors_for(len);
         self.sectors.split_off(&keep);

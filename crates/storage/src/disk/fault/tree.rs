@@ -164,7 +164,7 @@ impl Tree {
     /// Removes an entry; the inode stays while a handle or the device refers to it.
     pub(super) fn remove(&mut self, key: &Key) -> io::Result<()> {
         let removed = self.dir_mut(key.0)?.cache.remove(&key.1);
-        self.lost_a_name(removed.ok_or(ErrorKind::NotFound)?);
+        self.on_unlink(removed.ok_or(ErrorKind::NotFound)?);
         Ok(())
     }
 
@@ -177,7 +177,7 @@ impl Tree {
         let source = &mut self.dir_mut(from.0)?.cache;
         let ino = source.remove(&from.1).ok_or(ErrorKind::NotFound)?;
         if let Some(replaced) = self.dir_mut(to.0)?.cache.insert(to.1.clone(), ino) {
-            self.lost_a_name(replaced);
+            self.on_unlink(replaced);
         }
         if self.renames.len() == MAX_PENDING_RENAMES {
             self.renames.remove(0);
@@ -286,7 +286,7 @@ impl Tree {
 
     /// The inode may still have another link, because a power loss can preserve both ends of a
     /// rename.
-    fn lost_a_name(&mut self, ino: Ino) {
+    fn on_unlink(&mut self, ino: Ino) {
         let names_it = |node: &Node| match node {
             Node::Dir(dir) => dir.cache.values().any(|named| *named == ino),
             Node::File(_) => false,

@@ -110,7 +110,7 @@ pub(super) struct World {
     pub(super) tree: Tree,
     rng: Rng,
     /// Operations until the crash.
-    pub(super) fuse: Option<u64>,
+    pub(super) ops_until_crash: Option<u64>,
     pub(super) crashed: bool,
     /// The current process number. Handles from earlier processes are invalid.
     pub(super) epoch: u64,
@@ -128,7 +128,7 @@ impl World {
         Self {
             tree: Tree::new(),
             rng: Rng::new(seed),
-            fuse: None,
+            ops_until_crash: None,
             crashed: false,
             epoch: 0,
             locks: BTreeMap::new(),
@@ -200,7 +200,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn forget_planned(&mut self) {
+    pub(super) fn clear_planned(&mut self) {
         self.planned.clear();
     }
 
@@ -225,7 +225,7 @@ impl World {
 
     fn end_process(&mut self) {
         self.epoch += 1;
-        self.fuse = None;
+        self.ops_until_crash = None;
         self.crashed = false;
         self.locks.clear();
         self.tree.close_all();
@@ -234,7 +234,7 @@ impl World {
     /// Counts one operation, or crashes if the countdown has expired.
     fn op(&mut self) -> io::Result<()> {
         self.alive()?;
-        if let Some(left) = &mut self.fuse {
+        if let Some(left) = &mut self.ops_until_crash {
             if *left == 0 {
                 self.crashed = true;
                 self.stats.crashes += 1;
@@ -248,7 +248,7 @@ impl World {
 
     /// The first of `faults` that is planned for this call. Each planned fault sees each matching
     /// call once.
-    fn strikes(&mut self, faults: &[Fault], path: &Path) -> Option<Fault> {
+    fn take_fault(&mut self, faults: &[Fault], path: &Path) -> Option<Fault> {
         if self.planned.is_empty() {
             return None;
         }
@@ -368,7 +368,7 @@ impl World {
         self.tree.dir(ino)?;
         self.op()?;
         self.stats.dir_syncs += 1;
-        match self.strikes(SYNC_FAULTS, path) {
+        match self.take_fault(SYNC_FAULTS, path) {
             None => {}
             Some(Fault::SyncLies) => {
                 self.stats.lying_syncs += 1;
@@ -446,7 +446,7 @@ impl World {
             View::Cache => self.stats.reads += 1,
             View::Direct => self.stats.device_reads += 1,
         }
-        let struck = self.strikes(&[Fault::ReadError], path).is_some();
+        let struck = self.take_fault(&[Fault::ReadError], path).is_some();
         let file = self.tree.file(ino)?;
         if struck || file.meets_bad(pos, buf.len()) {
             self.stats.read_errors += 1;
@@ -466,7 +466,7 @@ impl World {
     ) -> io::Result<()> {
         let end = checked_end(pos, bytes.len())?;
         self.stats.writes += 1;
-        let fault = self.strikes(&[Fault::WriteError, Fault::WriteFull], path);
+        let fault = self.take_fault(&[Fault::WriteError, Fault::WriteFull], path);
         let sectors = sectors_for(end) - sector_of(pos);
         let stop = fault.map_or(u64::MAX, |_| self.rng.below(sectors));
         // Looked up once: nothing else allocates while the lock is held.
@@ -499,7 +499,7 @@ impl World {
             self.tree.file_mut(ino)?.extend(pos + done as u64);
         }
         if let Err(error) = &outcome {
-            self.count_refusal(error);
+            self.count_write_error(error);
         }
         outcome
     }
@@ -507,7 +507,7 @@ impl World {
     pub(super) fn sync_file(&mut self, ino: Ino, path: &Path) -> io::Result<()> {
         self.op()?;
         self.stats.syncs += 1;
-        if let Some(fault) = self.strikes(SYNC_FAULTS, path) {
+        if let Some(fault) = self.take_fault(SYNC_FAULTS, path) {
             let file = self.tree.file_mut(ino)?;
             self.stats.sectors_dropped += file.sync_losing(&mut self.rng);
             if fault == Fault::SyncLies {
@@ -546,7 +546,7 @@ impl World {
         if from >= to {
             return Ok(());
         }
-        let struck = self.strikes(&[Fault::ReserveFull], path).is_some();
+        let struck = self.take_fault(&[Fault::ReserveFull], path).is_some();
         if struck || self.missing_bytes(ino, from, to)? > self.free_bytes() {
             self.stats.no_space += 1;
             return Err(Errno::NOSPC.into());
@@ -565,7 +565,7 @@ impl World {
         Ok(allocated.missing(sector_of(from), sectors_for(to)) * SECTOR as u64)
     }
 
-    fn count_refusal(&mut self, error: &io::Error) {
+    fn count_write_error(&mut self, error: &io::Error) {
         if error.kind() == ErrorKind::StorageFull {
             self.stats.no_space += 1;
         } else if !is_crashed(error) {

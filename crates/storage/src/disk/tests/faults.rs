@@ -213,7 +213,7 @@ fn entries_need_their_directory_synced() {
 }
 
 #[test]
-fn a_rename_is_done_or_not() {
+fn rename_is_atomic() {
     let mut seen = BTreeSet::new();
     for seed in 0..SEEDS {
         let disk = FaultDisk::new(seed);
@@ -390,7 +390,7 @@ fn planned_faults_strike_the_matching_call_once() {
 }
 
 #[test]
-fn capacity_refuses_and_freed_space_serves_again() {
+fn full_disk_rejects_writes_until_space_is_freed() {
     let (disk, file) = with_file(9);
     let kind = |result: std::io::Result<()>| result.unwrap_err().kind();
     disk.set_capacity(Some(10 * SECTOR as u64));
@@ -544,7 +544,7 @@ fn history(seed: u64, steps: u64) -> FaultDisk {
 }
 
 #[test]
-fn one_seed_is_one_history() {
+fn same_seed_gives_same_history() {
     let mut hashes = BTreeSet::new();
     for seed in 0..20 {
         let (a, b) = (history(seed, 500), history(seed, 500));

@@ -49,7 +49,7 @@ fn a_second_process_is_locked_out() {
 }
 
 #[test]
-fn a_refused_reservation_changes_nothing() {
+fn failed_reservation_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::new();
     let file = disk
@@ -73,7 +73,7 @@ fn a_refused_reservation_changes_nothing() {
 }
 
 #[test]
-fn created_files_are_not_for_others() {
+fn created_files_are_not_world_accessible() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::new();
@@ -103,7 +103,7 @@ fn direct_reads_follow_the_file_not_the_name() {
 }
 
 #[test]
-fn refused_direct_reads_fall_back() {
+fn unsupported_direct_reads_fall_back() {
     // procfs does not support direct reads, so no fault injection is needed.
     let disk = RealDisk::new();
     let file: std::sync::Arc<dyn DiskFile> = disk

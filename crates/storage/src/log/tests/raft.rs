@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::*;
 use crate::disk::RealDisk;
 use crate::terms::TERM_RUNS_MAX;
-use crate::{CONFIG_LEN_MAX, Cycle, Durability, FrameFault, FrameHeader, FramesOutcome};
+use crate::{CONFIG_LEN_MAX, Durability, FrameFault, FrameHeader, FramesOutcome, GroupCommit};
 
 fn created(disk: &FaultDisk) -> (Store, Arc<Log>) {
     let store = open(disk).store;
@@ -40,9 +40,9 @@ fn vote(log: &Arc<Log>, term: u64, vote: u64) -> u64 {
     })
 }
 
-fn finish(store: &Store, cycle: Cycle) -> Vec<(ReplicaId, u64)> {
-    store.run_cycle(&cycle).unwrap();
-    store.finish_cycle(cycle)
+fn finish(store: &Store, cycle: GroupCommit) -> Vec<(ReplicaId, u64)> {
+    store.run_group_commit(&cycle).unwrap();
+    store.finish_group_commit(cycle)
 }
 
 /// Frames from an index to another, verified where needed.
@@ -113,7 +113,7 @@ fn a_followers_log_is_the_leaders_byte_for_byte() {
 }
 
 #[test]
-fn frames_that_are_not_the_next_one_are_told_apart() {
+fn unexpected_frames_get_distinct_errors() {
     let disk = FaultDisk::new(22);
     let (_store, log) = created(&disk);
     let (_other_store, leader) = created(&FaultDisk::new(23));
@@ -166,7 +166,7 @@ fn frames_that_are_not_the_next_one_are_told_apart() {
 }
 
 #[test]
-fn a_large_membership_is_refused() {
+fn oversized_membership_is_rejected() {
     let disk = FaultDisk::new(24);
     let (_store, log) = created(&disk);
     let append = |len| log.append(1, EntryKind::Config, vec![1; len].into(), 1);
@@ -181,11 +181,11 @@ fn a_large_membership_is_refused() {
 }
 
 #[test]
-fn a_late_cycle_of_what_was_cut_does_not_count_for_what_came_in_its_place() {
+fn late_group_commit_is_not_credited_after_truncation() {
     let disk = FaultDisk::new(25);
     let (store, log) = created(&disk);
     commands(&log, 1, 6, 100);
-    let cycle = store.begin_cycle(false).cycle.unwrap();
+    let cycle = store.begin_group_commit(false).group_commit.unwrap();
     log.truncate_after(3).unwrap();
     commands(&log, 2, 3, 100);
     finish(&store, cycle);
@@ -200,7 +200,7 @@ fn a_late_cycle_of_what_was_cut_does_not_count_for_what_came_in_its_place() {
 }
 
 #[test]
-fn a_late_direct_sync_of_what_was_cut_does_not_count_either() {
+fn late_direct_sync_is_not_credited_after_truncation() {
     // Truncate during the sync, before the group commit that records it, and during that commit.
     for moment in 0..3 {
         let disk = FaultDisk::new(26);
@@ -212,14 +212,14 @@ fn a_late_direct_sync_of_what_was_cut_does_not_count_either() {
                 commands(&log, 2, 3, 100);
             }
         };
-        let mut work = store.begin_cycle(false);
+        let mut work = store.begin_group_commit(false);
         let direct = work.direct.pop().unwrap();
-        finish(&store, work.cycle.unwrap());
+        finish(&store, work.group_commit.unwrap());
         cut(0);
         store.run_direct(&direct).unwrap();
         cut(1);
         store.finish_direct(direct);
-        let cycle = store.begin_cycle(false).cycle.unwrap();
+        let cycle = store.begin_group_commit(false).group_commit.unwrap();
         cut(2);
         let durable = log.durable_index();
         assert_eq!(durable, 0, "no cycle names the sync yet");
@@ -267,7 +267,7 @@ fn a_commit_ahead_of_the_sync_is_lowered_to_what_is_found() {
 }
 
 #[test]
-fn a_checkpoint_makes_what_it_says_is_committed_durable() {
+fn checkpoint_makes_its_committed_entries_durable() {
     let disk = FaultDisk::new(28);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 100);
@@ -283,7 +283,7 @@ fn a_checkpoint_makes_what_it_says_is_committed_durable() {
 }
 
 #[test]
-fn a_file_that_was_sealed_before_its_entries_were_durable_ends_where_they_are_proven() {
+fn segment_sealed_early_recovers_to_its_durable_prefix() {
     let disk = FaultDisk::new(29);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 100);
@@ -291,9 +291,9 @@ fn a_file_that_was_sealed_before_its_entries_were_durable_ends_where_they_are_pr
     commands(&log, 1, 4, 30_000);
     log.commit_to(6);
     log.maybe_roll(&Ages::at(i64::MAX)).unwrap();
-    let mut work = store.begin_cycle(false);
+    let mut work = store.begin_group_commit(false);
     assert_eq!(work.direct.len(), 1, "the large ones are synced directly");
-    finish(&store, work.cycle.take().unwrap());
+    finish(&store, work.group_commit.take().unwrap());
     let seal = store.begin_seal().unwrap();
     store.run_seal(seal).unwrap();
     assert_eq!(log.durable_index(), 2);
@@ -314,13 +314,13 @@ fn a_file_that_was_sealed_before_its_entries_were_durable_ends_where_they_are_pr
 }
 
 #[test]
-fn versions_of_hard_states_count_up_and_are_told_when_durable() {
+fn hard_state_versions_increase_and_are_reported_when_durable() {
     let disk = FaultDisk::new(30);
     let (store, log) = created(&disk);
     assert_eq!(log.durability(), Durability::default());
     assert_eq!(vote(&log, 3, 1), 1);
     assert_eq!(vote(&log, 3, 1), 1, "nothing changed");
-    let cycle = store.begin_cycle(false).cycle.unwrap();
+    let cycle = store.begin_group_commit(false).group_commit.unwrap();
     assert_eq!(vote(&log, 4, 0), 2);
     assert_eq!(log.durability().hard_version, 0);
     assert_eq!(finish(&store, cycle), [(ReplicaId(1), 0)]);
@@ -364,14 +364,14 @@ fn a_commit_index_is_kept_only_with_its_entry() {
     // Large entries are synced directly and become durable with the following group commit.
     commands(&log, 1, 4, 30_000);
     log.commit_to(7);
-    let mut work = store.begin_cycle(false);
+    let mut work = store.begin_group_commit(false);
     assert_eq!(work.direct.len(), 1);
-    finish(&store, work.cycle.take().unwrap());
+    finish(&store, work.group_commit.take().unwrap());
     assert_eq!(log.durability().commit, 2);
 }
 
 #[test]
-fn a_change_of_the_commit_index_alone_costs_no_cycle() {
+fn commit_index_change_needs_no_group_commit() {
     let disk = FaultDisk::new(31);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 10);
@@ -381,7 +381,7 @@ fn a_change_of_the_commit_index_alone_costs_no_cycle() {
         ..log.hard_state()
     };
     assert_eq!(log.set_hard_state(hard), 0);
-    assert!(store.begin_cycle(false).is_empty());
+    assert!(store.begin_group_commit(false).is_empty());
     assert_eq!(log.hard_state().commit, 2);
 }
 
@@ -415,7 +415,7 @@ fn too_many_terms_raise_the_first_index_over_committed_entries_alone() {
 }
 
 #[test]
-fn frames_follow_a_truncation_that_a_remembered_position_did_not_see() {
+fn truncation_invalidates_read_hints() {
     let disk = FaultDisk::new(33);
     let (store, log) = created(&disk);
     commands(&log, 1, 8, 100);
@@ -431,7 +431,7 @@ fn frames_follow_a_truncation_that_a_remembered_position_did_not_see() {
 }
 
 #[test]
-fn a_cut_file_is_not_sealed_while_somebody_reads_what_was_cut() {
+fn truncated_segment_is_not_sealed_while_mapped() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::default());
     let store = Store::open(disk, &dir.path().join("data"), options())
@@ -460,9 +460,9 @@ fn a_cut_file_is_not_sealed_while_somebody_reads_what_was_cut() {
     assert_eq!(committed[3].0.term, 2);
 }
 
-struct Nobody;
+struct NoopListener;
 
-impl crate::Listener for Nobody {
+impl crate::Listener for NoopListener {
     fn durable(&self, _: &[(ReplicaId, u64)]) {}
     fn poisoned(&self, why: &str) {
         panic!("poisoned: {why}");
@@ -471,7 +471,7 @@ impl crate::Listener for Nobody {
 
 /// This would take minutes if each deferred seal delayed the others.
 #[test]
-fn files_that_cant_be_sealed_yet_hold_no_others_up() {
+fn deferred_seals_do_not_block_others() {
     const HELD: u64 = 30;
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::default());
@@ -493,7 +493,7 @@ fn files_that_cant_be_sealed_yet_hold_no_others_up() {
     commands(&free, 1, 10, 100);
     commit_all(&store, &free);
     free.close_active(free.commit_index()).unwrap();
-    let running = store.start(Arc::new(Nobody)).unwrap();
+    let running = store.start(Arc::new(NoopListener)).unwrap();
     let began = std::time::Instant::now();
     while !free.files.read()[0].is_sealed() {
         assert!(began.elapsed().as_secs() < 60, "it is not sealed");
@@ -504,7 +504,7 @@ fn files_that_cant_be_sealed_yet_hold_no_others_up() {
 }
 
 #[test]
-fn a_replay_goes_on_where_the_last_one_ended_also_in_a_file_that_a_start_found() {
+fn replay_resumes_at_its_last_position_in_a_recovered_segment() {
     let disk = FaultDisk::new(1);
     let (store, log) = created(&disk);
     commands(&log, 1, 100, 200);

@@ -61,7 +61,7 @@ fn take_over(store: &Store) -> crate::Result<Arc<Log>> {
 
 fn try_settle(store: &Store) -> crate::Result<()> {
     loop {
-        let work = store.begin_cycle(false);
+        let work = store.begin_group_commit(false);
         if work.is_empty() {
             return Ok(());
         }
@@ -69,9 +69,9 @@ fn try_settle(store: &Store) -> crate::Result<()> {
             store.run_direct(&direct)?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.cycle {
-            store.run_cycle(&cycle)?;
-            store.finish_cycle(cycle);
+        if let Some(cycle) = work.group_commit {
+            store.run_group_commit(&cycle)?;
+            store.finish_group_commit(cycle);
         }
     }
 }
@@ -107,7 +107,7 @@ fn has_all(log: &Arc<Log>) {
 }
 
 #[test]
-fn a_renamed_log_has_everything_and_goes_on() {
+fn renamed_log_keeps_its_state_and_accepts_appends() {
     let disk = FaultDisk::new(1);
     let store = written(&disk);
     let old = store.log(OLD).unwrap();
@@ -152,7 +152,7 @@ fn a_renamed_log_has_everything_and_goes_on() {
 }
 
 #[test]
-fn whenever_the_power_goes_the_log_is_there_once_and_whole() {
+fn rename_is_atomic_across_power_loss() {
     let whole = FaultDisk::new(2);
     drop(written(&whole));
     let (mut as_old, mut as_new) = (0, 0);
@@ -233,7 +233,7 @@ fn a_checkpoint_that_began_before_knows_the_log_and_loses_nothing() {
 }
 
 #[test]
-fn a_log_that_is_being_written_or_is_not_there_is_refused() {
+fn renaming_a_busy_or_missing_log_is_rejected() {
     let disk = FaultDisk::new(5);
     let store = written(&disk);
     let refused = store.rename_replica(ReplicaId(77), NEW);

@@ -41,7 +41,7 @@ fn retain(store: &Store, log: &Arc<Log>, now_ms: i64) -> i64 {
 }
 
 #[test]
-fn the_newest_file_goes_too_when_all_in_it_is_too_old() {
+fn expired_active_segment_is_deleted() {
     let disk = FaultDisk::new(40);
     let opened = open(&disk);
     let log = hourly(&opened.store);
@@ -123,7 +123,7 @@ fn records_age_by_their_own_time_but_not_into_the_future() {
 }
 
 #[test]
-fn the_footer_tells_after_a_restart_how_old_records_are() {
+fn segment_age_is_loaded_from_the_footer_after_restart() {
     let disk = FaultDisk::new(44);
     let opened = open(&disk);
     let log = hourly(&opened.store);
@@ -148,7 +148,7 @@ fn the_footer_tells_after_a_restart_how_old_records_are() {
 }
 
 #[test]
-fn what_was_written_by_a_clock_ahead_is_not_kept_for_ever() {
+fn future_dated_records_eventually_expire() {
     let disk = FaultDisk::new(45);
     let opened = open(&disk);
     let log = hourly(&opened.store);
@@ -183,7 +183,7 @@ fn short_retention_closes_files_sooner() {
 }
 
 #[test]
-fn files_from_a_time_to_come_age_together() {
+fn future_dated_segments_age_together() {
     let opened = open(&FaultDisk::new(43));
     let log = hourly(&opened.store);
     for n in 0..4 {
@@ -209,7 +209,7 @@ fn command(log: &Arc<Log>, len: usize) -> u64 {
 }
 
 #[test]
-fn a_state_log_loses_what_a_later_entry_says_again() {
+fn state_log_discards_superseded_entries() {
     let disk = FaultDisk::new(50);
     let opened = open(&disk);
     let small = LogConfig {
@@ -221,12 +221,12 @@ fn a_state_log_loses_what_a_later_entry_says_again() {
         command(&log, 5_000);
     }
     let image = command(&log, 30_000);
-    log.forget_before(image);
+    log.discard_before(image);
     opened.store.checkpoint_now(false).unwrap();
     assert_eq!(log.first_stored_index(), 1, "it is not committed yet");
     commit_all(&opened.store, &log);
     seal_all(&opened.store);
-    log.forget_before(image);
+    log.discard_before(image);
     for _ in 0..20 {
         command(&log, 5_000);
     }
@@ -277,7 +277,7 @@ fn a_state_log_loses_what_a_later_entry_says_again() {
 }
 
 #[test]
-fn damage_in_front_of_what_is_read_is_no_matter() {
+fn damage_before_the_read_range_is_ignored() {
     let disk = FaultDisk::new(55);
     let opened = open(&disk);
     let log = opened.store.create_replica(spec(1), LogConfig::default());

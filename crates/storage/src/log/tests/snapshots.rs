@@ -110,7 +110,7 @@ fn check_installed(log: &Arc<Log>, from: &Arc<Log>, index: u64) {
     assert_eq!(log.membership().1, AFTER);
     assert_eq!(log.hard_state().commit, index);
     assert!(log.hard_state().term >= 5);
-    assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
+    assert_eq!((log.unverified(), log.quarantined()), (None, vec![]));
     let (theirs, ours) = (values(from, 0), values(log, 0));
     assert_eq!(ours, theirs[..ours.len()]);
     assert_eq!(ours.len() as i64, log.high_watermark());
@@ -127,7 +127,7 @@ fn check_installed(log: &Arc<Log>, from: &Arc<Log>, index: u64) {
 }
 
 #[test]
-fn a_snapshot_becomes_the_log_and_stays_it() {
+fn installed_snapshot_is_durable() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (_sender, from) = leader(&there);
     let snapshot = newest(&from);
@@ -186,7 +186,7 @@ fn a_snapshot_becomes_the_log_and_stays_it() {
 }
 
 #[test]
-fn a_reader_of_a_follower_goes_on_in_the_snapshot_and_not_in_what_was_never_committed() {
+fn reader_continues_in_the_snapshot_and_skips_uncommitted_entries() {
     let there = FaultDisk::new(1);
     let (_sender, from) = leader(&there);
     let all = values(&from, 0);
@@ -343,7 +343,7 @@ fn a_dropped_install_leaves_nothing_and_another_may_begin() {
 }
 
 #[test]
-fn bytes_that_are_not_the_entries_are_refused_and_missing_again() {
+fn corrupt_segment_is_rejected_and_requested_again() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (_sender, from) = leader(&there);
     let snapshot = newest(&from);
@@ -371,7 +371,7 @@ fn bytes_that_are_not_the_entries_are_refused_and_missing_again() {
 }
 
 #[test]
-fn a_manifest_that_no_replica_writes_is_refused() {
+fn invalid_manifest_is_rejected() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (_sender, from) = leader(&there);
     let good = newest(&from).manifest().clone();
@@ -401,7 +401,7 @@ fn a_manifest_that_no_replica_writes_is_refused() {
 }
 
 #[test]
-fn a_snapshot_of_another_history_than_what_is_committed_here_is_refused() {
+fn divergent_snapshot_is_rejected() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (_sender, from) = leader(&there);
     let snapshot = newest(&from);
@@ -417,7 +417,7 @@ fn a_snapshot_of_another_history_than_what_is_committed_here_is_refused() {
 }
 
 #[test]
-fn staging_goes_on_with_another_sender() {
+fn transfer_resumes_with_another_sender() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (sender, from) = leader(&there);
     let first = newest(&from);
@@ -452,7 +452,7 @@ fn staging_goes_on_with_another_sender() {
 }
 
 #[test]
-fn a_held_snapshot_keeps_its_files_and_lets_them_go() {
+fn snapshot_pins_and_releases_its_segments() {
     let disk = FaultDisk::new(1);
     let (store, log) = leader(&disk);
     let snapshot = newest(&log);
@@ -478,7 +478,7 @@ fn a_held_snapshot_keeps_its_files_and_lets_them_go() {
 }
 
 #[test]
-fn what_is_held_has_a_bound() {
+fn pinned_bytes_are_limited() {
     let disk = FaultDisk::new(1);
     let options = StoreOptions {
         pinned_bytes_max: 1,
@@ -514,7 +514,7 @@ fn what_is_held_has_a_bound() {
 }
 
 #[test]
-fn closing_makes_one_boundary_and_asking_again_none() {
+fn close_active_is_idempotent() {
     let disk = FaultDisk::new(1);
     let (store, log) = created(&disk);
     log.close_active(0).unwrap();
@@ -580,7 +580,7 @@ fn a_snapshot_may_end_in_the_middle_of_a_file() {
 }
 
 #[test]
-fn a_damaged_log_is_whole_again_and_known_damage_is_not_sent() {
+fn snapshot_repairs_a_log_and_damage_is_not_sent() {
     let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
     let (sender, from) = leader(&there);
     let snapshot = newest(&from);

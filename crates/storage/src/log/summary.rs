@@ -15,7 +15,7 @@ use crate::options::HardState;
 
 /// The state as of the last unlock.
 #[derive(Clone, Debug)]
-pub(super) struct Outline {
+pub(super) struct StateSummary {
     pub(super) last_index: u64,
     pub(super) last_term: u64,
     pub(super) last_chain: u64,
@@ -28,12 +28,12 @@ pub(super) struct Outline {
     pub(super) membership: Membership,
     pub(super) last_membership: Membership,
     pub(super) broken: Option<String>,
-    pub(super) unproven: Option<String>,
+    pub(super) unverified: Option<String>,
 }
 
-impl Outline {
-    fn of(state: &LogState) -> Outline {
-        Outline {
+impl StateSummary {
+    fn of(state: &LogState) -> StateSummary {
+        StateSummary {
             last_index: state.tail.index,
             last_term: state.tail.term,
             last_chain: state.tail.chain,
@@ -50,22 +50,22 @@ impl Outline {
             membership: state.memberships.committed.clone(),
             last_membership: state.memberships.last().clone(),
             broken: state.broken.clone(),
-            unproven: state.unproven.clone(),
+            unverified: state.unverified.clone(),
         }
     }
 }
 
 /// The log state and its summary.
 #[derive(Debug)]
-pub(super) struct Outlined {
+pub(super) struct SummarizedState {
     state: Mutex<LogState>,
-    outline: Mutex<Outline>,
+    summary: Mutex<StateSummary>,
 }
 
-impl Outlined {
-    pub(super) fn new(state: LogState) -> Outlined {
-        Outlined {
-            outline: Mutex::new(Outline::of(&state)),
+impl SummarizedState {
+    pub(super) fn new(state: LogState) -> SummarizedState {
+        SummarizedState {
+            summary: Mutex::new(StateSummary::of(&state)),
             state: Mutex::new(state),
         }
     }
@@ -74,21 +74,21 @@ impl Outlined {
     pub(super) fn lock(&self) -> StateGuard<'_> {
         StateGuard {
             state: self.state.lock(),
-            outline: &self.outline,
+            summary: &self.summary,
             changed: false,
         }
     }
 
     /// Reads the summary without waiting for I/O. `read` must not take locks.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&Outline) -> T) -> T {
-        look(&self.outline.lock())
+    pub(super) fn with_summary<T>(&self, read: impl FnOnce(&StateSummary) -> T) -> T {
+        read(&self.summary.lock())
     }
 }
 
 /// A lock on the state that updates the summary when dropped.
 pub(super) struct StateGuard<'a> {
     state: MutexGuard<'a, LogState>,
-    outline: &'a Mutex<Outline>,
+    summary: &'a Mutex<StateSummary>,
     changed: bool,
 }
 
@@ -110,7 +110,7 @@ impl DerefMut for StateGuard<'_> {
 impl Drop for StateGuard<'_> {
     fn drop(&mut self) {
         if self.changed {
-            *self.outline.lock() = Outline::of(&self.state);
+            *self.summary.lock() = StateSummary::of(&self.state);
         }
     }
 }

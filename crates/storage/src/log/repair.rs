@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::effects::{Effects, Payload};
-use super::{Log, check_whole};
+use super::{Log, validate_frame};
 use crate::disk::OpenMode;
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader, HeaderFault};
@@ -21,31 +21,31 @@ use crate::ids::FileId;
 use crate::index::SparseIndex;
 use crate::membership::Membership;
 use crate::position::LogPosition;
-use crate::recovery::{RecoveryReport, prove_row};
+use crate::recovery::{RecoveryReport, verify_row};
 use crate::segment::{DamagedRange, Segment, full_or};
 
 /// The state that the next entry must continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Last {
+struct Predecessor {
     index: u64,
     next_offset: i64,
     chain: u64,
 }
 
-impl Last {
-    fn of(header: &FrameHeader) -> Last {
-        Last {
+impl Predecessor {
+    fn of(header: &FrameHeader) -> Predecessor {
+        Predecessor {
             index: header.index,
             next_offset: header.next_offset(),
             chain: header.chain,
         }
     }
 
-    fn at(place: &LogPosition) -> Last {
-        Last {
-            index: place.index,
-            next_offset: place.next_offset,
-            chain: place.chain,
+    fn at(position: &LogPosition) -> Predecessor {
+        Predecessor {
+            index: position.index,
+            next_offset: position.next_offset,
+            chain: position.chain,
         }
     }
 
@@ -57,9 +57,9 @@ impl Last {
 
 /// The evidence used to verify the end of a repaired range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Until {
+enum GapEnd {
     /// The last entry of the range.
-    Entry(Last),
+    Entry(Predecessor),
     /// The first frame after the range.
     Next(FrameHeader),
 }
@@ -69,9 +69,9 @@ enum Until {
 pub struct Gap {
     file: FileId,
     pos: (u64, u64),
-    before: Last,
+    before: Predecessor,
     last: u64,
-    until: Until,
+    until: GapEnd,
 }
 
 impl Gap {
@@ -98,15 +98,15 @@ impl Log {
     }
 
     /// Whether the segment is compacted.
-    pub fn is_kept(&self, id: FileId) -> bool {
+    pub fn is_compacted(&self, id: FileId) -> bool {
         self.files
             .read()
             .iter()
-            .any(|file| file.id == id && file.kept.is_some())
+            .any(|file| file.id == id && file.compacted.is_some())
     }
 
     /// Whether the segment has no known damage.
-    pub fn is_whole(&self, id: FileId) -> bool {
+    pub fn is_intact(&self, id: FileId) -> bool {
         let files = self.files.read();
         let file = files.iter().find(|file| file.id == id);
         file.is_none_or(|file| file.damage().is_empty())
@@ -130,18 +130,18 @@ impl Log {
             true => vec![Gap {
                 file: id,
                 pos: (FIRST_FRAME, last.pos),
-                before: Last::at(&segment.first),
+                before: Predecessor::at(&segment.first),
                 last: last.index,
-                until: Until::Entry(Last::at(&last)),
+                until: GapEnd::Entry(Predecessor::at(&last)),
             }],
             false => self.find_gaps(&segment, &last, each_read)?,
         };
         // Intact frames do not prove that a compacted segment has the right records, so only a
         // repair clears its damage.
-        if gaps.is_empty() && (segment.kept.is_none() || segment.damage().is_empty()) {
-            self.restore_ends(&segment, &last)?;
+        if gaps.is_empty() && (segment.compacted.is_none() || segment.damage().is_empty()) {
+            self.restore_header_and_footer(&segment, &last)?;
             segment.set_verified(FIRST_FRAME, last.pos);
-            segment.forget_damage();
+            segment.clear_damage();
         }
         Ok(gaps)
     }
@@ -183,14 +183,14 @@ impl Log {
         let is_last = self.files.read().last().is_some_and(|f| f.id == segment.id);
         let mut scan = segment.scan(&*file, last.pos, !is_last);
         let mut gaps = Vec::new();
-        let (mut pos, mut before) = (FIRST_FRAME, Last::at(&segment.first));
+        let (mut pos, mut before) = (FIRST_FRAME, Predecessor::at(&segment.first));
         while pos < last.pos {
             let whole = scan.frame(pos)?.map(|(header, _)| header);
             if let Ok(header) = whole
                 && before.is_continued_by(&header)
             {
                 pos += header.frame_len();
-                before = Last::of(&header);
+                before = Predecessor::of(&header);
                 each_read(header.frame_len());
                 continue;
             }
@@ -198,18 +198,18 @@ impl Log {
             let known = known.filter(|header| before.is_continued_by(header));
             let (to, end, until) = if let Some(header) = known {
                 // Only its payload is lost.
-                let end = Last::of(&header);
-                (pos + header.frame_len(), end, Until::Entry(end))
-            } else if let Some((at, next)) = scan.next_whole(pos, before.index)? {
-                let end = Last {
+                let end = Predecessor::of(&header);
+                (pos + header.frame_len(), end, GapEnd::Entry(end))
+            } else if let Some((at, next)) = scan.next_intact(pos, before.index)? {
+                let end = Predecessor {
                     index: next.index - 1,
                     next_offset: next.base_offset,
                     chain: 0,
                 };
-                (at, end, Until::Next(next))
+                (at, end, GapEnd::Next(next))
             } else {
-                let end = Last::at(last);
-                (last.pos, end, Until::Entry(end))
+                let end = Predecessor::at(last);
+                (last.pos, end, GapEnd::Entry(end))
             };
             if to > last.pos || end.index <= before.index {
                 return Err(Error::Damaged {
@@ -236,10 +236,10 @@ impl Log {
             each_read(to - pos);
             pos = to;
             before = end;
-            if let Until::Next(next) = until {
+            if let GapEnd::Next(next) = until {
                 // This frame is intact, but its link to the damaged predecessor cannot be checked.
                 pos += next.frame_len();
-                before = Last::of(&next);
+                before = Predecessor::of(&next);
             }
         }
         Ok(gaps)
@@ -252,7 +252,7 @@ impl Log {
     /// # Errors
     /// [`Error::InvalidFrame`] or [`Error::Diverged`] if the frames differ from the originals;
     /// nothing is written. [`Error::StorageFull`], I/O errors.
-    pub fn mend(
+    pub fn repair_gap(
         self: &Arc<Self>,
         gap: &mut Gap,
         frames: &[(FrameHeader, Bytes)],
@@ -262,14 +262,14 @@ impl Log {
         let Some((segment, _)) = self.extent(gap.file) else {
             return Err(Error::Refused("the segment no longer exists".into()));
         };
-        if segment.kept.is_some() {
+        if segment.compacted.is_some() {
             return Err(Error::Refused(
                 "a compacted segment must be repaired as a whole".into(),
             ));
         }
         let (mut end, mut before) = (gap.pos.0, gap.before);
         for (header, payload) in frames {
-            check_whole(header, payload).map_err(|fault| Error::InvalidFrame {
+            validate_frame(header, payload).map_err(|fault| Error::InvalidFrame {
                 index: header.index,
                 fault,
             })?;
@@ -281,15 +281,15 @@ impl Log {
             {
                 return Err(diverged(header, &before));
             }
-            before = Last::of(header);
+            before = Predecessor::of(header);
         }
         let filled = before.index == gap.last;
         if let (true, Some((header, _))) = (filled, frames.last()) {
-            let proven = match &gap.until {
-                Until::Entry(entry) => *entry == before,
-                Until::Next(next) => before.is_continued_by(next),
+            let verified = match &gap.until {
+                GapEnd::Entry(entry) => *entry == before,
+                GapEnd::Next(next) => before.is_continued_by(next),
             };
-            if !proven || end != gap.pos.1 {
+            if !verified || end != gap.pos.1 {
                 return Err(diverged(header, &gap.before));
             }
         } else if before.index > committed.max(self.commit_index()) {
@@ -297,7 +297,7 @@ impl Log {
                 "uncommitted entries must be repaired in one step".into(),
             ));
         }
-        let file = self.file_to_mend(&segment)?;
+        let file = self.open_for_repair(&segment)?;
         let mut pos = gap.pos.0;
         for (header, payload) in frames {
             let padding = header.frame_len() as usize - FRAME_HEADER_LEN - payload.len();
@@ -313,7 +313,7 @@ impl Log {
             segment.sync(&self.shared)?;
             if segment.is_missing() {
                 // The missing segment has been recreated completely.
-                segment.forget_damage();
+                segment.clear_damage();
             }
         }
         Ok(filled)
@@ -334,11 +334,11 @@ impl Log {
                 }
             }
         }
-        self.tell_stable(&state);
+        self.publish_stable_offset(&state);
     }
 
     /// Opens the segment, recreating it with its header if it is missing.
-    fn file_to_mend(&self, segment: &Arc<Segment>) -> Result<Arc<dyn crate::disk::DiskFile>> {
+    fn open_for_repair(&self, segment: &Arc<Segment>) -> Result<Arc<dyn crate::disk::DiskFile>> {
         if !segment.is_missing() {
             return Ok(segment.handle(&self.shared)?.file.clone());
         }
@@ -366,7 +366,11 @@ impl Log {
 
     /// Restores the header and footer of a segment with intact frames. No acknowledged data depends
     /// on either.
-    fn restore_ends(self: &Arc<Self>, segment: &Arc<Segment>, last: &LogPosition) -> Result<()> {
+    fn restore_header_and_footer(
+        self: &Arc<Self>,
+        segment: &Arc<Segment>,
+        last: &LogPosition,
+    ) -> Result<()> {
         let disk = &self.shared.disk;
         let io = || Error::io(format!("repairing {}", segment.name()));
         let file = disk.open(&segment.path, OpenMode::Existing).map_err(io())?;
@@ -394,7 +398,7 @@ impl Log {
                 last: *last,
                 producers,
                 index: SparseIndex::clone(&index),
-                kept: segment.kept,
+                compacted: segment.compacted,
                 membership,
             };
             let bytes = footer.encode();
@@ -445,7 +449,7 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Damaged`], I/O errors.
-    pub fn prove(self: &Arc<Self>) -> Result<bool> {
+    pub fn verify_repaired(self: &Arc<Self>) -> Result<bool> {
         if self.broken().is_some() {
             return Ok(false);
         }
@@ -465,13 +469,13 @@ impl Log {
         });
         row.membership = members;
         let mut report = RecoveryReport::default();
-        let outcome = prove_row(&self.shared, &row, &files, &mut report)?;
-        let is_whole = outcome.broken.is_none()
-            && outcome.unproven.is_none()
+        let outcome = verify_row(&self.shared, &row, &files, &mut report)?;
+        let is_intact = outcome.broken.is_none()
+            && outcome.unverified.is_none()
             && report.damage.is_empty()
             && outcome.tail.index == row.tail.index
             && outcome.tail.chain == row.tail.chain;
-        if !is_whole {
+        if !is_intact {
             return Ok(false);
         }
         let mut state = self.state.lock();
@@ -485,14 +489,14 @@ impl Log {
         state.entries = outcome.entries;
         state.terms = outcome.terms;
         state.memberships = outcome.memberships;
-        state.unproven = None;
+        state.unverified = None;
         drop(state);
         self.shared.want_checkpoint();
         Ok(true)
     }
 }
 
-fn diverged(header: &FrameHeader, before: &Last) -> Error {
+fn diverged(header: &FrameHeader, before: &Predecessor) -> Error {
     Error::Diverged {
         index: header.index,
         expected: header.chain_after(before.chain),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn a_writer_held_up_by_the_disk_holds_up_nobody_who_asks() {
+fn stalled_writer_does_not_block_status_queries() {
     let disk = FaultDisk::new(1);
     let opened = open(&disk);
     let log = opened
@@ -38,7 +38,7 @@ fn a_writer_held_up_by_the_disk_holds_up_nobody_who_asks() {
             (durable.index, asking.durable_index()),
             (asking.membership(), asking.last_membership()),
             (asking.is_hard_state_durable(), asking.last_chain() != 0),
-            (asking.broken(), asking.unproven(), asking.quarantined()),
+            (asking.broken(), asking.unverified(), asking.quarantined()),
         );
         asked.send(told).unwrap();
     });

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use super::tail::{Held, release};
 use super::{Log, LogState, Mark, MarkKind};
 use crate::bugs::Bug;
-use crate::cycles::WriteBack;
+use crate::group_commit::WriteBack;
 use crate::ids::FileId;
-use crate::journal::cycle::{CycleBuilder, FRAME_OVERHEAD, SMALL_RECORDS};
+use crate::journal::encoding::{FRAME_OVERHEAD, GroupCommitBuilder, SMALL_RECORDS};
 use crate::segment::Segment;
 
 /// A log's contribution to a group commit.
 #[derive(Debug)]
-pub(crate) struct CycleShare {
+pub(crate) struct GroupCommitShare {
     pub(crate) log: Arc<Log>,
     /// The version of the included hard state.
     pub(crate) hard: Option<u64>,
@@ -39,7 +39,7 @@ pub(crate) struct CycleShare {
 
 /// The size budget of a group commit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct CommitBudget {
     /// The size limit when adding frames, in bytes.
     pub(crate) frames: u64,
     /// The overall size limit, in bytes.
@@ -54,20 +54,20 @@ pub(crate) struct Room {
 impl Log {
     /// Adds the log's pending writes to the group commit. Returns `None` if not even the metadata
     /// records fit.
-    pub(crate) fn share_of_cycle(
+    pub(crate) fn add_to_group_commit(
         self: &Arc<Self>,
-        cycle: &mut CycleBuilder,
-        room: Room,
-    ) -> Option<CycleShare> {
+        builder: &mut GroupCommitBuilder,
+        budget: CommitBudget,
+    ) -> Option<GroupCommitShare> {
         let mut state = self.state.lock();
         // A follower that is catching up may create more segments than fit in one group commit.
-        let records = room.total.saturating_sub(cycle.len()) / SMALL_RECORDS;
+        let records = budget.total.saturating_sub(builder.len()) / SMALL_RECORDS;
         let files = records.saturating_sub(1).min(state.new_files.len() as u64) as usize;
         if records == 0 || files == 0 && !state.new_files.is_empty() {
             return None;
         }
         state.queued = false;
-        let mut share = CycleShare {
+        let mut share = GroupCommitShare {
             log: self.clone(),
             hard: None,
             commit: 0,
@@ -81,20 +81,20 @@ impl Log {
         if state.removed {
             return Some(share);
         }
-        if state.unborn {
-            cycle.create(&self.spec);
+        if state.create_pending {
+            builder.create(&self.spec);
         }
         if let Some(old) = state.renamed_from.take() {
             // The rename must precede all records that use the new ID.
-            cycle.rename(old, self.spec.replica);
+            builder.rename(old, self.spec.replica);
         }
         if let Some(install) = state.install.take() {
             // Entries appended after the snapshot become durable only after it.
-            cycle.install(self.spec.replica, install.file, install.last_file);
+            builder.install(self.spec.replica, install.file, install.last_file);
             state.marks.push_front(Mark {
                 _held: Held::new(&self.shared.held_bytes, 0),
                 last_index: install.last_index,
-                kind: MarkKind::Cycle,
+                kind: MarkKind::GroupCommit,
                 done: false,
             });
             share.entries += 1;
@@ -104,22 +104,22 @@ impl Log {
         share.new_files = std::mem::replace(&mut state.new_files, later);
         share.more = !state.new_files.is_empty();
         for file in &share.new_files {
-            cycle.new_file(&crate::file_header::FileHeader {
+            builder.new_file(&crate::file_header::FileHeader {
                 id: file.id,
                 spec: self.spec,
                 cut: file.first,
             });
         }
-        if state.hard_durable < state.hard_version || state.unborn {
-            cycle.hard_state(self.spec.replica, &state.hard);
+        if state.hard_durable < state.hard_version || state.create_pending {
+            builder.hard_state(self.spec.replica, &state.hard);
             share.hard = Some(state.hard_version);
             share.commit = state.hard.commit;
             if self.shared.has_bug(Bug::VoteEarly) {
                 state.hard_durable = state.hard_version;
             }
         }
-        state.unborn = false;
-        self.share_frames(&mut state, cycle, room, &mut share);
+        state.create_pending = false;
+        self.share_frames(&mut state, builder, budget, &mut share);
         // A log with remaining work keeps its position in the queue.
         state.queued = share.more;
         Some(share)
@@ -128,9 +128,9 @@ impl Log {
     fn share_frames(
         self: &Arc<Self>,
         state: &mut LogState,
-        cycle: &mut CycleBuilder,
-        room: Room,
-        share: &mut CycleShare,
+        builder: &mut GroupCommitBuilder,
+        budget: CommitBudget,
+        share: &mut GroupCommitShare,
     ) {
         while let Some(first) = state.pending.front() {
             let segment = first.segment.clone();
@@ -157,8 +157,8 @@ impl Log {
                 // The log is queued again when the sync completes.
                 return;
             }
-            let fits = cycle.len() + bytes <= room.frames;
-            let mark = if bytes >= room.direct_from || (!fits && room.short) {
+            let fits = builder.len() + bytes <= budget.frames;
+            let mark = if bytes >= budget.direct_from || (!fits && budget.short) {
                 share.direct.push((segment.clone(), upto));
                 MarkKind::Direct {
                     file: segment.id,
@@ -168,7 +168,7 @@ impl Log {
             } else if fits {
                 for frame in state.pending.iter().take(count) {
                     share.records += frame.records;
-                    cycle.frame(
+                    builder.frame(
                         frame.segment.id,
                         frame.pos,
                         &[&frame.head[..frame.head_len], &frame.body],
@@ -182,7 +182,7 @@ impl Log {
                     let segment = segment.clone();
                     share.write_back.push(WriteBack { segment, from, to });
                 }
-                MarkKind::Cycle
+                MarkKind::GroupCommit
             } else {
                 share.more = true;
                 return;
@@ -205,7 +205,7 @@ impl Log {
 
     /// Handles a synced group commit. Returns the durable index if it advanced or a hard state
     /// became durable.
-    pub(crate) fn cycle_synced(self: &Arc<Self>, share: &CycleShare) -> Option<u64> {
+    pub(crate) fn group_commit_synced(self: &Arc<Self>, share: &GroupCommitShare) -> Option<u64> {
         let mut state = self.state.lock();
         let voted = share.hard.filter(|&version| version > state.hard_durable);
         if let Some(version) = voted {
@@ -219,7 +219,11 @@ impl Log {
             self.release_seals(&mut state);
         }
         if share.entries > 0 {
-            for mark in state.marks.iter_mut().filter(|m| m.kind == MarkKind::Cycle) {
+            for mark in state
+                .marks
+                .iter_mut()
+                .filter(|m| m.kind == MarkKind::GroupCommit)
+            {
                 mark.done = true;
             }
         }
@@ -246,7 +250,11 @@ impl Log {
 
     /// Handles the durable journal record of a direct sync. Returns the durable index if it
     /// advanced.
-    pub(crate) fn direct_named(self: &Arc<Self>, synced: FileId, synced_to: u64) -> Option<u64> {
+    pub(crate) fn direct_sync_recorded(
+        self: &Arc<Self>,
+        synced: FileId,
+        synced_to: u64,
+    ) -> Option<u64> {
         let mut state = self.state.lock();
         for mark in state.marks.iter_mut() {
             if let MarkKind::Direct { file, upto, .. } = mark.kind

@@ -16,9 +16,9 @@ use parking_lot::MutexGuard;
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::ids::{FileId, ReplicaId};
-use crate::journal::cycle::{CycleBuilder, REMOVE_RECORD};
+use crate::journal::encoding::{GroupCommitBuilder, REMOVE_RECORD};
 use crate::journal::ring::Ring;
-use crate::log::{CycleShare, Log, Room};
+use crate::log::{CommitBudget, GroupCommitShare, Log};
 use crate::segment::Segment;
 use crate::shared::{Shared, SyncKind};
 use crate::store::Store;
@@ -53,29 +53,29 @@ pub(crate) struct Journal {
 
 /// Journal counters that can be read without the journal lock, which is held during I/O.
 #[derive(Debug, Default)]
-pub(crate) struct JournalFigures {
+pub(crate) struct JournalCounters {
     /// [`Journal::head`]
     pub(crate) head: AtomicU64,
     /// [`Journal::synced_seq`]
     pub(crate) synced_seq: AtomicU64,
     /// Group commits written since startup.
-    pub(crate) cycles: AtomicU64,
+    pub(crate) group_commits: AtomicU64,
     /// Direct syncs done since the start.
     pub(crate) direct_syncs: AtomicU64,
 }
 
 /// A prepared group commit, which must be run and then finished.
 #[derive(Debug)]
-pub struct Cycle {
+pub struct GroupCommit {
     at: u64,
     seq: u64,
     closing: bool,
     bytes: Vec<u8>,
-    shares: Vec<CycleShare>,
+    shares: Vec<GroupCommitShare>,
     named: Vec<(Arc<Log>, FileId, u64)>,
 }
 
-impl Cycle {
+impl GroupCommit {
     /// The number of records that this commit makes durable, excluding directly synced ones.
     pub(crate) fn records(&self) -> usize {
         self.shares.iter().map(|share| share.records).sum()
@@ -102,7 +102,7 @@ pub struct WriteBack {
 #[derive(Debug, Default)]
 pub struct Work {
     /// The group commit, which a single thread must run and finish.
-    pub cycle: Option<Cycle>,
+    pub group_commit: Option<GroupCommit>,
     /// The direct syncs, which any thread may run and finish.
     pub direct: Vec<DirectSync>,
     /// Optional write-back for any thread. It reduces the I/O burst at the next checkpoint.
@@ -116,25 +116,25 @@ pub struct Work {
 impl Work {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
-        self.cycle.is_none() && self.direct.is_empty()
+        self.group_commit.is_none() && self.direct.is_empty()
     }
 }
 
 impl Store {
     /// Builds a group commit from the pending writes. Returns no work while one is in flight. With
     /// `closing`, an idle journal writes a mark that proves its last group commit durable.
-    pub fn begin_cycle(&self, closing: bool) -> Work {
+    pub fn begin_group_commit(&self, closing: bool) -> Work {
         let mut journal = self.inner.journal.lock();
         let mut work = Work::default();
         if journal.in_flight || self.shared().poisoned().is_some() {
             return work;
         }
         let free = journal.ring.len() - (journal.head - journal.tail);
-        let total = free.min(journal.ring.cycle_bytes_max());
+        let total = free.min(journal.ring.commit_bytes_max());
         // The padding to a whole block counts too.
-        let usable = total.saturating_sub(crate::journal::cycle::BLOCK);
+        let usable = total.saturating_sub(crate::journal::encoding::BLOCK);
         let reserve = JOURNAL_RESERVE.min(journal.ring.len() / 8);
-        let room = Room {
+        let room = CommitBudget {
             frames: usable.min(free.saturating_sub(reserve)),
             total: usable,
             // Writes below this threshold must fit in one group commit, or they would wait forever.
@@ -142,11 +142,11 @@ impl Store {
                 .shared()
                 .options
                 .direct_sync_bytes
-                .min(journal.ring.cycle_bytes_max() / 2),
-            short: free < journal.ring.cycle_bytes_max() + reserve,
+                .min(journal.ring.commit_bytes_max() / 2),
+            short: free < journal.ring.commit_bytes_max() + reserve,
         };
         let removes = !self.shared().queue.lock().removed.is_empty();
-        let mut builder = CycleBuilder::new(std::mem::take(&mut journal.scratch));
+        let mut builder = GroupCommitBuilder::new(std::mem::take(&mut journal.scratch));
         let mut shares = Vec::new();
         let named = self.fill(&mut builder, room, &mut shares, &mut work);
         for share in &mut shares {
@@ -171,7 +171,7 @@ impl Store {
             journal.removal_seq = journal.seq;
         }
         let bytes = builder.finish(self.inner.boot, journal.seq, journal.synced_seq, empty);
-        work.cycle = Some(Cycle {
+        work.group_commit = Some(GroupCommit {
             at: journal.head,
             seq: journal.seq,
             closing: empty,
@@ -179,9 +179,12 @@ impl Store {
             named,
             bytes,
         });
-        journal.head += work.cycle.as_ref().map_or(0, |c| c.bytes.len() as u64);
-        let figures = &self.inner.figures;
-        figures.head.store(journal.head, Ordering::Relaxed);
+        journal.head += work
+            .group_commit
+            .as_ref()
+            .map_or(0, |c| c.bytes.len() as u64);
+        let counters = &self.inner.counters;
+        counters.head.store(journal.head, Ordering::Relaxed);
         journal.in_flight = true;
         if !journal.prewriting && journal.ring.is_prewrite_due(journal.head) {
             journal.prewriting = true;
@@ -192,16 +195,16 @@ impl Store {
 
     fn fill(
         &self,
-        builder: &mut CycleBuilder,
-        room: Room,
-        shares: &mut Vec<CycleShare>,
+        builder: &mut GroupCommitBuilder,
+        room: CommitBudget,
+        shares: &mut Vec<GroupCommitShare>,
         work: &mut Work,
     ) -> Vec<(Arc<Log>, FileId, u64)> {
         let (dirty, mut waiting, mut removed) = {
             let mut queue = self.shared().queue.lock();
             (
                 std::mem::take(&mut queue.dirty),
-                std::mem::take(&mut queue.named),
+                std::mem::take(&mut queue.direct_synced),
                 std::mem::take(&mut queue.removed),
             )
         };
@@ -214,11 +217,11 @@ impl Store {
         let fit = (room.total.saturating_sub(builder.len()) / 32) as usize;
         let left = waiting.split_off(fit.min(waiting.len()));
         for (_, file, upto) in &waiting {
-            builder.named(*file, *upto);
+            builder.direct_synced(*file, *upto);
         }
         let mut back = Vec::new();
         for log in dirty {
-            match log.share_of_cycle(builder, room) {
+            match log.add_to_group_commit(builder, room) {
                 Some(share) => {
                     if share.more {
                         back.push(log);
@@ -233,7 +236,7 @@ impl Store {
         }
         let mut queue = self.shared().queue.lock();
         work.ring_full |= !left.is_empty() || !removed_later.is_empty();
-        queue.named.extend(left);
+        queue.direct_synced.extend(left);
         queue.removed.extend(removed_later);
         // These logs are still marked as queued. A log's state must not be locked under the queue
         // lock.
@@ -247,11 +250,11 @@ impl Store {
     ///
     /// # Errors
     /// Any error poisons the directory.
-    pub fn run_cycle(&self, cycle: &Cycle) -> Result<()> {
+    pub fn run_group_commit(&self, commit: &GroupCommit) -> Result<()> {
         let shared = self.shared();
         let file = {
             let mut journal = self.inner.journal.lock();
-            let written = journal.ring.write(cycle.at, &cycle.bytes);
+            let written = journal.ring.write(commit.at, &commit.bytes);
             shared.fatal(written)?;
             journal.ring.file().clone()
         };
@@ -288,28 +291,28 @@ impl Store {
 
     /// Marks a synced group commit as durable and notifies the listener. Returns the replicas whose
     /// durable index advanced.
-    pub fn finish_cycle(&self, cycle: Cycle) -> Vec<(ReplicaId, u64)> {
+    pub fn finish_group_commit(&self, commit: GroupCommit) -> Vec<(ReplicaId, u64)> {
         let mut updates = BTreeMap::new();
         let mut note = |log: &Arc<Log>, moved: Option<u64>| {
             if let Some(index) = moved {
                 updates.insert(log.spec().replica, index);
             }
         };
-        for share in &cycle.shares {
-            note(&share.log, share.log.cycle_synced(share));
+        for share in &commit.shares {
+            note(&share.log, share.log.group_commit_synced(share));
         }
-        for (log, file, upto) in &cycle.named {
-            note(log, log.direct_named(*file, *upto));
+        for (log, file, upto) in &commit.named {
+            note(log, log.direct_sync_recorded(*file, *upto));
         }
         {
             let mut journal = self.inner.journal.lock();
             journal.in_flight = false;
-            journal.synced_seq = cycle.seq;
-            let figures = &self.inner.figures;
-            figures.synced_seq.store(cycle.seq, Ordering::Relaxed);
-            figures.cycles.fetch_add(1, Ordering::Relaxed);
-            journal.closed = cycle.closing;
-            journal.scratch = cycle.bytes;
+            journal.synced_seq = commit.seq;
+            let counters = &self.inner.counters;
+            counters.synced_seq.store(commit.seq, Ordering::Relaxed);
+            counters.group_commits.fetch_add(1, Ordering::Relaxed);
+            journal.closed = commit.closing;
+            journal.scratch = commit.bytes;
             if self.checkpoint_is_due(&journal) {
                 self.shared().want_checkpoint();
             }
@@ -345,8 +348,8 @@ impl Store {
         {
             let mut journal = self.inner.journal.lock();
             journal.direct_running -= 1;
-            let figures = &self.inner.figures;
-            figures.direct_syncs.fetch_add(1, Ordering::Relaxed);
+            let counters = &self.inner.counters;
+            counters.direct_syncs.fetch_add(1, Ordering::Relaxed);
             let before = direct.segment.synced_pos();
             journal.direct_bytes += direct.upto.saturating_sub(before);
             journal.closed = false;
@@ -354,11 +357,13 @@ impl Store {
         direct.segment.synced_to(direct.upto);
         direct.log.direct_synced(direct.segment.id, direct.upto);
         if shared.has_bug(Bug::AckEarly) {
-            direct.log.direct_named(direct.segment.id, direct.upto);
+            direct
+                .log
+                .direct_sync_recorded(direct.segment.id, direct.upto);
         }
         let mut queue = shared.queue.lock();
         queue
-            .named
+            .direct_synced
             .push((direct.log, direct.segment.id, direct.upto));
         drop(queue);
         shared.wake.notify_one();

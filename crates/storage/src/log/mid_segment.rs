@@ -15,12 +15,12 @@ use crate::segment::Segment;
 
 /// A committed position inside a segment, with the state needed for a footer.
 #[derive(Clone, Debug)]
-pub(super) struct Midway {
+pub(super) struct MidSegmentBoundary {
     pub(super) end: Sealed,
     producers: Producers,
 }
 
-impl Midway {
+impl MidSegmentBoundary {
     /// Encodes the footer for a segment that ends at this boundary.
     pub(super) fn footer(&self, file: &Segment) -> Vec<u8> {
         let footer = Footer {
@@ -28,7 +28,7 @@ impl Midway {
             last: self.end.last,
             producers: self.producers.clone(),
             index: SparseIndex::new(),
-            kept: None,
+            compacted: None,
             membership: self.end.membership.clone(),
         };
         footer.encode()
@@ -44,14 +44,14 @@ impl Log {
     pub fn bound_at_commit(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let membership = &state.memberships.committed;
-        if membership.index == 0 || state.unproven.is_some() {
+        if membership.index == 0 || state.unverified.is_some() {
             return;
         }
         let end = Sealed {
             last: state.committed,
             membership: membership.clone(),
         };
-        state.midway = Some(Midway {
+        state.midway = Some(MidSegmentBoundary {
             end,
             producers: state.producers_committed.clone(),
         });

@@ -1,6 +1,6 @@
 //! The encoding of a group commit, the unit that one journal sync makes durable.
 //!
-//! It consists of a header of [`CYCLE_HEADER_LEN`] bytes, records, and zero padding to a multiple
+//! It consists of a header of [`COMMIT_HEADER_LEN`] bytes, records, and zero padding to a multiple
 //! of [`BLOCK`]. One checksum covers the header and records, so a group commit is atomic.
 
 use crate::codec::{Malformed, Put, Reader};
@@ -11,13 +11,13 @@ use crate::options::HardState;
 /// The alignment of group commits in bytes, so that no two share a page.
 pub(crate) const BLOCK: u64 = 4096;
 /// The size of a group commit header in bytes.
-pub(crate) const CYCLE_HEADER_LEN: usize = 64;
+pub(crate) const COMMIT_HEADER_LEN: usize = 64;
 const MAGIC: &[u8; 8] = b"TBLCYCLE";
 const CLOSING: u32 = 1;
 
 /// The header of a group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CycleHeader {
+pub(crate) struct GroupCommitHeader {
     /// Whether this is a closing mark, which only proves that its predecessor was synced.
     pub(crate) closing: bool,
     /// The boot number of the writing process.
@@ -45,7 +45,7 @@ pub(crate) enum Record<'a> {
         state: HardState,
     },
     /// A finished direct sync: the file is durable up to `upto`.
-    Named { file: FileId, upto: u64 },
+    DirectSynced { file: FileId, upto: u64 },
     /// A segment was created.
     NewFile { header: FileHeader },
     /// A replica was created.
@@ -65,7 +65,7 @@ pub(crate) enum Record<'a> {
 
 const FRAME: u8 = 1;
 const HARD_STATE: u8 = 2;
-const NAMED: u8 = 3;
+const DIRECT_SYNCED: u8 = 3;
 const NEW_FILE: u8 = 4;
 const CREATE: u8 = 5;
 const REMOVE: u8 = 6;
@@ -82,16 +82,16 @@ pub(crate) const SMALL_RECORDS: u64 =
 
 /// Collects the records of a group commit.
 #[derive(Debug)]
-pub(crate) struct CycleBuilder {
+pub(crate) struct GroupCommitBuilder {
     bytes: Vec<u8>,
 }
 
-impl CycleBuilder {
+impl GroupCommitBuilder {
     /// `scratch` is emptied and reused.
     pub(crate) fn new(mut scratch: Vec<u8>) -> Self {
         scratch.clear();
-        scratch.resize(CYCLE_HEADER_LEN, 0);
-        CycleBuilder { bytes: scratch }
+        scratch.resize(COMMIT_HEADER_LEN, 0);
+        GroupCommitBuilder { bytes: scratch }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -99,7 +99,7 @@ impl CycleBuilder {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.bytes.len() == CYCLE_HEADER_LEN
+        self.bytes.len() == COMMIT_HEADER_LEN
     }
 
     /// A frame whose parts together are `len` bytes.
@@ -123,8 +123,8 @@ impl CycleBuilder {
         self.bytes.u64(state.commit);
     }
 
-    pub(crate) fn named(&mut self, file: FileId, upto: u64) {
-        self.bytes.u8(NAMED);
+    pub(crate) fn direct_synced(&mut self, file: FileId, upto: u64) {
+        self.bytes.u8(DIRECT_SYNCED);
         self.bytes.u64(file.0);
         self.bytes.u64(upto);
     }
@@ -173,7 +173,7 @@ impl CycleBuilder {
         closing: bool,
     ) -> Vec<u8> {
         let len = self.bytes.len() as u64;
-        let mut header = Vec::with_capacity(CYCLE_HEADER_LEN);
+        let mut header = Vec::with_capacity(COMMIT_HEADER_LEN);
         header.raw(MAGIC);
         header.u32(0);
         header.u32(if closing { CLOSING } else { 0 });
@@ -190,14 +190,14 @@ impl CycleBuilder {
 }
 
 /// Parses a header without verifying the checksum. Returns `None` if no group commit starts here.
-pub(crate) fn peek(bytes: &[u8]) -> Option<CycleHeader> {
-    let mut reader = Reader::new(bytes.get(..CYCLE_HEADER_LEN)?);
+pub(crate) fn peek(bytes: &[u8]) -> Option<GroupCommitHeader> {
+    let mut reader = Reader::new(bytes.get(..COMMIT_HEADER_LEN)?);
     let header = (|| {
         if reader.raw(8)? != MAGIC {
             return Err(Malformed("magic"));
         }
         reader.u32()?;
-        Ok(CycleHeader {
+        Ok(GroupCommitHeader {
             closing: reader.u32()? & CLOSING != 0,
             boot: reader.u64()?,
             seq: reader.u64()?,
@@ -205,12 +205,12 @@ pub(crate) fn peek(bytes: &[u8]) -> Option<CycleHeader> {
             len: reader.u64()?,
         })
     })();
-    header.ok().filter(|h| h.len >= CYCLE_HEADER_LEN as u64)
+    header.ok().filter(|h| h.len >= COMMIT_HEADER_LEN as u64)
 }
 
 /// Verifies a group commit's checksum. `bytes` must have exactly the length given in the header.
-pub(crate) fn is_whole(bytes: &[u8]) -> bool {
-    bytes.len() >= CYCLE_HEADER_LEN && bytes[8..12] == crc32fast::hash(&bytes[12..]).to_le_bytes()
+pub(crate) fn is_intact(bytes: &[u8]) -> bool {
+    bytes.len() >= COMMIT_HEADER_LEN && bytes[8..12] == crc32fast::hash(&bytes[12..]).to_le_bytes()
 }
 
 /// Calls `each` with every record of an intact group commit.
@@ -222,7 +222,7 @@ pub(crate) fn for_each_record<'a>(
     mut each: impl FnMut(Record<'a>),
 ) -> Result<(), Malformed> {
     let mut reader = Reader::new(bytes);
-    reader.raw(CYCLE_HEADER_LEN)?;
+    reader.raw(COMMIT_HEADER_LEN)?;
     while !reader.is_empty() {
         let record = match reader.u8()? {
             FRAME => Record::Frame {
@@ -238,7 +238,7 @@ pub(crate) fn for_each_record<'a>(
                     commit: reader.u64()?,
                 },
             },
-            NAMED => Record::Named {
+            DIRECT_SYNCED => Record::DirectSynced {
                 file: FileId(reader.u64()?),
                 upto: reader.u64()?,
             },

@@ -71,7 +71,7 @@ fn frames(log: &Arc<Log>, from: u64, to: u64) -> Vec<(FrameHeader, Bytes)> {
 
 /// Fills all gaps of a log, those in the committed part piece by piece. Returns how many there
 /// were.
-fn mend(log: &Arc<Log>, whole: &Arc<Log>) -> usize {
+fn repair_all(log: &Arc<Log>, whole: &Arc<Log>) -> usize {
     let mut gaps = 0;
     for file in log.file_ids() {
         for mut gap in log.check_file(file, |_| {}).unwrap() {
@@ -85,7 +85,7 @@ fn mend(log: &Arc<Log>, whole: &Arc<Log>) -> usize {
             let mut filled = false;
             for piece in frames.chunks(step) {
                 assert!(!filled);
-                filled = log.mend(&mut gap, piece, committed).unwrap();
+                filled = log.repair_gap(&mut gap, piece, committed).unwrap();
             }
             assert!(filled);
         }
@@ -103,7 +103,7 @@ fn reopen(disk: &FaultDisk) -> (Store, Arc<Log>) {
 type Harm = fn(&FaultDisk, &Path);
 
 #[test]
-fn a_journal_or_an_active_file_that_is_deleted_under_a_running_store_ends_its_writes() {
+fn deleting_the_journal_or_active_segment_stops_writes() {
     let (mine, _) = twins();
     let active = segments(&mine).remove(1);
     for deleted in [active, Path::new(super::DIR).join("journal")] {
@@ -112,12 +112,12 @@ fn a_journal_or_an_active_file_that_is_deleted_under_a_running_store_ends_its_wr
         let (store, log) = reopen(&disk);
         log.commit_to(log.last_index());
         store.checkpoint_now(false).unwrap();
-        store.look_for_directory();
+        store.check_directory();
         assert_eq!(store.poisoned(), None);
         store.shared().handles.close_unused(usize::MAX);
         disk.delete_outside(&deleted).unwrap();
         let _ = log.read_blocking(&mut log.cursor(40), 4000);
-        store.look_for_directory();
+        store.check_directory();
         let why = format!(
             "{} was deleted while the broker was running",
             deleted.display()
@@ -127,7 +127,7 @@ fn a_journal_or_an_active_file_that_is_deleted_under_a_running_store_ends_its_wr
 }
 
 #[test]
-fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_replica() {
+fn deleted_sealed_segment_is_restored_from_a_peer() {
     let (mine, other) = twins();
     let (_kept, whole) = reopen(&other);
     for was_read in [false, true] {
@@ -148,7 +148,7 @@ fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_r
             matches!(read, Err(Error::Damaged { to: 31, .. })),
             "{read:?}"
         );
-        store.look_for_directory();
+        store.check_directory();
         assert_eq!(store.poisoned(), None);
         assert_eq!(log.quarantined().pop(), Some(0..31));
         assert_eq!(values(&log, 31).len(), 29);
@@ -156,21 +156,24 @@ fn a_sealed_file_that_is_deleted_under_a_running_store_comes_back_from_another_r
         let file = log.file_ids()[0];
         let mut gap = log.check_file(file, |_| {}).unwrap().remove(0);
         let begin = frames(&whole, gap.from(), gap.from() + 3);
-        assert!(!log.mend(&mut gap, &begin, whole.commit_index()).unwrap());
+        assert!(
+            !log.repair_gap(&mut gap, &begin, whole.commit_index())
+                .unwrap()
+        );
         let half_made = log.frames(1, 20, 1 << 20);
         assert!(matches!(half_made, Err(Error::Damaged { .. })));
 
-        assert_eq!(mend(&log, &whole), 1);
+        assert_eq!(repair_all(&log, &whole), 1);
         assert_eq!(values(&log, 0).len(), 60);
         store.checkpoint_now(false).unwrap();
         drop((store, log));
         let (_store, log) = reopen(&disk);
-        assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
+        assert_eq!((log.unverified(), log.quarantined()), (None, vec![]));
     }
 }
 
 #[test]
-fn a_reader_that_misses_a_file_after_another_one_is_told_of_the_damage_too() {
+fn every_reader_of_a_missing_segment_gets_a_damage_error() {
     let (mine, _) = twins();
     mine.kill();
     let (store, log) = reopen(&mine);
@@ -187,7 +190,7 @@ fn a_reader_that_misses_a_file_after_another_one_is_told_of_the_damage_too() {
 }
 
 #[test]
-fn whatever_is_damaged_of_a_replica_comes_back_from_another() {
+fn any_damage_is_repaired_from_a_peer() {
     let flip: Harm = |disk, path| {
         let byte = disk.raw(path).unwrap()[9000];
         disk.overwrite_outside(path, 9000, &[byte ^ 4]).unwrap();
@@ -204,16 +207,16 @@ fn whatever_is_damaged_of_a_replica_comes_back_from_another() {
             disk.kill();
             harm(&disk, &segments(&disk)[file]);
             let (store, log) = reopen(&disk);
-            assert!(mend(&log, &whole) > 0, "harm {at} of file {file}");
-            if log.unproven().is_some() {
-                assert!(log.prove().unwrap());
+            assert!(repair_all(&log, &whole) > 0, "harm {at} of file {file}");
+            if log.unverified().is_some() {
+                assert!(log.verify_repaired().unwrap());
             }
-            assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
+            assert_eq!((log.unverified(), log.quarantined()), (None, vec![]));
             // The repair survives a restart.
             store.checkpoint_now(false).unwrap();
             drop((store, log));
             let (_store, log) = reopen(&disk);
-            assert_eq!((log.unproven(), log.quarantined()), (None, vec![]));
+            assert_eq!((log.unverified(), log.quarantined()), (None, vec![]));
             assert_eq!(log.last_membership(), (62, Bytes::from_static(b"others")));
             log.commit_to(log.last_index());
             assert_eq!(log.last_chain(), whole.last_chain());
@@ -223,7 +226,7 @@ fn whatever_is_damaged_of_a_replica_comes_back_from_another() {
 }
 
 #[test]
-fn frames_of_another_history_fill_nothing() {
+fn divergent_frames_are_rejected() {
     let (mine, other) = twins();
     mine.overwrite_outside(&segments(&mine)[0], 8192, &[0; 4096])
         .unwrap();
@@ -236,11 +239,11 @@ fn frames_of_another_history_fill_nothing() {
         .map(|path| mine.raw(path).unwrap())
         .collect::<Vec<_>>();
     let wrong = frames(&whole, gap.from() + 1, gap.to());
-    let refused = log.mend(&mut gap, &wrong, u64::MAX);
+    let refused = log.repair_gap(&mut gap, &wrong, u64::MAX);
     assert!(matches!(refused, Err(Error::Diverged { .. })));
     let mut torn = frames(&whole, gap.from(), gap.to());
     torn[0].1 = Bytes::from(vec![7; torn[0].1.len()]);
-    let refused = log.mend(&mut gap, &torn, u64::MAX);
+    let refused = log.repair_gap(&mut gap, &torn, u64::MAX);
     assert!(matches!(refused, Err(Error::InvalidFrame { .. })));
     let after = segments(&mine)
         .iter()
@@ -250,7 +253,7 @@ fn frames_of_another_history_fill_nothing() {
 }
 
 #[test]
-fn a_log_that_lost_its_end_takes_it_from_its_leader_and_nothing_else() {
+fn log_with_lost_tail_accepts_only_refills() {
     let (mine, other) = twins();
     let (_kept, whole) = reopen(&other);
     // The last checkpoint precedes the tail, and the journal has no copy of it.
@@ -281,6 +284,6 @@ fn a_log_that_lost_its_end_takes_it_from_its_leader_and_nothing_else() {
     store.checkpoint_now(false).unwrap();
     drop((store, log));
     let (_store, log) = reopen(&mine);
-    assert_eq!((log.broken(), log.unproven()), (None, None));
+    assert_eq!((log.broken(), log.unverified()), (None, None));
     assert_eq!(log.last_chain(), whole.last_chain());
 }

@@ -17,17 +17,17 @@ use crate::segment::{DamagedRange, Segment};
 
 /// The entries of one segment, up to a position.
 #[derive(Clone, Debug)]
-pub(crate) struct Stretch {
+pub(crate) struct SegmentSpan {
     pub(crate) segment: Arc<Segment>,
     /// The position after the last entry.
     pub(crate) last: LogPosition,
 }
 
-impl Stretch {
+impl SegmentSpan {
     /// The span of `pair[0]`, up to the start of `pair[1]`.
-    fn of(pair: &[Arc<Segment>]) -> Stretch {
+    fn of(pair: &[Arc<Segment>]) -> SegmentSpan {
         let segment = pair[0].clone();
-        Stretch {
+        SegmentSpan {
             last: LogPosition {
                 file: segment.id,
                 pos: segment.end(),
@@ -48,11 +48,11 @@ impl Stretch {
     }
 
     /// Describes the whole span as a damaged range.
-    pub(crate) fn as_damage(&self, why: &str) -> DamagedRange {
+    pub(crate) fn as_damage(&self, reason: &str) -> DamagedRange {
         DamagedRange {
             pos: (FIRST_FRAME, self.last.pos),
             offsets: (self.segment.first.next_offset, self.last.next_offset),
-            what: format!("{}: {why}", self.segment.name()),
+            what: format!("{}: {reason}", self.segment.name()),
         }
     }
 }
@@ -71,7 +71,7 @@ pub(super) struct Compaction {
 }
 
 impl Compaction {
-    pub(super) fn found(state: CompactionState) -> Compaction {
+    pub(super) fn recovered(state: CompactionState) -> Compaction {
         Compaction {
             state,
             ..Compaction::default()
@@ -88,23 +88,23 @@ pub(crate) struct Claim {
 }
 
 /// Returns the uncompacted segments.
-pub(super) fn dense(files: &[Arc<Segment>]) -> &[Arc<Segment>] {
+pub(super) fn uncompacted(files: &[Arc<Segment>]) -> &[Arc<Segment>] {
     match files.first() {
-        Some(first) if first.kept.is_some() => {
-            &files[files.partition_point(|file| file.kept.is_some())..]
+        Some(first) if first.compacted.is_some() => {
+            &files[files.partition_point(|file| file.compacted.is_some())..]
         }
         _ => files,
     }
 }
 
 /// Runs a lookup, and retries if a segment was concurrently replaced and deleted.
-pub(super) fn past_exchanges<T>(look: impl Fn() -> Result<T>) -> Result<T> {
+pub(super) fn retry_if_replaced<T>(lookup: impl Fn() -> Result<T>) -> Result<T> {
     const TRIES: usize = 4;
     let is_gone = |found: &Result<T>| matches!(found, Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound);
     (1..TRIES)
-        .map(|_| look())
+        .map(|_| lookup())
         .find(|found| !is_gone(found))
-        .unwrap_or_else(look)
+        .unwrap_or_else(lookup)
 }
 
 impl Log {
@@ -127,7 +127,7 @@ impl Log {
     }
 
     fn durably_cleaned(&self, compaction: &Compaction) -> i64 {
-        let seen = compaction.state.reached.goal.seen;
+        let seen = compaction.state.reached.goal.compact_below;
         match self.shared.captured_durably.load(Ordering::Acquire) >= compaction.durable_with {
             true => seen,
             false => seen.min(compaction.cleaned_before),
@@ -136,14 +136,14 @@ impl Log {
 
     /// Estimates the bytes that no compaction pass has processed, including the active segment.
     pub fn dirty_bytes(&self) -> u64 {
-        let seen = self.compaction().reached.goal.seen;
+        let seen = self.compaction().reached.goal.compact_below;
         let files = self.files.read();
         let active = files
             .last()
             .filter(|file| file.first.next_offset < self.end_offset());
         let closed: u64 = files
             .windows(2)
-            .map(|pair| Stretch::of(pair).bytes_from(seen))
+            .map(|pair| SegmentSpan::of(pair).bytes_from(seen))
             .sum();
         closed + active.map_or(0, |file| file.end())
     }
@@ -179,26 +179,26 @@ impl Log {
     }
 
     /// All segments except the last.
-    pub(crate) fn closed_files(&self) -> Vec<Stretch> {
-        self.files.read().windows(2).map(Stretch::of).collect()
+    pub(crate) fn closed_files(&self) -> Vec<SegmentSpan> {
+        self.files.read().windows(2).map(SegmentSpan::of).collect()
     }
 
     /// The closed segments that can be replaced now.
-    pub(crate) fn files_at_rest(&self) -> Vec<Stretch> {
+    pub(crate) fn replaceable_segments(&self) -> Vec<SegmentSpan> {
         let state = self.state.lock();
         let files = self.files.read();
         files
             .windows(2)
-            .take_while(|pair| state.is_at_rest(pair))
-            .map(Stretch::of)
+            .take_while(|pair| state.is_replaceable(pair))
+            .map(SegmentSpan::of)
             .collect()
     }
 
     /// The first closed segment that starts after entry `index`.
-    pub(crate) fn closed_file_behind(&self, index: u64) -> Option<Stretch> {
+    pub(crate) fn closed_segment_after(&self, index: u64) -> Option<SegmentSpan> {
         let files = self.files.read();
         let at = files.partition_point(|file| file.first.index < index);
-        files.get(at..at + 2).map(Stretch::of)
+        files.get(at..at + 2).map(SegmentSpan::of)
     }
 
     /// The last segment that starts before entry `index`.
@@ -210,15 +210,15 @@ impl Log {
     }
 
     /// The committed parts of all segments.
-    pub(crate) fn committed_files(&self) -> Vec<Stretch> {
+    pub(crate) fn committed_files(&self) -> Vec<SegmentSpan> {
         let state = self.state.lock();
         let (files, last) = (self.files.read(), state.committed);
         let files = &files[..files.partition_point(|file| file.first.index < last.index)];
         let end = files
             .last()
             .cloned()
-            .map(|segment| Stretch { segment, last });
-        files.windows(2).map(Stretch::of).chain(end).collect()
+            .map(|segment| SegmentSpan { segment, last });
+        files.windows(2).map(SegmentSpan::of).chain(end).collect()
     }
 
     /// Acquires the claim. Returns `None` if it is already held or an affected segment cannot be
@@ -227,11 +227,11 @@ impl Log {
         let state = self.state.lock();
         let files = self.files.read();
         let mut compaction = self.compaction.lock();
-        let seen = compaction.state.decision.goal.seen;
+        let seen = compaction.state.decision.goal.compact_below;
         let concerned = files.partition_point(|file| file.first.next_offset < seen);
         let mut pairs = files.get(..=concerned)?.windows(2);
         // A table written before an install record must list the last installed segment.
-        let is_settled = state.install.is_none() && pairs.all(|pair| state.is_at_rest(pair));
+        let is_settled = state.install.is_none() && pairs.all(|pair| state.is_replaceable(pair));
         if state.removed || !is_settled || std::mem::replace(&mut compaction.is_claimed, true) {
             return None;
         }
@@ -247,7 +247,7 @@ impl Log {
 
 impl LogState {
     /// Whether neither the writer nor the journal will refer to `pair[0]` again.
-    fn is_at_rest(&self, pair: &[Arc<Segment>]) -> bool {
+    fn is_replaceable(&self, pair: &[Arc<Segment>]) -> bool {
         pair[1].is_announced()
             && pair[1].first.index < self.committed.index
             && !self.sealing.contains(&pair[0].id)
@@ -273,20 +273,20 @@ impl Claim {
 
     /// Replaces the segments that a durable compacted segment covers, up to `last_index`. Returns
     /// false if retention has deleted them all.
-    pub(crate) fn exchange(&self, kept: Segment, last_index: u64) -> Result<bool> {
+    pub(crate) fn exchange(&self, compacted: Segment, last_index: u64) -> Result<bool> {
         let log = &self.log;
         // A table that includes the swap must start after all journal records for the old segments.
         let _no_capture = log.shared.capturing.lock();
         let mut state = log.state.lock();
         self.check_in(&state)?;
         let mut files = log.files.write();
-        let from = files.partition_point(|file| file.first.index < kept.first.index);
+        let from = files.partition_point(|file| file.first.index < compacted.first.index);
         let to = files.partition_point(|file| file.first.index < last_index);
         if from == to {
             return Ok(false);
         }
-        let bytes = kept.end();
-        let replaced: Vec<_> = files.splice(from..to, [Arc::new(kept)]).collect();
+        let bytes = compacted.end();
+        let replaced: Vec<_> = files.splice(from..to, [Arc::new(compacted)]).collect();
         replaced.iter().for_each(|file| file.set_replaced());
         drop(files);
         let saved = replaced
@@ -304,7 +304,7 @@ impl Claim {
     }
 
     /// Records compaction progress.
-    pub(crate) fn reach(&self, reached: Reached) -> Result<()> {
+    pub(crate) fn set_progress(&self, reached: Reached) -> Result<()> {
         let state = self.log.state.lock();
         self.check_in(&state)?;
         self.log.change_compaction(|state| state.reached = reached);
