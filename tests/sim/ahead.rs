@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, ProducerStamp};
-use timberline_replica::{Refusal, WriteRules};
+use timberline_replica::{Rejection, WriteRules};
 use timberline_storage::SequenceCheck;
 
 use crate::checker::{Check, ensure};
@@ -257,10 +257,10 @@ impl World {
         &mut self,
         (broker, node): (usize, NodeId),
         (group, at, number): Of,
-        why: &Refusal,
+        why: &Rejection,
     ) -> Check {
-        self.stats.early += u64::from(matches!(why, Refusal::Early { .. }));
-        let Refusal::Sequence(header, check) = why else {
+        self.stats.early += u64::from(matches!(why, Rejection::Early { .. }));
+        let Rejection::Sequence(header, check) = why else {
             return Ok(());
         };
         if !self.is_still_led(broker, node) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use timberline_consensus::{NodeId, place};
+use timberline_consensus::{NodeId, shard_for_replica};
 use timberline_replica::{LogGroup, Now, Replicas, Settings};
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{
@@ -81,7 +81,7 @@ impl Running {
 
     /// A replica's Raft state.
     pub(crate) fn group(&self, node: NodeId) -> Option<&LogGroup> {
-        let shard = &self.shards[place(node, SHARDS)];
+        let shard = &self.shards[shard_for_replica(node, SHARDS)];
         shard.get(ReplicaId(node)).map(|replica| replica.group())
     }
 
@@ -92,7 +92,7 @@ impl Running {
 
     /// Schedules the replica.
     pub(crate) fn touch(&mut self, node: NodeId) {
-        self.shards[place(node, SHARDS)].touch(ReplicaId(node));
+        self.shards[shard_for_replica(node, SHARDS)].touch(ReplicaId(node));
     }
 }
 

@@ -336,7 +336,7 @@ impl World {
                 && others.any(|(other, group)| {
                     world.replicas[&other].group == place.group
                         && group.log().membership().0 == world.groups[place.group].members.0
-                        && group.is_membership_kept()
+                        && group.is_membership_durable()
                         && !names(group.membership(), node)
                 })
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_consensus::{ConfigEntry, Group, GroupOptions, Member, NodeId, Timing};
-use timberline_replica::{Refusal, Settings};
+use timberline_replica::{Rejection, Settings};
 use timberline_storage::disk::Disk;
 use timberline_storage::{EntryKind, Error, HardState, Log, Opened, ReplicaId, Store};
 
@@ -49,7 +49,7 @@ impl World {
                     broker: broker as i32,
                 })
                 .collect();
-            let entry = ConfigEntry::founding(voters.clone());
+            let entry = ConfigEntry::bootstrap(voters.clone());
             for member in voters {
                 let log = self.make(member.broker as usize, member.node)?;
                 let now = self.clock(0);
@@ -113,7 +113,9 @@ impl World {
             return Err(format!("b{broker}: n{node} has no log"));
         };
         let opened = match self.settings.planted {
-            Some(Planted::Consensus(bug)) => Group::open_planted(options, log.clone(), bug),
+            Some(Planted::Consensus(bug)) => {
+                Group::open_with_injected_bug(options, log.clone(), bug)
+            }
             _ => Group::open(options, log.clone()),
         };
         let opened = match opened {
@@ -355,7 +357,7 @@ impl World {
             }
         }
         for shard in &mut running.shards {
-            shard.refuse_all(|| Refusal::Stopping, &mut running.outside);
+            shard.reject_all(|| Rejection::Stopping, &mut running.outside);
         }
         let waited = running.outside.take().answers;
         // A process that dies cleans nothing up.

@@ -209,7 +209,7 @@ impl History {
             node: node(group, broker),
             broker: broker as i32,
         });
-        let founding = ConfigEntry::founding(members.collect());
+        let founding = ConfigEntry::bootstrap(members.collect());
         for (at, broker) in self.brokers.iter_mut().enumerate() {
             let spec = ReplicaSpec {
                 replica: ReplicaId(node(group, at)),
@@ -234,12 +234,12 @@ impl History {
                 timing: Timing::default(),
             };
             let opened = match planted {
-                Planted::Consensus(bug) => Group::open_planted(options, log, bug),
+                Planted::Consensus(bug) => Group::open_with_injected_bug(options, log, bug),
                 _ => Group::open(options, log),
             };
             let mut opened = opened.map_err(|error| error.to_string())?;
             if at == LEADER {
-                opened.found();
+                opened.bootstrap();
             }
             broker.replicas.adopt(opened, node(group, at));
         }
@@ -306,8 +306,8 @@ impl History {
             if self.now.is_multiple_of(TICK.as_millis() as u64 / 5) {
                 broker.replicas.tick(now.at, &mut broker.outside);
             }
-            while let Some(replica) = broker.replicas.next_turn() {
-                broker.replicas.turn(replica, &mut broker.outside);
+            while let Some(replica) = broker.replicas.next_scheduled() {
+                broker.replicas.run_iteration(replica, &mut broker.outside);
             }
             self.send(at);
             self.hear(at)?;
@@ -327,7 +327,7 @@ impl History {
             let way = self.ways.entry((from, to)).or_default();
             let mut room = way.room(self.now, carries);
             if !self.plan.has_way_beside {
-                room.beside = 0;
+                room.priority = 0;
             }
             let broker = &mut self.brokers[from];
             let entries = broker
@@ -343,7 +343,7 @@ impl History {
             }
         }
         let broker = &mut self.brokers[from];
-        let beats = broker.replicas.take_beat();
+        let beats = broker.replicas.take_heartbeat();
         for (to, messages) in broker.replicas.take_messages() {
             for envelope in messages {
                 self.count(&envelope);
@@ -355,7 +355,7 @@ impl History {
             let at = self.time().at;
             for to in (0..BROKERS).filter(|to| *to != from) {
                 let others = &mut self.brokers[to].replicas;
-                others.hear_shards(from as i32, 1, [0], at);
+                others.receive_shard_heartbeats(from as i32, 1, [0], at);
             }
         }
     }

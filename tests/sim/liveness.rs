@@ -89,7 +89,7 @@ impl World {
             for member in table.members.1.members() {
                 let running = self.brokers[member.broker as usize].running.as_ref();
                 let part = running.and_then(|running| running.group(member.node));
-                let is_quiet = part.is_some_and(|part| part.is_quiet());
+                let is_quiet = part.is_some_and(|part| part.is_quiescent());
                 // The leader may be renewing quiescence.
                 ensure!(
                     is_quiet || leader == Some(member.node),

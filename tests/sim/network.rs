@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use harness::rng::Rng;
 use timberline_consensus::Envelope;
-use timberline_replica::Room;
+use timberline_replica::SendCapacity;
 
 use crate::profile::Profile;
 use crate::stats::Stats;
@@ -28,13 +28,13 @@ pub(crate) struct Way {
 
 impl Way {
     /// The available capacity at `now` for the given bandwidth.
-    pub(crate) fn room(&self, now: u64, bytes_per_ms: u64) -> Room {
+    pub(crate) fn room(&self, now: u64, bytes_per_ms: u64) -> SendCapacity {
         let waits = self.free_at.saturating_sub(now * 1_000);
         let left = (QUEUE_MS * 1_000).saturating_sub(waits);
-        Room {
+        SendCapacity {
             bytes: (left * bytes_per_ms / 1_000) as usize,
             // The priority connection is sometimes full.
-            beside: if waits > 1_000 { BESIDE_BYTES } else { 0 },
+            priority: if waits > 1_000 { BESIDE_BYTES } else { 0 },
         }
     }
 

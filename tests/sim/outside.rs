@@ -2,7 +2,7 @@
 //! call.
 
 use timberline_consensus::NodeId;
-use timberline_replica::{Acked, Fault, Lead, Offered, Outside, Progress, Refusal};
+use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection};
 use timberline_storage::{ColdRead, ReplicaId};
 
 use crate::checker::Stamp;
@@ -50,8 +50,8 @@ pub(crate) struct Surroundings {
     pub(crate) now: u64,
     /// When the local metadata was last confirmed.
     pub(crate) confirmed_at: Option<u64>,
-    pub(crate) answers: Vec<(NodeId, Waiting, Result<Acked, Refusal>)>,
-    pub(crate) offered: Vec<Offered>,
+    pub(crate) answers: Vec<(NodeId, Waiting, Result<Acked, Rejection>)>,
+    pub(crate) offered: Vec<OfferedSnapshot>,
     pub(crate) cold: Vec<(NodeId, NodeId, ColdRead)>,
     pub(crate) faults: Vec<(NodeId, Fault)>,
     /// Log starts that retention moves.
@@ -82,7 +82,7 @@ impl Surroundings {
     }
 }
 
-impl Outside for Surroundings {
+impl Host for Surroundings {
     type Partition = NodeId;
     type Waiter = Waiting;
 
@@ -106,7 +106,7 @@ impl Outside for Surroundings {
         false
     }
 
-    fn answer(&mut self, node: &NodeId, waiting: Waiting, outcome: Result<Acked, Refusal>) {
+    fn respond(&mut self, node: &NodeId, waiting: Waiting, outcome: Result<Acked, Rejection>) {
         self.answers.push((*node, waiting, outcome));
     }
 
@@ -116,7 +116,7 @@ impl Outside for Surroundings {
         self.retained.push((*node, from));
     }
 
-    fn set_lead(&mut self, _: &NodeId, _: Lead) {}
+    fn set_leadership(&mut self, _: &NodeId, _: LeaderState) {}
 
     fn set_in_sync(&mut self, _: &NodeId, _: Vec<i32>) -> bool {
         false
@@ -124,9 +124,9 @@ impl Outside for Surroundings {
 
     fn set_progress(&mut self, _: &NodeId, _: Option<Progress>) {}
 
-    fn tell_lead(&mut self, _: &NodeId, _: Lead) {}
+    fn announce_leadership(&mut self, _: &NodeId, _: LeaderState) {}
 
-    fn pull(&mut self, offered: Offered) {
+    fn pull(&mut self, offered: OfferedSnapshot) {
         self.offered.push(offered);
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use timberline_consensus::NodeId;
-use timberline_replica::Offered;
+use timberline_replica::OfferedSnapshot;
 use timberline_storage::{Error, Install, Log, ReplicaId, SnapshotManifest};
 
 use crate::checker::{Check, ensure};
@@ -45,7 +45,7 @@ impl World {
     }
 
     /// Handles a leader's snapshot offer. Only one is processed at a time.
-    pub(crate) fn offered(&mut self, broker: usize, offered: Offered) -> Check {
+    pub(crate) fn offered(&mut self, broker: usize, offered: OfferedSnapshot) -> Check {
         let (node, index) = (offered.node, offered.mark.index);
         let (resumes, asks_further) = (self.rng.chance(70), self.rng.chance(30));
         let Some(running) = &mut self.brokers[broker].running else {

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use timberline_consensus::{
-    ConfigEntry, Dropped, Envelope, Membership, NodeId, NotInstalled, Refused, Role, place,
+    ConfigEntry, Dropped, Envelope, Membership, NodeId, NotInstalled, ProposalRejection, Role,
+    shard_for_replica,
 };
-use timberline_replica::{Acked, Fault, Now, Refusal, TICK};
+use timberline_replica::{Acked, Fault, Now, Rejection, TICK};
 use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, Log, ReplicaId};
 
 use crate::broker::{SHARDS, Shard};
@@ -76,7 +77,7 @@ impl World {
         let Some(running) = running.filter(|running| !running.poisoned) else {
             return Ok(None);
         };
-        let shard = place(node, SHARDS);
+        let shard = shard_for_replica(node, SHARDS);
         running.outside.now = self.now;
         running.shards[shard].begin(now);
         let done = work(&mut running.shards[shard], &mut running.outside);
@@ -217,11 +218,11 @@ impl World {
         if due < now.at + TICK / 2 {
             replicas.tick(due.max(now.at), &mut running.outside);
         }
-        let beats = replicas.take_beat();
+        let beats = replicas.take_heartbeat();
         for (&node, watched) in &mut running.watched {
             let replica = running.shards[shard].get(ReplicaId(node));
             let Some(replica) = replica else { continue };
-            let is_quiet = replica.group().is_quiet();
+            let is_quiet = replica.group().is_quiescent();
             self.stats.quiesced += u64::from(is_quiet && !watched.is_quiet);
             watched.is_quiet = is_quiet;
         }
@@ -253,7 +254,7 @@ impl World {
         } else if let Some(running) = &mut self.brokers[to].running {
             for replicas in &mut running.shards {
                 replicas.begin(now);
-                replicas.hear_shards(from as i32, SHARDS, [shard], now.at);
+                replicas.receive_shard_heartbeats(from as i32, SHARDS, [shard], now.at);
             }
         }
     }
@@ -280,7 +281,7 @@ impl World {
         let running = self.brokers[broker].running.as_mut();
         let running = running.filter(|running| !running.poisoned)?;
         let mut shards = running.shards.iter_mut().enumerate();
-        shards.find_map(|(at, shard)| Some((at, shard.next_turn()?.0)))
+        shards.find_map(|(at, shard)| Some((at, shard.next_scheduled()?.0)))
     }
 
     /// Runs one replica's iteration.
@@ -303,7 +304,7 @@ impl World {
         };
         running.outside.now = self.now;
         running.shards[shard].begin(now);
-        running.shards[shard].turn(ReplicaId(node), &mut running.outside);
+        running.shards[shard].run_iteration(ReplicaId(node), &mut running.outside);
         if at.disk.crashed() {
             return Ok(());
         }
@@ -459,11 +460,11 @@ impl World {
                         self.judge_ahead(broker, node, &waiting, &why)?;
                         self.unanswered(node, waiting.waiter);
                         let is_judged = match why {
-                            Refusal::Sequence(..) => matches!(
+                            Rejection::Sequence(..) => matches!(
                                 waiting.waiter,
                                 Waiter::Ahead { .. } | Waiter::Transactional { .. }
                             ),
-                            Refusal::Transaction(..) => {
+                            Rejection::Transaction(..) => {
                                 matches!(waiting.waiter, Waiter::Transactional { .. })
                             }
                             _ => false,
@@ -481,7 +482,7 @@ impl World {
                     ensure!(at.may_fail(&error), "n{node}: a cold read: {error}");
                 }
                 if let Some(running) = &mut at.running {
-                    let shard = &mut running.shards[place(node, SHARDS)];
+                    let shard = &mut running.shards[shard_for_replica(node, SHARDS)];
                     shard.cold_done(ReplicaId(node), follower, &mut running.outside);
                 }
             }
@@ -541,7 +542,7 @@ impl World {
         broker: usize,
         node: NodeId,
         waiting: &Waiting,
-        why: &Refusal,
+        why: &Rejection,
     ) -> Check {
         let place = self.replicas.get(&node).copied();
         match (waiting.waiter, place) {
@@ -552,16 +553,16 @@ impl World {
         }
     }
 
-    pub(crate) fn judge_refusal(&mut self, broker: usize, node: NodeId, why: Refusal) -> Check {
+    pub(crate) fn judge_refusal(&mut self, broker: usize, node: NodeId, why: Rejection) -> Check {
         match why {
-            Refusal::NotLeader(_)
-            | Refusal::Early { .. }
-            | Refusal::Released
-            | Refusal::Stopping
-            | Refusal::Poisoned(_)
-            | Refusal::NoSuccessor => Ok(()),
-            Refusal::Group(why) => self.refused(broker, node, why),
-            Refusal::Sequence(header, check) => {
+            Rejection::NotLeader(_)
+            | Rejection::Early { .. }
+            | Rejection::Released
+            | Rejection::Stopping
+            | Rejection::Poisoned(_)
+            | Rejection::NoSuccessor => Ok(()),
+            Rejection::Group(why) => self.refused(broker, node, why),
+            Rejection::Sequence(header, check) => {
                 let now = self.now;
                 self.trace.note(now, ("refuse", node), || {
                     format!("  n{node} answers {:?} with {check:?}", header.producer())
@@ -578,17 +579,17 @@ impl World {
                 );
                 Ok(())
             }
-            why @ (Refusal::Record(_)
-            | Refusal::OutOfRange { .. }
-            | Refusal::OffsetMismatch { .. }
-            | Refusal::Transaction(..)) => Err(format!("n{node}: refuses: {why:?}")),
+            why @ (Rejection::Record(_)
+            | Rejection::OutOfRange { .. }
+            | Rejection::OffsetMismatch { .. }
+            | Rejection::Transaction(..)) => Err(format!("n{node}: refuses: {why:?}")),
         }
     }
 
-    pub(crate) fn refused(&mut self, broker: usize, node: NodeId, why: Refused) -> Check {
+    pub(crate) fn refused(&mut self, broker: usize, node: NodeId, why: ProposalRejection) -> Check {
         let at = &self.brokers[broker];
         match why {
-            Refused::Storage(error) => {
+            ProposalRejection::Storage(error) => {
                 ensure!(
                     at.may_fail(&error) || matches!(error, Error::Refused(_)),
                     "n{node}: proposing: {error}"
@@ -596,7 +597,7 @@ impl World {
                 self.stats.refused_for_space +=
                     u64::from(matches!(error, Error::StorageFull { .. }));
             }
-            Refused::Stopped(why) => {
+            ProposalRejection::Stopped(why) => {
                 // A replica that stopped on a full disk resumes some time after space becomes
                 // available.
                 let running = at.running.as_ref();

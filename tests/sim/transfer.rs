@@ -143,7 +143,7 @@ impl World {
     fn answer_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
         let (leader, follower, now) = (parcel.to, parcel.from, self.now);
         self.drive(broker, leader, |shard, _| {
-            shard.send_goes_on(ReplicaId(leader), follower);
+            shard.snapshot_progressed(ReplicaId(leader), follower);
         })?;
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {

@@ -9,7 +9,7 @@ pub struct Malformed(pub &'static str);
 
 /// The reason a proposal was rejected. Nothing was appended.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
+pub enum ProposalRejection {
     /// This replica does not lead.
     #[error("this replica does not lead the group")]
     NotLeader {
@@ -18,7 +18,7 @@ pub enum Refused {
     },
     /// A leadership transfer is in progress.
     #[error("a leadership transfer is in progress")]
-    HandingOver,
+    TransferringLeadership,
     /// Another membership change is in progress, or this one is invalid.
     #[error("the membership cannot be changed now: {0}")]
     Membership(String),

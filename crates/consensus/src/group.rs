@@ -7,20 +7,20 @@
 //! sync completes ─► waiting stages ─► raft may commit ─► log.commit_to
 //! ```
 //!
-//! **Invariants.** The library and the log agree on the last index after [`Group::turn`]. Payloads
-//! never enter the library. Votes and acknowledgments are sent only after the preceding hard state
-//! and entries are durable (INV-5). A panic stops only this group.
+//! **Invariants.** The library and the log agree on the last index after [`Group::run_iteration`].
+//! Payloads never enter the library. Votes and acknowledgments are sent only after the preceding
+//! hard state and entries are durable (INV-5). A panic stops only this group.
 
 mod defer;
 mod flow;
+mod heartbeat;
+mod iteration;
 mod propose;
-mod pulse;
 mod quiesce;
 mod readers;
 mod send;
 mod snapshot;
 mod step;
-mod turn;
 mod view;
 
 use std::cell::Cell;
@@ -41,7 +41,7 @@ use crate::raft_storage::{RaftStorage, conf_state};
 use crate::timing::Timing;
 use quiesce::Quiet;
 
-pub use pulse::Pulse;
+pub use heartbeat::Pulse;
 pub use quiesce::Tick;
 pub use snapshot::NotInstalled;
 pub use step::{Dropped, FRAMES_MAX};
@@ -110,7 +110,7 @@ pub struct Group<S: LogStore> {
     rng: SmallRng,
     membership: Membership,
     /// Ticks since the leadership transfer began.
-    handing_over_for: usize,
+    transfer_elapsed: usize,
     /// Revision of the last applied configuration entry.
     revision: u64,
     /// Bounded by the writes in flight.
@@ -126,7 +126,7 @@ pub struct Group<S: LogStore> {
     /// Highest commit index passed to the log.
     committed: u64,
     /// Whether this is the preferred leader of a group that has never had a leader.
-    founds: bool,
+    bootstrapping: bool,
     /// The last term this replica won. It may have been deposed before writing its first entry.
     elected: u64,
     /// The election timeout that was set, in ticks, and for which term and leader.
@@ -134,12 +134,12 @@ pub struct Group<S: LogStore> {
     /// Leader only: in-flight entries per follower.
     flows: BTreeMap<NodeId, flow::Flow>,
     /// Ticks as leader without a commit in this term.
-    unsettled_ticks: usize,
+    ticks_without_commit: usize,
     /// The last term in which a leader was known.
     led_in: u64,
     /// Number of non-quiescent ticks. Members' last responses are timed on this count.
     awake_ticks: u64,
-    heard: BTreeMap<NodeId, u64>,
+    last_response: BTreeMap<NodeId, u64>,
     /// Whether shard heartbeats replace this group's heartbeats.
     quiet: Quiet,
     /// Earliest tick at which quiescence is requested again.
@@ -147,16 +147,16 @@ pub struct Group<S: LogStore> {
     /// Whether this replica serves consumers.
     is_read: bool,
     /// Leader only: the commit index last sent to each member that serves reads.
-    told: BTreeMap<NodeId, u64>,
+    sent_commits: BTreeMap<NodeId, u64>,
     /// Set after a membership change, whose commit is broadcast immediately.
-    tells_all: bool,
+    broadcast_commit: bool,
     /// The stalled commit index and the tick since which it has stalled, while a follower waits for
     /// a snapshot boundary.
     unbounded: Option<(u64, u64)>,
     /// Index of a deferred no-op that was written, and may not be on stable storage yet.
     noop_waits: Option<u64>,
     /// The last write failed with a transient error.
-    may_pass: bool,
+    transient_failure: bool,
     /// This replica must not become leader.
     withheld: bool,
     /// The group stopped because acknowledged entries are missing from the log.
@@ -181,7 +181,11 @@ impl<S: LogStore> Group<S> {
     /// # Errors
     /// Fails if the log's membership or Raft state is invalid.
     #[cfg(feature = "planted-bugs")]
-    pub fn open_planted(options: GroupOptions, log: S, bug: Bug) -> Result<Group<S>, OpenError> {
+    pub fn open_with_injected_bug(
+        options: GroupOptions,
+        log: S,
+        bug: Bug,
+    ) -> Result<Group<S>, OpenError> {
         Group::open_with(options, log, Some(bug))
     }
 
@@ -208,7 +212,7 @@ impl<S: LogStore> Group<S> {
         let config = raft::Config {
             id: options.node,
             election_tick: timing.election_ticks,
-            heartbeat_tick: timing.beat_ticks,
+            heartbeat_tick: timing.heartbeat_ticks,
             max_election_tick: TIMEOUT_TICKS_MAX,
             applied: committed,
             // The library sends only single-entry probes.
@@ -246,7 +250,7 @@ impl<S: LogStore> Group<S> {
             rng: SmallRng::seed_from_u64(options.seed ^ options.node),
             options,
             membership,
-            handing_over_for: 0,
+            transfer_elapsed: 0,
             revision,
             stages: VecDeque::new(),
             term_waits: Vec::new(),
@@ -254,29 +258,29 @@ impl<S: LogStore> Group<S> {
             hard: (hard.term, hard.vote),
             hard_version: 0,
             committed,
-            founds: false,
+            bootstrapping: false,
             elected: 0,
             timeout: (0, 0, 0),
             flows: BTreeMap::new(),
-            unsettled_ticks: 0,
+            ticks_without_commit: 0,
             led_in: hard.term,
             awake_ticks: 0,
-            heard: BTreeMap::new(),
+            last_response: BTreeMap::new(),
             quiet: Quiet::No,
             ask_at: 0,
             is_read: false,
-            told: BTreeMap::new(),
-            tells_all: false,
+            sent_commits: BTreeMap::new(),
+            broadcast_commit: false,
             unbounded: None,
             noop_waits: None,
-            may_pass: false,
+            transient_failure: false,
             withheld: false,
             lost_end: false,
             stopped: None,
             #[cfg(feature = "planted-bugs")]
             bug,
         };
-        group.retime();
+        group.update_election_timeout();
         if group.is_sole_voter() {
             group.campaign();
         }
@@ -285,7 +289,7 @@ impl<S: LogStore> Group<S> {
 
     /// Starts an election if this replica is an eligible voter.
     pub fn campaign(&mut self) {
-        if self.may_stand() && !self.is_withheld() && self.raw.raft.promotable() {
+        if self.may_campaign() && !self.is_withheld() && self.raw.raft.promotable() {
             self.wake();
             self.contained("campaigning", |group| {
                 group.raw.campaign().map_err(|error| error.to_string())
@@ -295,18 +299,18 @@ impl<S: LogStore> Group<S> {
 
     /// Bootstraps a new group as its preferred leader. Campaigns immediately and retries with
     /// backoff for one election timeout, because other replicas may not exist yet.
-    pub fn found(&mut self) {
-        self.founds = true;
+    pub fn bootstrap(&mut self) {
+        self.bootstrapping = true;
         self.campaign();
     }
 
     /// Returns whether the replica campaigned again at this tick.
-    fn found_again(&mut self) -> bool {
-        let patience = self.options.timing.election_ticks as u64;
-        self.founds &= self.raw.raft.leader_id == INVALID_ID && self.awake_ticks < patience;
+    fn retry_bootstrap(&mut self) -> bool {
+        let timeout = self.options.timing.election_ticks as u64;
+        self.bootstrapping &= self.raw.raft.leader_id == INVALID_ID && self.awake_ticks < timeout;
         // A candidate waits for its votes, which a new election would invalidate.
         let asks = self.raw.raft.state != StateRole::Candidate;
-        let stands = self.founds && asks && self.awake_ticks.is_power_of_two();
+        let stands = self.bootstrapping && asks && self.awake_ticks.is_power_of_two();
         if stands {
             self.campaign();
         }
@@ -322,7 +326,7 @@ impl<S: LogStore> Group<S> {
         silent_for: impl Fn(Member) -> u64,
         out: &mut Output,
     ) -> Tick {
-        if self.stopped.is_some() || !self.may_stand() {
+        if self.stopped.is_some() || !self.may_campaign() {
             return Tick::Idle;
         }
         if let Some(quiet) = self.tick_quiet(number, silent_for, out) {
@@ -337,10 +341,10 @@ impl<S: LogStore> Group<S> {
         }
         let of = self.reign();
         self.awake_ticks += 1;
-        let mut due = self.found_again();
-        let beat_ticks = self.options.timing.beat_ticks;
+        let mut due = self.retry_bootstrap();
+        let beat_ticks = self.options.timing.heartbeat_ticks;
         let phase = (number % beat_ticks as u64) as usize;
-        self.give_time_to_settle();
+        self.delay_quorum_check();
         self.contained("ticking", |group| {
             due |= group.raw.tick();
             // A new leader's first heartbeats are sent early, to align with the shard's.
@@ -363,23 +367,23 @@ impl<S: LogStore> Group<S> {
 
     /// Postpones a new leader's quorum check until it commits, because followers' first syncs may
     /// exceed the election timeout. The leader serves no clients until then.
-    fn give_time_to_settle(&mut self) {
+    fn delay_quorum_check(&mut self) {
         if !self.is_leader() || self.is_caught_up() {
-            self.unsettled_ticks = 0;
-        } else if self.unsettled_ticks < self.options.timing.settle_ticks {
-            self.unsettled_ticks += 1;
+            self.ticks_without_commit = 0;
+        } else if self.ticks_without_commit < self.options.timing.settle_ticks {
+            self.ticks_without_commit += 1;
             self.raw.raft.election_elapsed = 0;
         }
     }
 
     /// Aborts a leadership transfer that has timed out.
     fn limit_transfer(&mut self) {
-        if !self.is_handing_over() {
-            self.handing_over_for = 0;
+        if !self.is_transferring_leadership() {
+            self.transfer_elapsed = 0;
             return;
         }
-        self.handing_over_for += 1;
-        if self.handing_over_for > self.options.timing.transfer_ticks {
+        self.transfer_elapsed += 1;
+        if self.transfer_elapsed > self.options.timing.transfer_ticks {
             self.raw.raft.abort_leader_transfer();
         }
     }
@@ -387,7 +391,7 @@ impl<S: LogStore> Group<S> {
     /// Whether this replica may campaign. A sole voter wins immediately, so its log must be
     /// durable. The library scans unapplied entries for membership changes, so trimming or a
     /// pending snapshot must not have removed them.
-    fn may_stand(&self) -> bool {
+    fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let trimmed = log.applied + 1 < self.log().first_index();
         if trimmed && !self.is_leader() && !self.has_bug(Bug::StandUnapplied) {
@@ -448,7 +452,7 @@ impl<S: LogStore> Group<S> {
             raft.election_elapsed = self.options.timing.election_ticks;
             self.led_in = raft.term;
             self.timeout = (0, 0, INVALID_ID);
-            self.retime();
+            self.update_election_timeout();
         }
     }
 
@@ -498,7 +502,7 @@ impl<S: LogStore> Group<S> {
             return;
         }
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(self)));
-        let why = match result {
+        let reason = match result {
             Ok(Ok(())) => {
                 let noted = !self.has_bug(Bug::ForgetElection) || what == "working";
                 if self.raw.raft.state == StateRole::Leader && noted {
@@ -506,16 +510,16 @@ impl<S: LogStore> Group<S> {
                 }
                 return;
             }
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(panic) => panic_text(&*panic),
         };
-        self.stop(format!("{what}: {why}"));
+        self.stop(format!("{what}: {reason}"));
     }
 
     /// Whether a transient error (full disk, failed file creation) stopped the group. It may be
     /// reopened once the log has space and its entries and hard state are durable.
     pub fn stopped_for_now(&self) -> bool {
-        self.stopped.is_some() && self.may_pass
+        self.stopped.is_some() && self.transient_failure
     }
 
     /// Returns the reason if the group stopped because acknowledged entries are missing. It may be
@@ -525,9 +529,9 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Stops the group because its log is an older copy that must be repaired from peers.
-    pub fn lose_end(&mut self, why: String) {
+    pub fn lose_end(&mut self, reason: String) {
         self.lost_end |= self.stopped.is_none();
-        self.stop(why);
+        self.stop(reason);
     }
 
     /// The options the group was opened with.
@@ -556,7 +560,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Overrides the election timeout whenever the library has randomized it.
-    fn retime(&mut self) {
+    fn update_election_timeout(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         if (self.raw.raft.randomized_election_timeout(), term, leader) == self.timeout {
             return;
@@ -564,10 +568,10 @@ impl<S: LogStore> Group<S> {
         if leader != INVALID_ID {
             self.led_in = term;
         }
-        let in_vain = term.saturating_sub(self.led_in + 1);
+        let failed_terms = term.saturating_sub(self.led_in + 1);
         let (node, timing) = (self.options.node, &self.options.timing);
         let reign = (term, leader);
-        let ticks = timing.timeout(&self.membership, reign, node, in_vain, &mut self.rng);
+        let ticks = timing.timeout(&self.membership, reign, node, failed_terms, &mut self.rng);
         self.raw.raft.set_randomized_election_timeout(ticks);
         self.timeout = (ticks, term, leader);
     }

@@ -20,22 +20,22 @@
     reason = "the library's messages are generated, and only a few of their fields are set"
 )]
 
-mod alive;
 pub mod bugs;
 mod error;
 mod group;
+mod liveness;
 mod log_store;
 mod membership;
 mod message;
 mod raft_storage;
 mod timing;
 
-pub use alive::{Alive, place};
-pub use error::{Malformed, OpenError, Refused};
+pub use error::{Malformed, OpenError, ProposalRejection};
 pub use group::{
     Dropped, FRAMES_MAX, Group, GroupOptions, NotInstalled, Output, PeerView, Pulse, Role,
     SnapshotOffer, Tick, View,
 };
+pub use liveness::{ShardLiveness, shard_for_replica};
 pub use log_store::{Frames, LogStore, Proposal, Staged};
 pub use membership::{Change, ConfigEntry, MEMBERS_MAX, Member, Membership};
 pub use message::{

@@ -100,7 +100,7 @@ pub struct ConfigEntry {
 
 impl ConfigEntry {
     /// The first entry of a group, listing its initial members.
-    pub fn founding(voters: Vec<Member>) -> ConfigEntry {
+    pub fn bootstrap(voters: Vec<Member>) -> ConfigEntry {
         ConfigEntry {
             revision: 0,
             changes: voters.iter().copied().map(Change::AddVoter).collect(),
@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_comes_back() {
-        for entry in [sample(), ConfigEntry::founding(vec![member(1), member(2)])] {
+    fn config_entry_round_trips() {
+        for entry in [sample(), ConfigEntry::bootstrap(vec![member(1), member(2)])] {
             assert_eq!(ConfigEntry::decode(&entry.encode()), Ok(entry));
         }
     }
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovering_entry_knows_nobody_but_one() {
+    fn recovery_entry_has_a_single_member() {
         let before = sample().result;
         let entry = ConfigEntry::recovering(&before, member(9), 80);
         assert_eq!(entry.result, Membership::of_voters(vec![member(9)]));

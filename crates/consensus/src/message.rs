@@ -142,7 +142,7 @@ pub struct SnapshotMark {
 
 impl Envelope {
     /// Whether this is a heartbeat or a heartbeat response.
-    pub fn is_beat(&self) -> bool {
+    pub fn is_heartbeat(&self) -> bool {
         matches!(self.body, Body::Beat { .. } | Body::BeatReply { .. })
     }
 

@@ -16,7 +16,7 @@ pub struct Timing {
     /// Extra time for a leader that has not yet committed in its term.
     pub settle_ticks: usize,
     /// Heartbeat interval.
-    pub beat_ticks: usize,
+    pub heartbeat_ticks: usize,
     /// Delay after the election timeout before the first successor campaigns.
     pub first_ticks: usize,
     /// Delay between consecutive successors.
@@ -39,7 +39,7 @@ impl Default for Timing {
         Timing {
             election_ticks: 12,
             settle_ticks: 120,
-            beat_ticks: 4,
+            heartbeat_ticks: 4,
             first_ticks: 2,
             rank_ticks: 4,
             transfer_ticks: 4,
@@ -62,7 +62,7 @@ impl Timing {
         Timing {
             election_ticks,
             settle_ticks: 10 * election_ticks,
-            beat_ticks,
+            heartbeat_ticks: beat_ticks,
             // Tolerate one missed heartbeat if the election timeout allows.
             silent_ticks: (2 * beat_ticks).min(election_ticks - 1),
             renew_ticks: 20 * beat_ticks,
@@ -114,7 +114,7 @@ mod tests {
     use crate::membership::Member;
 
     #[test]
-    fn nobody_shares_a_turn_while_nobody_is_elected() {
+    fn election_slots_do_not_overlap() {
         use rand::SeedableRng;
         let timing = Timing::default();
         let member = |node| Member { node, broker: 0 };
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn successors_stand_in_the_order_behind_the_leader() {
+    fn successors_are_ranked_after_the_leader() {
         let member = |node| Member { node, broker: 0 };
         let membership = Membership::of_voters(vec![member(7), member(3), member(5)]);
         let ranks = |leader| [7, 3, 5].map(|node| rank(&membership, leader, node));

@@ -200,7 +200,7 @@ impl Opened {
             rack: broker.rack.clone(),
             grpc: broker.grpc.clone(),
             votes: votes(id),
-            given_up: generation.gave_up(broker.directory),
+            given_up: generation.is_abandoned(broker.directory),
         });
         MetadataReplica {
             cluster_id: self
@@ -234,7 +234,7 @@ impl Opened {
                 "this data directory is not registered in the metadata",
             ));
         };
-        if self.table.generation().gave_up(before.directory) {
+        if self.table.generation().is_abandoned(before.directory) {
             return Err(refused(
                 "this data directory was abandoned in an earlier recovery",
             ));
@@ -251,7 +251,7 @@ impl Opened {
         }
         let gave_up = |id: &i32| {
             let broker = brokers.get(id);
-            broker.is_some_and(|broker| self.table.generation().gave_up(broker.directory))
+            broker.is_some_and(|broker| self.table.generation().is_abandoned(broker.directory))
         };
         if !lost.is_empty() && lost.iter().all(gave_up) {
             return Err(refused(format!(

@@ -168,7 +168,7 @@ async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes
     let led = led.filter_map(|item| {
         let topic = core.directory.by_id_bytes(&item.topic_id).ok()?;
         let partition = topic.hosted_here(item.partition)?;
-        let led = partition.lead().here.then_some(partition)?;
+        let led = partition.lead().is_local.then_some(partition)?;
         Some(((item.topic_id.clone(), item.partition), led))
     });
     let (places, partitions): (Vec<_>, Vec<_>) = led.unzip();

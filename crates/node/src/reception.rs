@@ -93,7 +93,13 @@ impl Reception {
     /// Whether a data directory was abandoned.
     fn gave_up(&self, directory: Uuid) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
-        node.is_some_and(|node| node.core.metadata.table().generation().gave_up(directory))
+        node.is_some_and(|node| {
+            node.core
+                .metadata
+                .table()
+                .generation()
+                .is_abandoned(directory)
+        })
     }
 }
 
@@ -232,7 +238,7 @@ impl PeerHandler for Reception {
             ));
         }
         if self.gave_up(hello.directory) {
-            return Err(plan::given_up(hello.broker_id));
+            return Err(plan::directory_abandoned(hello.broker_id));
         }
         // Only the first release reports no boot ID.
         if hello.boot_id == 0 && self.outdates_first_release() {
@@ -281,7 +287,7 @@ impl PeerHandler for Reception {
         let mut beats = Vec::new();
         for envelope in batch {
             if let Some(replica) = self.replica_of(&envelope) {
-                if envelope.is_beat() {
+                if envelope.is_heartbeat() {
                     beats.push((replica, envelope));
                     continue;
                 }

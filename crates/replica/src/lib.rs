@@ -8,7 +8,7 @@
 //! ```
 //!
 //! One thread drives [`Replicas`] in bursts, with the same code in a broker and in the simulator.
-//! Results go to [`Outside`], which never calls back.
+//! Results go to [`Host`], which never calls back.
 //!
 //! - `replicas`: all replicas of a shard. `replica`: one replica. `host`: their environment.
 //! - `send_queue`: fair scheduling of replication.
@@ -20,15 +20,15 @@
 #![forbid(unsafe_code)]
 
 pub mod bugs;
-mod heard;
-mod lead;
-mod outside;
-mod refusal;
+mod heartbeats;
+mod host;
+mod leadership;
+mod rejection;
 mod replica;
 mod replicas;
+mod send_queue;
 mod succession;
 mod ticks;
-mod turns;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,11 +36,11 @@ use std::time::{Duration, Instant};
 use timberline_consensus::{Group, Timing};
 use timberline_storage::{Log, ReplicaId};
 
-pub use lead::{Follower, Lead, Progress};
-pub use outside::{Fault, Offered, Outside};
-pub use refusal::{Acked, Refusal, TransactionFault, epoch_of};
+pub use host::{Fault, Host, OfferedSnapshot};
+pub use leadership::{Follower, LeaderState, Progress};
+pub use rejection::{Acked, Rejection, TransactionFault, epoch_of};
 pub use replica::{Replica, WriteRules};
-pub use replicas::{Replicas, Room};
+pub use replicas::{Replicas, SendCapacity};
 pub use succession::{Election, Reason};
 
 /// The time between two ticks of all groups.

@@ -5,17 +5,17 @@ use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use bytes::Bytes;
-use timberline_consensus::{Alive, Change, Envelope, NodeId, Tick, View};
+use timberline_consensus::{Change, Envelope, NodeId, ShardLiveness, Tick, View};
 use timberline_record::Batch;
 use timberline_storage::{Ages, Decision, Install, Marker, ReplicaId};
 
 use crate::bugs::Bug;
-use crate::heard::Heard;
-use crate::outside::Outside;
-use crate::refusal::Refusal;
-use crate::replica::{Around, Replica, Sends, WriteRules};
+use crate::heartbeats::ShardHeartbeats;
+use crate::host::Host;
+use crate::rejection::Rejection;
+use crate::replica::{BurstContext, Replica, Sends, WriteRules};
+use crate::send_queue::SendQueues;
 use crate::ticks::Ticks;
-use crate::turns::Turns;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
 /// Ticks between in-sync checks.
@@ -30,11 +30,11 @@ const ENVELOPE_BYTES: usize = 64;
 
 /// Available send capacity to a broker.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct SendCapacity {
     /// Bytes available on the bulk connection; one message may exceed this.
     pub bytes: usize,
     /// Bytes available on the priority connection.
-    pub beside: usize,
+    pub priority: usize,
 }
 
 /// A deterministic hasher is safe because the cluster assigns the IDs.
@@ -44,7 +44,7 @@ type ById<T> = HashMap<ReplicaId, T, BuildHasherDefault<DefaultHasher>>;
 ///
 /// A burst calls [`Replicas::begin`], handles the shard's requests, calls [`Replicas::tick`], and
 /// runs each scheduled replica. Outgoing messages are buffered until taken.
-pub struct Replicas<O: Outside> {
+pub struct Replicas<O: Host> {
     settings: Settings,
     now: Now,
     all: ById<Replica<O>>,
@@ -52,9 +52,9 @@ pub struct Replicas<O: Outside> {
     touched: Vec<ReplicaId>,
     sends: Sends,
     /// Replicas with entries to send.
-    turns: Turns,
+    turns: SendQueues,
     /// Last heartbeat times of remote shards.
-    heard: Heard,
+    shard_heartbeats: ShardHeartbeats,
     /// When all groups tick next.
     ticks: Ticks,
     /// Replicas that need ticks, without duplicates.
@@ -62,14 +62,14 @@ pub struct Replicas<O: Outside> {
     /// Quiescent replicas by wake-up tick.
     quiet: BTreeMap<u64, Vec<ReplicaId>>,
     /// The tick count and remote shard liveness.
-    alive: Alive,
+    alive: ShardLiveness,
     /// A shard heartbeat is due.
-    beats: bool,
+    heartbeat_due: bool,
     /// Storage has failed, so the shard must not send heartbeats.
     poisoned: bool,
 }
 
-impl<O: Outside> Replicas<O> {
+impl<O: Host> Replicas<O> {
     /// Creates an empty set.
     pub fn new(settings: Settings, now: Now) -> Replicas<O> {
         Replicas {
@@ -78,13 +78,13 @@ impl<O: Outside> Replicas<O> {
             all: HashMap::default(),
             touched: Vec::new(),
             sends: Sends::default(),
-            turns: Turns::default(),
-            heard: Heard::default(),
+            turns: SendQueues::default(),
+            shard_heartbeats: ShardHeartbeats::default(),
             ticks: Ticks::new(now.at),
             ticking: Vec::new(),
             quiet: BTreeMap::new(),
-            alive: Alive::default(),
-            beats: false,
+            alive: ShardLiveness::default(),
+            heartbeat_due: false,
             poisoned: false,
         }
     }
@@ -123,9 +123,9 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// Removes a replica that this shard no longer hosts.
-    pub fn release(&mut self, replica: ReplicaId, outside: &mut O) {
+    pub fn release(&mut self, replica: ReplicaId, host: &mut O) {
         if let Some(mut replica) = self.all.remove(&replica) {
-            replica.end(outside);
+            replica.end(host);
         }
     }
 
@@ -147,7 +147,7 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// Records a heartbeat from the `alive` shards of a broker that has `count` shards.
-    pub fn hear_shards(
+    pub fn receive_shard_heartbeats(
         &mut self,
         broker: i32,
         count: usize,
@@ -156,24 +156,24 @@ impl<O: Outside> Replicas<O> {
     ) {
         let tick = self.alive.now() + self.ticks.slept(at);
         self.alive.note(broker, count, alive.clone(), tick);
-        self.heard.note(broker, count, alive, at);
+        self.shard_heartbeats.note(broker, count, alive, at);
     }
 
     /// Runs `work` on a replica and schedules it.
     fn with<T>(
         &mut self,
         replica: ReplicaId,
-        outside: &mut O,
-        work: impl FnOnce(&mut Replica<O>, &mut Around<'_, O>) -> T,
+        host: &mut O,
+        work: impl FnOnce(&mut Replica<O>, &mut BurstContext<'_, O>) -> T,
     ) -> Option<T> {
         let one = self.all.get_mut(&replica)?;
-        let mut around = Around {
+        let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside,
+            outside: host,
             sends: &mut self.sends,
         };
-        let done = work(one, &mut around);
+        let done = work(one, &mut context);
         if !std::mem::replace(&mut one.touched, true) {
             self.touched.push(replica);
         }
@@ -190,12 +190,12 @@ impl<O: Outside> Replicas<O> {
         batch: Batch,
         rules: WriteRules,
         waiter: O::Waiter,
-        outside: &mut O,
+        host: &mut O,
     ) -> Result<(), O::Waiter> {
         let mut waits = Some(waiter);
-        self.with(replica, outside, |replica, around| {
+        self.with(replica, host, |replica, context| {
             if let Some(waiter) = waits.take() {
-                replica.write(batch, rules, waiter, around);
+                replica.write(batch, rules, waiter, context);
             }
         });
         waits.map_or(Ok(()), Err)
@@ -209,17 +209,17 @@ impl<O: Outside> Replicas<O> {
         term: u64,
         payload: Bytes,
         waiter: O::Waiter,
-        outside: &mut O,
+        host: &mut O,
     ) {
-        self.with(replica, outside, |replica, around| {
-            replica.command(term, payload, waiter, around);
+        self.with(replica, host, |replica, context| {
+            replica.command(term, payload, waiter, context);
         });
     }
 
     /// Proposes a compaction decision planned in `term`.
-    pub fn compact(&mut self, replica: ReplicaId, term: u64, decision: Decision, outside: &mut O) {
-        self.with(replica, outside, |replica, around| {
-            replica.compact(term, decision, around)
+    pub fn compact(&mut self, replica: ReplicaId, term: u64, decision: Decision, host: &mut O) {
+        self.with(replica, host, |replica, context| {
+            replica.compact(term, decision, context)
         });
     }
 
@@ -230,10 +230,10 @@ impl<O: Outside> Replicas<O> {
         replica: ReplicaId,
         before: Option<i64>,
         waiter: O::Waiter,
-        outside: &mut O,
+        host: &mut O,
     ) {
-        self.with(replica, outside, |replica, around| {
-            replica.trim(before, waiter, around);
+        self.with(replica, host, |replica, context| {
+            replica.trim(before, waiter, context);
         });
     }
 
@@ -243,10 +243,10 @@ impl<O: Outside> Replicas<O> {
         replica: ReplicaId,
         marker: Marker,
         waiter: O::Waiter,
-        outside: &mut O,
+        host: &mut O,
     ) {
-        self.with(replica, outside, |replica, around| {
-            replica.end_transaction(marker, waiter, around);
+        self.with(replica, host, |replica, context| {
+            replica.end_transaction(marker, waiter, context);
         });
     }
 
@@ -256,24 +256,24 @@ impl<O: Outside> Replicas<O> {
         replica: ReplicaId,
         from: i32,
         envelopes: impl IntoIterator<Item = Envelope>,
-        outside: &mut O,
+        host: &mut O,
     ) {
         let Some(one) = self.all.get_mut(&replica) else {
             return;
         };
         // A vote request may end quiescence.
-        one.note_heard_shard(&self.heard);
-        let mut around = Around {
+        one.record_shard_contact(&self.shard_heartbeats);
+        let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside,
+            outside: host,
             sends: &mut self.sends,
         };
         let mut due = false;
         for envelope in envelopes {
-            due |= one.step(from, envelope, &self.alive, &mut around);
+            due |= one.step(from, envelope, &self.alive, &mut context);
         }
-        let wakes = !one.ticking && !one.is_quiet();
+        let wakes = !one.ticking && !one.is_quiescent();
         if due {
             self.touch(replica);
         } else if wakes {
@@ -282,8 +282,8 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// A read that a follower's entries waited for is done.
-    pub fn cold_done(&mut self, replica: ReplicaId, node: NodeId, outside: &mut O) {
-        self.with(replica, outside, |replica, _| replica.cold_done(node));
+    pub fn cold_done(&mut self, replica: ReplicaId, node: NodeId, host: &mut O) {
+        self.with(replica, host, |replica, _| replica.cold_done(node));
     }
 
     /// Handles the result of downloading a snapshot offered by `from` in `term`.
@@ -293,24 +293,24 @@ impl<O: Outside> Replicas<O> {
         from: NodeId,
         term: u64,
         staged: Option<Box<Install>>,
-        outside: &mut O,
+        host: &mut O,
     ) {
-        self.with(replica, outside, |replica, around| {
-            replica.staged(from, term, staged, around.outside);
+        self.with(replica, host, |replica, context| {
+            replica.staged(from, term, staged, context.outside);
         });
     }
 
     /// Records that a follower is still downloading a snapshot.
-    pub fn send_goes_on(&mut self, replica: ReplicaId, node: NodeId) {
+    pub fn snapshot_progressed(&mut self, replica: ReplicaId, node: NodeId) {
         let now = self.now.at;
         if let Some(replica) = self.all.get_mut(&replica) {
-            replica.send_goes_on(node, now);
+            replica.snapshot_progressed(node, now);
         }
     }
 
     /// A follower gave up pulling a snapshot.
-    pub fn send_ended(&mut self, replica: ReplicaId, node: NodeId, outside: &mut O) {
-        self.with(replica, outside, |replica, _| replica.send_ended(node));
+    pub fn send_ended(&mut self, replica: ReplicaId, node: NodeId, host: &mut O) {
+        self.with(replica, host, |replica, _| replica.send_ended(node));
     }
 
     /// Transfers leadership to `to` or the best successor. `None` if the replica is not hosted.
@@ -318,9 +318,9 @@ impl<O: Outside> Replicas<O> {
         &mut self,
         replica: ReplicaId,
         to: Option<i32>,
-        outside: &mut O,
-    ) -> Option<Result<(), Refusal>> {
-        self.with(replica, outside, |replica, _| replica.transfer(to))
+        host: &mut O,
+    ) -> Option<Result<(), Rejection>> {
+        self.with(replica, host, |replica, _| replica.transfer(to))
     }
 
     /// Transfers all leaderships that have a successor.
@@ -337,17 +337,17 @@ impl<O: Outside> Replicas<O> {
         replica: ReplicaId,
         revision: u64,
         changes: Vec<Change>,
-        outside: &mut O,
-    ) -> Option<Result<u64, Refusal>> {
-        self.with(replica, outside, |replica, around| {
-            replica.change_members(revision, changes, around.now.ms)
+        host: &mut O,
+    ) -> Option<Result<u64, Rejection>> {
+        self.with(replica, host, |replica, context| {
+            replica.change_members(revision, changes, context.now.ms)
         })
     }
 
     /// Connections to a broker were reset and cannot be reopened.
     pub fn lost(&mut self, broker: i32) {
         for replica in self.all.values_mut() {
-            replica.lost(broker, &self.heard);
+            replica.lost(broker, &self.shard_heartbeats);
         }
         self.touch_all();
     }
@@ -362,10 +362,10 @@ impl<O: Outside> Replicas<O> {
     /// Messages to a broker were dropped.
     pub fn unreachable(&mut self, broker: i32) {
         for replica in self.all.values_mut() {
-            replica.unreachable(broker, &self.heard);
+            replica.unreachable(broker, &self.shard_heartbeats);
         }
         let woken = |(id, replica): (&ReplicaId, &Replica<O>)| {
-            (!replica.ticking && !replica.is_quiet()).then_some(*id)
+            (!replica.ticking && !replica.is_quiescent()).then_some(*id)
         };
         let woken: Vec<ReplicaId> = self.all.iter().filter_map(woken).collect();
         for replica in woken {
@@ -374,35 +374,35 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// Rolls old segments, and applies retention if the metadata is confirmed.
-    pub fn housekeep(&mut self, ages: &Ages, outside: &mut O) {
-        let mut around = Around {
+    pub fn housekeep(&mut self, ages: &Ages, host: &mut O) {
+        let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside,
+            outside: host,
             sends: &mut self.sends,
         };
         for replica in self.all.values_mut() {
-            replica.housekeep(ages, &mut around);
+            replica.housekeep(ages, &mut context);
         }
         self.touch_all();
     }
 
     /// Ticks if due. Drain the inbox first, since it may hold heartbeats.
-    pub fn tick(&mut self, at: Instant, outside: &mut O) {
+    pub fn tick(&mut self, at: Instant, host: &mut O) {
         let Some(passed) = self.ticks.take(at) else {
             return;
         };
         self.alive.pass(passed);
         let number = self.alive.now();
-        let beat_ticks = self.settings.timing.beat_ticks as u64;
-        self.beats = number.is_multiple_of(beat_ticks) && !self.poisoned;
+        let beat_ticks = self.settings.timing.heartbeat_ticks as u64;
+        self.heartbeat_due = number.is_multiple_of(beat_ticks) && !self.poisoned;
         self.wake_quiet(number);
         let look = number.is_multiple_of(IN_SYNC_TICKS);
-        let is_current = outside.is_current();
-        let mut around = Around {
+        let is_current = host.is_current();
+        let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside,
+            outside: host,
             sends: &mut self.sends,
         };
         let mut ticking = std::mem::take(&mut self.ticking);
@@ -412,14 +412,19 @@ impl<O: Outside> Replicas<O> {
             };
             if !replica.needs_ticks() {
                 // This is the final check for a leader that lost its last follower.
-                replica.look_who_is_in_sync(&mut around);
+                replica.update_in_sync(&mut context);
                 replica.ticking = false;
                 return false;
             }
-            let tick = replica.tick(&self.alive, &self.heard, is_current, around.sends);
+            let tick = replica.tick(
+                &self.alive,
+                &self.shard_heartbeats,
+                is_current,
+                context.sends,
+            );
             let mut due = tick == Tick::Due;
             if look || matches!(tick, Tick::Quiet { .. }) {
-                due |= replica.look_who_is_in_sync(&mut around);
+                due |= replica.update_in_sync(&mut context);
             }
             if due && !std::mem::replace(&mut replica.touched, true) {
                 self.touched.push(*id);
@@ -443,7 +448,7 @@ impl<O: Outside> Replicas<O> {
         }
         let (due, _) = self.quiet.first_key_value()?;
         let timing = &self.settings.timing;
-        let beat_ticks = timing.beat_ticks as u64;
+        let beat_ticks = timing.heartbeat_ticks as u64;
         let beat = (number / beat_ticks + 1) * beat_ticks;
         let silence = self.alive.next_silence(timing.silent_ticks as u64);
         Some((*due).min(beat).min(silence).saturating_sub(number))
@@ -491,26 +496,26 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// Returns the next replica with pending work.
-    pub fn next_turn(&mut self) -> Option<ReplicaId> {
+    pub fn next_scheduled(&mut self) -> Option<ReplicaId> {
         self.touched.pop()
     }
 
     /// Processes the replica's pending work.
-    pub fn turn(&mut self, id: ReplicaId, outside: &mut O) {
+    pub fn run_iteration(&mut self, id: ReplicaId, host: &mut O) {
         let Some(replica) = self.all.get_mut(&id) else {
             return;
         };
         replica.touched = false;
-        replica.turn(&mut Around {
+        replica.run_iteration(&mut BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside,
+            outside: host,
             sends: &mut self.sends,
         });
         for (broker, node) in replica.lacking() {
             self.turns.wait(broker, (id, node));
         }
-        if !replica.ticking && !replica.is_quiet() {
+        if !replica.ticking && !replica.is_quiescent() {
             self.keep_ticking(id);
         }
     }
@@ -527,9 +532,9 @@ impl<O: Outside> Replicas<O> {
 
     /// Takes entries for a broker in fair order, exceeding `room` by at most one message. Small
     /// backlogs are queued as priority messages instead.
-    pub fn take_entries(&mut self, broker: i32, room: Room, outside: &mut O) -> Vec<Envelope> {
-        self.send_beside(broker, room.beside);
-        let has_way_beside = room.beside > 0;
+    pub fn take_entries(&mut self, broker: i32, room: SendCapacity, host: &mut O) -> Vec<Envelope> {
+        self.send_priority(broker, room.priority);
+        let has_way_beside = room.priority > 0;
         let room = match self.settings.has(Bug::IgnoreRoom) {
             true => usize::MAX,
             false => room.bytes,
@@ -541,12 +546,14 @@ impl<O: Outside> Replicas<O> {
         {
             let output = &mut self.sends.output;
             let replica = self.all.get_mut(&id);
-            let next = replica.and_then(|one| match has_way_beside && one.is_to_go_beside(node) {
-                true => one.question(node),
-                false => one.next_entries(node, message_bytes, output),
+            let next = replica.and_then(|one| {
+                match has_way_beside && one.should_switch_to_priority(node) {
+                    true => one.probe_log_end(node),
+                    false => one.next_entries(node, message_bytes, output),
+                }
             });
             for (node, cold) in output.cold.drain(..) {
-                outside.read_cold(id, node, cold);
+                host.read_cold(id, node, cold);
             }
             let due = std::mem::take(&mut output.due);
             let size = |envelope: &Envelope| envelope.payload_bytes() + ENVELOPE_BYTES;
@@ -556,7 +563,7 @@ impl<O: Outside> Replicas<O> {
                 true => sent.map(|_| 0),
                 false => sent,
             };
-            self.turns.had(broker, (id, node), costs);
+            self.turns.record_sent(broker, (id, node), costs);
             entries.extend(next);
             if due {
                 self.touch(id);
@@ -565,10 +572,10 @@ impl<O: Outside> Replicas<O> {
         entries
     }
 
-    fn send_beside(&mut self, broker: i32, mut room: usize) {
+    fn send_priority(&mut self, broker: i32, mut room: usize) {
         for (id, node) in self.turns.take_fresh(broker) {
             let replica = self.all.get_mut(&id).filter(|_| room > 0);
-            if let Some(envelope) = replica.and_then(|one| one.little_entries(node)) {
+            if let Some(envelope) = replica.and_then(|one| one.priority_entries(node)) {
                 room = room.saturating_sub(envelope.payload_bytes() + ENVELOPE_BYTES);
                 let messages = self.sends.messages.entry(broker).or_default();
                 messages.push(envelope);
@@ -587,34 +594,34 @@ impl<O: Outside> Replicas<O> {
     }
 
     /// Returns and clears the flag that a shard heartbeat is due.
-    pub fn take_beat(&mut self) -> bool {
-        std::mem::take(&mut self.beats)
+    pub fn take_heartbeat(&mut self) -> bool {
+        std::mem::take(&mut self.heartbeat_due)
     }
 
     /// Stops replicas until repaired, because the directory is an older copy. The metadata replica
     /// is included only if `of_metadata`.
-    pub fn lose_ends(&mut self, why: &str, of_metadata: bool) {
+    pub fn lose_ends(&mut self, reason: &str, of_metadata: bool) {
         for (id, replica) in &mut self.all {
             if of_metadata || *id != METADATA_REPLICA {
-                replica.lose_end(why);
+                replica.lose_end(reason);
             }
         }
         self.touch_all();
     }
 
     /// Stops all replicas until a restart, after a storage failure.
-    pub fn step_down(&mut self, why: &str, outside: &mut O) {
+    pub fn step_down(&mut self, reason: &str, host: &mut O) {
         self.poisoned = true;
         for replica in self.all.values_mut() {
-            replica.stop(why, outside);
+            replica.stop(reason, host);
         }
-        self.refuse_all(|| Refusal::Poisoned(why.to_owned()), outside);
+        self.reject_all(|| Rejection::Poisoned(reason.to_owned()), host);
     }
 
     /// Fails all pending requests.
-    pub fn refuse_all(&mut self, why: impl Fn() -> Refusal, outside: &mut O) {
+    pub fn reject_all(&mut self, reason: impl Fn() -> Rejection, host: &mut O) {
         for replica in self.all.values_mut() {
-            replica.refuse_pending(&why, outside);
+            replica.reject_pending(&reason, host);
         }
     }
 }

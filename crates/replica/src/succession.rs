@@ -80,7 +80,7 @@ struct Won {
 }
 
 impl Won {
-    fn told(self, leader: i32, now: Option<Instant>) -> Election {
+    fn report(self, leader: i32, now: Option<Instant>) -> Election {
         let since = self.since.zip(now);
         Election {
             leader,
@@ -101,7 +101,7 @@ impl Succession {
 
     /// Records a leader message received no earlier than `at`. `committed_in` returns the term of
     /// the last locally committed entry.
-    pub(crate) fn heard(
+    pub(crate) fn record_contact(
         &mut self,
         term: u64,
         at: Instant,
@@ -118,7 +118,7 @@ impl Succession {
     }
 
     /// Records a shard heartbeat of a quiescent group's leader.
-    pub(crate) fn heard_shard(&mut self, at: Option<Instant>) {
+    pub(crate) fn record_shard_contact(&mut self, at: Option<Instant>) {
         self.served_at = self.served_at.max(at);
     }
 
@@ -158,14 +158,14 @@ impl Succession {
     pub(crate) fn settled(&mut self, me: i32, now: Instant) -> Option<Election> {
         let won = self.won.take()?;
         self.served_term = won.term;
-        Some(won.told(me, Some(now)))
+        Some(won.report(me, Some(now)))
     }
 
     /// Records lost leadership, which may have gone unnoticed for `blind`. Returns the election if
     /// nothing was committed.
     pub(crate) fn deposed(&mut self, me: i32, now: Instant, blind: Duration) -> Option<Election> {
         if let Some(won) = self.won.take() {
-            return Some(won.told(me, None));
+            return Some(won.report(me, None));
         }
         self.served_at = self.served_at.max(now.checked_sub(blind));
         None
@@ -185,12 +185,12 @@ mod tests {
     fn follower(at: Instant) -> Succession {
         let mut succession = Succession::default();
         succession.follows(2);
-        succession.heard(5, at, || Some(5));
+        succession.record_contact(5, at, || Some(5));
         succession
     }
 
     #[test]
-    fn a_first_leader_was_not_missed() {
+    fn first_election_reports_no_downtime() {
         let mut succession = Succession::default();
         assert_eq!(succession.won(1, ME), (Reason::Startup, false));
         let election = succession.settled(ME, Instant::now()).unwrap();
@@ -199,13 +199,13 @@ mod tests {
     }
 
     #[test]
-    fn it_counts_from_the_last_word_of_one_that_served() {
+    fn downtime_starts_at_the_serving_leaders_last_message() {
         let start = Instant::now();
         let mut succession = follower(start);
-        succession.heard(5, start + ms(100), || panic!("it is known to serve"));
+        succession.record_contact(5, start + ms(100), || panic!("it is known to serve"));
         // The next leader is elected on another broker and commits nothing.
         succession.follows(3);
-        succession.heard(6, start + ms(300), || Some(5));
+        succession.record_contact(6, start + ms(300), || Some(5));
         assert_eq!(succession.won(7, ME), (Reason::Timeout, true));
         let election = succession.settled(ME, start + ms(450)).unwrap();
         assert_eq!(election.previous, Some(3));
@@ -216,9 +216,9 @@ mod tests {
     fn a_silent_leader_is_as_alive_as_its_shard() {
         let start = Instant::now();
         let mut succession = follower(start);
-        succession.heard_shard(None);
-        succession.heard_shard(Some(start + ms(900)));
-        succession.heard_shard(Some(start + ms(200)));
+        succession.record_shard_contact(None);
+        succession.record_shard_contact(Some(start + ms(900)));
+        succession.record_shard_contact(Some(start + ms(200)));
         succession.lost();
         assert_eq!(succession.won(6, ME), (Reason::ConnectionLost, true));
         let election = succession.settled(ME, start + ms(1000)).unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hand_over_counts_for_the_next_term_alone() {
+    fn transfer_applies_only_to_the_next_term() {
         let mut succession = follower(Instant::now());
         succession.handed_over(5);
         assert_eq!(succession.won(6, ME), (Reason::Transfer, true));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_deposed_before_it_served_has_not_ended_the_gap() {
+    fn leader_deposed_before_committing_does_not_end_downtime() {
         let start = Instant::now();
         let mut succession = follower(start);
         succession.won(6, ME);

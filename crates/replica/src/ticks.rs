@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::TICK;
 
-/// Tracks how many ticks a sleep lasts. [`Alive`](timberline_consensus::Alive) holds the tick
-/// count.
+/// Tracks how many ticks a sleep lasts. [`ShardLiveness`](timberline_consensus::ShardLiveness)
+/// holds the tick count.
 pub(crate) struct Ticks {
     last: Instant,
     /// The number of ticks to sleep, or `None` while no tick is needed.

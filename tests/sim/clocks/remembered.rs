@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use timberline_record::BatchHeader;
-use timberline_state::groups::core::api::{Answer, CommitItem, Effect, Input, Now};
+use timberline_state::groups::core::api::{CommitItem, Effect, GroupResponse, Input, Now};
 use timberline_state::groups::core::{Groups, Replay};
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::parts::{TopicId, Tp};
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topics::{TopicView, Topics};
-use timberline_state::machine::Machine;
+use timberline_state::machine::StateMachine;
 use timberline_storage::{Log, SequenceCheck};
 
 use super::{DAY, NEAR};
@@ -68,7 +68,7 @@ impl Remembered {
     }
 
     /// Commits all records and returns the new responses.
-    fn take(&mut self) -> Vec<Answer> {
+    fn take(&mut self) -> Vec<GroupResponse> {
         let Some(output) = self.groups.as_mut().map(Groups::take_output) else {
             return Vec::new();
         };
@@ -82,7 +82,7 @@ impl Remembered {
         answers.collect()
     }
 
-    fn ask(&mut self, now: Now, input: Input) -> Vec<Answer> {
+    fn ask(&mut self, now: Now, input: Input) -> Vec<GroupResponse> {
         if let Some(groups) = &mut self.groups {
             groups.input(now, input);
         }
@@ -106,7 +106,7 @@ impl Remembered {
             leader_epoch: None,
             metadata: "".into(),
             rewind: false,
-            takes_back: false,
+            deletes: false,
             allows_unassigned: false,
             refused: None,
         };
@@ -117,7 +117,8 @@ impl Remembered {
             items: vec![item],
         };
         let answers = self.ask(now, commit);
-        let is_done = matches!(answers.as_slice(), [Answer::Items(items)] if items[0].is_ok());
+        let is_done =
+            matches!(answers.as_slice(), [GroupResponse::Items(items)] if items[0].is_ok());
         ensure!(is_done, "a commit was answered with {answers:?}");
         self.committed.insert(group, at);
         Ok(())
@@ -160,7 +161,7 @@ impl Remembered {
         let prefix = String::new();
         let answers = self.ask(now, Input::List { call: 2, prefix });
         match answers.into_iter().next() {
-            Some(Answer::Groups(all)) => Ok(all.into_iter().map(|one| one.group).collect()),
+            Some(GroupResponse::Groups(all)) => Ok(all.into_iter().map(|one| one.group).collect()),
             other => Err(format!("a list of groups was answered with {other:?}")),
         }
     }

@@ -166,8 +166,8 @@ impl Running {
 
     fn turns(&mut self) -> Check {
         loop {
-            while let Some(replica) = self.shard.next_turn() {
-                self.shard.turn(replica, &mut self.outside);
+            while let Some(replica) = self.shard.next_scheduled() {
+                self.shard.run_iteration(replica, &mut self.outside);
             }
             if self.outside.cold.is_empty() {
                 return Ok(());

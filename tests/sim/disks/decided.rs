@@ -25,7 +25,7 @@ impl Decided {
             node: broker as u64 + 1,
             broker,
         });
-        let founding = ConfigEntry::founding(members.collect()).encode();
+        let founding = ConfigEntry::bootstrap(members.collect()).encode();
         Decided {
             entries: vec![(EntryKind::Config, founding)],
             table: Arc::default(),

@@ -7,8 +7,8 @@ use harness::rng::Rng;
 use timberline_consensus::Envelope;
 use timberline_node::simulated::{Bug, Step, next_step};
 use timberline_record::{Batch, BatchBuilder, Codec, Limits, TimestampType};
-use timberline_replica::{Now, Room, TICK, WriteRules};
-use timberline_state::metadata::control::{self, Action, Soft};
+use timberline_replica::{Now, SendCapacity, TICK, WriteRules};
+use timberline_state::metadata::control::{self, Action, SoftState};
 use timberline_state::metadata::moves::View;
 use timberline_state::metadata::plan::{self, Bounds, NewTopic};
 use timberline_state::topic::config::Defaults;
@@ -435,12 +435,12 @@ impl History {
                 running.sync()?;
             }
             ensure!(!running.outside.offered, "b{at}: a snapshot of a short log");
-            if running.shard.take_beat() {
+            if running.shard.take_heartbeat() {
                 beats.push(at);
             }
-            let room = Room {
+            let room = SendCapacity {
                 bytes: usize::MAX,
-                beside: 0,
+                priority: 0,
             };
             let mut entries = Vec::new();
             for to in running.shard.lacking() {
@@ -475,7 +475,9 @@ impl History {
             for (to, broker) in self.brokers.iter_mut().enumerate() {
                 let hears = from != to && broker.is_awake(self.now);
                 if let Some(running) = broker.running.as_mut().filter(|_| hears) {
-                    running.shard.hear_shards(from as i32, 1, [0], now.at);
+                    running
+                        .shard
+                        .receive_shard_heartbeats(from as i32, 1, [0], now.at);
                 }
             }
         }
@@ -502,7 +504,7 @@ impl History {
                     .unwrap_or_default();
                 let is_reached = running.follower.hosted(place.0, place.1) == Some(replica);
                 let before = leaders.get(&place).map_or(0, |leader| leader.term);
-                if lead.here && lead.settled && is_reached && lead.term > before {
+                if lead.is_local && lead.committed_in_term && is_reached && lead.term > before {
                     let in_sync = running.outside.in_sync.get(&replica);
                     let leader = Leader {
                         broker: at,
@@ -592,7 +594,7 @@ impl History {
                 .unwrap_or_default()
         };
         let voters = known.keys().copied().collect();
-        let soft = Soft {
+        let soft = SoftState {
             view: View {
                 live: &live,
                 gone: &BTreeSet::new(),

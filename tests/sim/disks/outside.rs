@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use timberline_consensus::NodeId;
-use timberline_replica::{Acked, Fault, Lead, Offered, Outside, Progress, Refusal};
+use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection};
 use timberline_storage::{ColdRead, ReplicaId};
 
 #[derive(Default)]
@@ -14,14 +14,14 @@ pub(super) struct Surroundings {
     pub(super) is_current: bool,
     /// The replica, number and offset of each acknowledged record.
     pub(super) acked: Vec<(ReplicaId, u64, i64)>,
-    pub(super) leads: BTreeMap<ReplicaId, Lead>,
+    pub(super) leads: BTreeMap<ReplicaId, LeaderState>,
     pub(super) in_sync: BTreeMap<ReplicaId, Vec<i32>>,
     pub(super) cold: Vec<(ReplicaId, NodeId, ColdRead)>,
     /// A snapshot was offered, which must not happen in this scenario.
     pub(super) offered: bool,
 }
 
-impl Outside for Surroundings {
+impl Host for Surroundings {
     type Partition = ReplicaId;
     /// Number of a record.
     type Waiter = u64;
@@ -46,7 +46,7 @@ impl Outside for Surroundings {
         false
     }
 
-    fn answer(&mut self, replica: &ReplicaId, number: u64, outcome: Result<Acked, Refusal>) {
+    fn respond(&mut self, replica: &ReplicaId, number: u64, outcome: Result<Acked, Rejection>) {
         if let Ok(acked) = outcome {
             self.acked.push((*replica, number, acked.base_offset));
         }
@@ -54,7 +54,7 @@ impl Outside for Surroundings {
 
     fn advanced(&mut self, _: &ReplicaId, _: u64) {}
 
-    fn set_lead(&mut self, replica: &ReplicaId, lead: Lead) {
+    fn set_leadership(&mut self, replica: &ReplicaId, lead: LeaderState) {
         self.leads.insert(*replica, lead);
     }
 
@@ -65,9 +65,9 @@ impl Outside for Surroundings {
 
     fn set_progress(&mut self, _: &ReplicaId, _: Option<Progress>) {}
 
-    fn tell_lead(&mut self, _: &ReplicaId, _: Lead) {}
+    fn announce_leadership(&mut self, _: &ReplicaId, _: LeaderState) {}
 
-    fn pull(&mut self, _: Offered) {
+    fn pull(&mut self, _: OfferedSnapshot) {
         self.offered = true;
     }
 

@@ -57,7 +57,7 @@ impl Agreed {
             node: broker as u64 + 1,
             broker,
         });
-        let founding = ConfigEntry::founding(members.collect()).encode();
+        let founding = ConfigEntry::bootstrap(members.collect()).encode();
         let mut agreed = Agreed {
             entries: vec![(EntryKind::Config, founding)],
             tables: vec![Arc::default(), Arc::default()],
@@ -88,7 +88,7 @@ impl Agreed {
 
     /// Records that a broker has permanently deleted replicas.
     pub(super) fn bury(&mut self, replicas: &[u64]) -> bool {
-        let planned = plan::bury(self.table(), replicas);
+        let planned = plan::remove_tombstones(self.table(), replicas);
         planned.map(|command| self.decide(command)).is_some()
     }
 
@@ -119,7 +119,7 @@ impl Agreed {
                     node: one.id,
                     broker: one.broker,
                 });
-                let founding = ConfigEntry::founding(founders.collect()).encode();
+                let founding = ConfigEntry::bootstrap(founders.collect()).encode();
                 Records {
                     founding: (founding, topic.created_at_ms),
                     batches: Vec::new(),
@@ -178,7 +178,7 @@ impl Agreed {
             }
             3 => self.move_replicas(rng, &table, topic, number),
             _ => {
-                self.decide(Command::Image(table.image()));
+                self.decide(Command::Image(table.snapshot()));
                 true
             }
         }
@@ -195,7 +195,7 @@ impl Agreed {
                     let revision = partition.revision;
                     plan::finish_reassign(table, topic.id, number, &voters, revision, now_ms)
                 }
-                false => plan::turn_back(table, topic.id, number, now_ms),
+                false => plan::roll_back(table, topic.id, number, now_ms),
             };
             return ended.map(|command| self.decide(command)).is_some();
         }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use timberline_record::{Batch, BatchBuilder, BatchOptions, ProducerStamp};
-use timberline_state::transactions::api::{Answer, Identity, Input, Part, Refusal};
+use timberline_state::transactions::api::{
+    Identity, Input, Participant, TransactionRejection, TransactionResponse,
+};
 use timberline_workload::history::{Ending, WrittenTransaction};
 
 use super::leaders::Sent;
@@ -230,7 +232,7 @@ impl World {
                         call: 0,
                         name: Arc::clone(&name),
                         producer,
-                        parts: vec![Part::Records(topic, partition as i32)],
+                        parts: vec![Participant::Records(topic, partition as i32)],
                     };
                     Step::Ask(caller, input)
                 });
@@ -318,26 +320,33 @@ impl World {
     }
 
     /// Delivers a coordinator response to a client.
-    pub(super) fn hear_answer(&mut self, at: usize, call: u64, answer: Answer) -> Check {
+    pub(super) fn hear_answer(
+        &mut self,
+        at: usize,
+        call: u64,
+        answer: TransactionResponse,
+    ) -> Check {
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
         if client.call != call || client.asked.is_none() {
             return Ok(());
         }
         match (client.phase, answer) {
-            (Phase::New, Answer::Producer(producer)) => {
+            (Phase::New, TransactionResponse::Producer(producer)) => {
                 client.producer = producer;
                 client.sequences.clear();
                 client.go_to(Phase::Idle);
             }
-            (Phase::Open, Answer::Number(_)) => {
+            (Phase::Open, TransactionResponse::Number(_)) => {
                 client.added.insert(client.adding);
                 client.asked = None;
             }
-            (Phase::Open, Answer::Refused(why)) if why != Refusal::Concurrent => {
+            (Phase::Open, TransactionResponse::Refused(why))
+                if why != TransactionRejection::Concurrent =>
+            {
                 client.go_to(Phase::New);
             }
-            (Phase::Ending(commits), Answer::Producer(producer)) => {
+            (Phase::Ending(commits), TransactionResponse::Producer(producer)) => {
                 if commits {
                     let noted = &mut transactions.history.transactions[client.transaction];
                     noted.ending = Ending::Committed;
@@ -347,10 +356,18 @@ impl World {
                 client.producer = producer;
                 client.go_to(Phase::Idle);
             }
-            (_, Answer::Refused(Refusal::Concurrent | Refusal::NoIds)) => client.asked = None,
-            (Phase::Ending(commits), Answer::Refused(why)) => {
+            (
+                _,
+                TransactionResponse::Refused(
+                    TransactionRejection::Concurrent | TransactionRejection::NoIds,
+                ),
+            ) => client.asked = None,
+            (Phase::Ending(commits), TransactionResponse::Refused(why)) => {
                 // Another producer may have started after a commit whose response was lost.
-                if commits && why != Refusal::Fenced && why != Refusal::OtherProducer {
+                if commits
+                    && why != TransactionRejection::Fenced
+                    && why != TransactionRejection::OtherProducer
+                {
                     let noted = &mut transactions.history.transactions[client.transaction];
                     noted.ending = Ending::Aborted;
                 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use timberline_consensus::NodeId;
 use timberline_record::Batch;
 use timberline_replica::WriteRules;
-use timberline_state::transactions::api::{Answer, Identity, Input, Part, Refusal};
+use timberline_state::transactions::api::{
+    Identity, Input, Participant, TransactionRejection, TransactionResponse,
+};
 use timberline_storage::{Marker, ReplicaId};
 
 use super::{Caller, Mistake, Step};
@@ -31,7 +33,7 @@ pub(crate) struct Sent {
 #[derive(Clone, Debug)]
 pub(crate) struct Told {
     pub(super) name: Arc<str>,
-    pub(super) part: Part,
+    pub(super) part: Participant,
     pub(super) marker: Marker,
     pub(super) broker: usize,
     pub(super) life: u64,
@@ -39,8 +41,8 @@ pub(crate) struct Told {
 }
 
 impl World {
-    pub(super) fn group_of(&self, part: &Part) -> Option<usize> {
-        let Part::Records(topic, partition) = *part else {
+    pub(super) fn group_of(&self, part: &Participant) -> Option<usize> {
+        let Participant::Records(topic, partition) = *part else {
             return None;
         };
         let spec = (topic, partition as u32);
@@ -104,7 +106,7 @@ impl World {
                     id: header.producer_id,
                     epoch: header.producer_epoch,
                 },
-                parts: vec![Part::Records(topic, partition as i32)],
+                parts: vec![Participant::Records(topic, partition as i32)],
                 begins,
             };
             Step::Ask(Caller::Leader(key), input)
@@ -112,7 +114,11 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn hear_coordinator(&mut self, caller: Caller, answer: Answer) -> Check {
+    pub(super) fn hear_coordinator(
+        &mut self,
+        caller: Caller,
+        answer: TransactionResponse,
+    ) -> Check {
         let key = match caller {
             Caller::Client(client, call) => return self.hear_answer(client, call, answer),
             Caller::Leader(key) => key,
@@ -123,12 +129,14 @@ impl World {
             return Ok(());
         };
         match answer {
-            Answer::Number(number) => self.take_batch(sent, Some(number)),
-            Answer::Refused(Refusal::Concurrent | Refusal::NotRegistered) => {
+            TransactionResponse::Number(number) => self.take_batch(sent, Some(number)),
+            TransactionResponse::Refused(
+                TransactionRejection::Concurrent | TransactionRejection::NotRegistered,
+            ) => {
                 self.transactional_batch_answered(sent.client, sent.value, false);
                 Ok(())
             }
-            Answer::Refused(_) => {
+            TransactionResponse::Refused(_) => {
                 self.transaction_is_over(&sent);
                 Ok(())
             }

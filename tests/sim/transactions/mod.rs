@@ -17,7 +17,7 @@ mod readers;
 use std::collections::BTreeMap;
 
 use harness::rng::Rng;
-use timberline_state::transactions::api::{Answer, Input};
+use timberline_state::transactions::api::{Input, TransactionResponse};
 use timberline_workload::history::History;
 
 use self::clients::Client;
@@ -70,7 +70,7 @@ pub(crate) enum Step {
     /// A request reaches the coordinator.
     Ask(Caller, Input),
     /// A response reaches the caller.
-    Answer(Caller, Answer),
+    Answer(Caller, TransactionResponse),
     /// A client's batch reaches a leader.
     Batch(Sent),
     /// The end of a transaction reaches a leader.

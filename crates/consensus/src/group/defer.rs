@@ -25,7 +25,7 @@ impl<S: LogStore> Group<S> {
 
     /// Writes or discards the deferred no-op before an entry is written. Returns whether the entry
     /// is that no-op.
-    pub(super) fn settle_deferred(
+    pub(super) fn resolve_deferred(
         &mut self,
         index: u64,
         term: u64,

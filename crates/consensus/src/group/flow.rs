@@ -25,11 +25,11 @@ use crate::message::{Append, Body, Envelope, Frame, NodeId};
 
 /// Maximum unacknowledged bytes per follower; one message may exceed it. A 200 ms round trip at 1
 /// Gbit/s needs 25 MB.
-const UNANSWERED_BYTES_MAX: u64 = 32 << 20;
+const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 /// Messages are tracked together up to this size, which bounds memory per follower.
-const TOGETHER_BYTES: u64 = 64 << 10;
+const COALESCE_BYTES: u64 = 64 << 10;
 /// Largest backlog, in bytes, that may use the priority connection.
-const LITTLE_BYTES: u64 = 32 << 10;
+const PRIORITY_BYTES: u64 = 32 << 10;
 /// Maximum payload sent with a probe, enough for a new leader's first entry.
 const PROBE_BYTES: usize = 1 << 10;
 /// A leader stops after this many failed reads of uncommitted entries, one per heartbeat (a few
@@ -42,15 +42,15 @@ const FRAME_BYTES: u64 = 64;
 #[derive(Debug, Default)]
 pub(super) struct Flow {
     /// The last index and size in bytes of each in-flight message, oldest first.
-    unanswered: VecDeque<(u64, u64)>,
+    in_flight: VecDeque<(u64, u64)>,
     bytes: u64,
     /// Whether the priority connection was used. All in-flight messages share one connection to
     /// stay ordered.
-    beside: bool,
+    priority: bool,
     /// Heartbeat responses since the last acknowledgment.
-    beats: u32,
+    heartbeats: u32,
     /// Messages may be lost, so a log-end probe must follow those in flight.
-    asks: bool,
+    needs_probe: bool,
     /// Sending is paused for a disk read, or until the next heartbeat after a failed one.
     held: bool,
     /// Consecutive failed reads.
@@ -59,28 +59,28 @@ pub(super) struct Flow {
 
 impl Flow {
     fn takes_more(&self) -> bool {
-        !self.held && self.bytes < UNANSWERED_BYTES_MAX
+        !self.held && self.bytes < IN_FLIGHT_BYTES_MAX
     }
 
     fn sent(&mut self, last: u64, bytes: u64) {
         self.failed_reads = 0;
         self.bytes += bytes;
-        match self.unanswered.back_mut() {
-            Some((end, together)) if *together + bytes <= TOGETHER_BYTES => {
+        match self.in_flight.back_mut() {
+            Some((end, together)) if *together + bytes <= COALESCE_BYTES => {
                 (*end, *together) = (last, *together + bytes);
             }
-            _ => self.unanswered.push_back((last, bytes)),
+            _ => self.in_flight.push_back((last, bytes)),
         }
     }
 
     /// Records an acknowledgment up to `index`.
     fn accepted(&mut self, index: u64) {
-        self.beats = 0;
-        while let Some(&(last, bytes)) = self.unanswered.front()
+        self.heartbeats = 0;
+        while let Some(&(last, bytes)) = self.in_flight.front()
             && last <= index
         {
             self.bytes -= bytes;
-            self.unanswered.pop_front();
+            self.in_flight.pop_front();
         }
     }
 
@@ -90,16 +90,16 @@ impl Flow {
     }
 
     /// Records a heartbeat response without progress. Probes back off exponentially.
-    fn beat(&mut self) {
+    fn on_heartbeat(&mut self) {
         self.resume();
-        self.beats += 1;
-        self.asks |= self.beats > 1 && self.beats.is_power_of_two();
+        self.heartbeats += 1;
+        self.needs_probe |= self.heartbeats > 1 && self.heartbeats.is_power_of_two();
     }
 }
 
 /// A follower's progress before its response is processed.
 #[derive(Clone, Copy)]
-pub(super) struct Stood {
+pub(super) struct PriorProgress {
     state: ProgressState,
     matched: u64,
 }
@@ -120,7 +120,7 @@ impl<S: LogStore> Group<S> {
         }
         let flow = self.flows.get(&node);
         let has_more = progress.next_idx <= self.log().last_index();
-        flow.is_some_and(|flow| flow.asks) || has_more && flow.is_none_or(Flow::takes_more)
+        flow.is_some_and(|flow| flow.needs_probe) || has_more && flow.is_none_or(Flow::takes_more)
     }
 
     /// Whether sending is paused until the follower responds.
@@ -178,38 +178,38 @@ impl<S: LogStore> Group<S> {
 
     /// Returns all of a follower's missing entries if they are small enough for the priority
     /// connection.
-    pub fn little_entries(&mut self, to: NodeId) -> Option<Envelope> {
-        let (next, unanswered) = self.next_of(to, true)?;
-        let frames = self.little_frames(next, unanswered)?;
+    pub fn priority_entries(&mut self, to: NodeId) -> Option<Envelope> {
+        let (next, in_flight) = self.next_of(to, true)?;
+        let frames = self.priority_frames(next, in_flight)?;
         let envelope = self.entries(to, next, frames);
-        self.flows.entry(to).or_default().beside = true;
+        self.flows.entry(to).or_default().priority = true;
         envelope
     }
 
     /// Whether to switch to the priority connection once bulk messages are acknowledged. A
     /// continuous writer would otherwise never switch.
-    pub fn is_to_go_beside(&self, to: NodeId) -> bool {
+    pub fn should_switch_to_priority(&self, to: NodeId) -> bool {
         let flow = self.flows.get(&to);
-        flow.is_some_and(|flow| !flow.unanswered.is_empty())
-            && self.next_of(to, false).is_some_and(|(next, unanswered)| {
-                unanswered < LITTLE_BYTES && self.little_frames(next, unanswered).is_some()
+        flow.is_some_and(|flow| !flow.in_flight.is_empty())
+            && self.next_of(to, false).is_some_and(|(next, in_flight)| {
+                in_flight < PRIORITY_BYTES && self.priority_frames(next, in_flight).is_some()
             })
     }
 
     /// Probes a follower's log end if messages may have been lost.
-    pub fn question(&mut self, to: NodeId) -> Option<Envelope> {
-        let asks = self.flows.get(&to).is_some_and(|flow| flow.asks);
+    pub fn probe_log_end(&mut self, to: NodeId) -> Option<Envelope> {
+        let asks = self.flows.get(&to).is_some_and(|flow| flow.needs_probe);
         let (next, _) = asks.then(|| self.next_of(to, false)).flatten()?;
         self.entries(to, next, Vec::new())
     }
 
     /// All entries from `next`, if they and the in-flight bytes fit the priority limit.
-    fn little_frames(&self, next: u64, unanswered: u64) -> Option<Vec<Frame>> {
+    fn priority_frames(&self, next: u64, in_flight: u64) -> Option<Vec<Frame>> {
         let last = self.log().last_index();
         if next > last {
             return Some(Vec::new());
         }
-        let room = LITTLE_BYTES.checked_sub(unanswered)?;
+        let room = PRIORITY_BYTES.checked_sub(in_flight)?;
         let Ok(Frames::Ready(frames)) = self.log().frames(next, last, room as usize) else {
             return None;
         };
@@ -218,7 +218,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// The follower's next index and in-flight bytes, if the given connection may be used.
-    fn next_of(&self, to: NodeId, beside: bool) -> Option<(u64, u64)> {
+    fn next_of(&self, to: NodeId, priority: bool) -> Option<(u64, u64)> {
         let progress = self.raw.raft.prs().get(to)?;
         if !self.is_leader() || !self.is_lacking(to, progress) {
             return None;
@@ -227,20 +227,21 @@ impl<S: LogStore> Group<S> {
             return Some((progress.next_idx, 0));
         };
         // A priority message arrives before any later bulk message, or is lost.
-        let follows = flow.unanswered.is_empty() || flow.beside == beside || flow.asks && !beside;
+        let follows =
+            flow.in_flight.is_empty() || flow.priority == priority || flow.needs_probe && !priority;
         follows.then_some((progress.next_idx, flow.bytes))
     }
 
     /// Builds an append starting at `next`. An empty one probes the follower's log end.
     fn entries(&mut self, to: NodeId, next: u64, frames: Vec<Frame>) -> Option<Envelope> {
         let prev_term = self.raw.raft.raft_log.term(next - 1).ok()?;
-        let commit = self.certain(self.raw.raft.raft_log.committed);
+        let commit = self.confirmed_commit(self.raw.raft.raft_log.committed);
         let flow = self.flows.entry(to).or_default();
-        flow.asks = false;
+        flow.needs_probe = false;
         if let Some(last) = frames.last().map(|frame| frame.header.index) {
             flow.sent(last, bytes_of(&frames));
-            flow.beside = false;
-            self.note_told(to, commit, last);
+            flow.priority = false;
+            self.record_sent_commit(to, commit, last);
             if let Some(progress) = self.raw.raft.mut_prs().get_mut(to) {
                 progress.optimistic_update(last);
             }
@@ -298,21 +299,21 @@ impl<S: LogStore> Group<S> {
             body: Body::Append(Append {
                 prev_index: message.index,
                 prev_term: message.log_term,
-                commit: self.certain(message.commit),
+                commit: self.confirmed_commit(message.commit),
                 frames: if small { frames } else { Vec::new() },
             }),
         });
     }
 
     /// Runs before a follower's response is processed.
-    pub(super) fn before_answer(&mut self, from: NodeId) -> Option<Stood> {
+    pub(super) fn before_response(&mut self, from: NodeId) -> Option<PriorProgress> {
         if !self.is_leader() {
             return None;
         }
         let progress = self.raw.raft.mut_prs().get_mut(from)?;
         // This module sends entries, not the library.
         progress.ins.set_cap(0);
-        Some(Stood {
+        Some(PriorProgress {
             state: progress.state,
             matched: progress.matched,
         })
@@ -320,7 +321,12 @@ impl<S: LogStore> Group<S> {
 
     /// Runs after a response is processed. `accepted` is the acknowledged index, or `None` for a
     /// heartbeat response or rejection.
-    pub(super) fn after_answer(&mut self, from: NodeId, before: Stood, accepted: Option<u64>) {
+    pub(super) fn after_response(
+        &mut self,
+        from: NodeId,
+        before: PriorProgress,
+        accepted: Option<u64>,
+    ) {
         let last = self.raw.raft.raft_log.last_index();
         let sends_again = self.has_bug(Bug::SendAgain);
         let Some(progress) = self.raw.raft.mut_prs().get_mut(from) else {
@@ -337,7 +343,7 @@ impl<S: LogStore> Group<S> {
             if sends_again {
                 progress.next_idx = matched + 1;
             }
-            self.flows.entry(from).or_default().beat();
+            self.flows.entry(from).or_default().on_heartbeat();
         } else if !goes_on {
             // The library ignores an empty probe that confirms the known log end, so resume
             // replication here.
@@ -364,9 +370,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sent_is_bounded_until_it_is_accepted() {
+    fn in_flight_bytes_are_bounded() {
         let mut flow = Flow::default();
-        let large = UNANSWERED_BYTES_MAX / 4;
+        let large = IN_FLIGHT_BYTES_MAX / 4;
         for last in 1..=4 {
             assert!(flow.takes_more());
             flow.sent(last, large);
@@ -376,9 +382,9 @@ mod tests {
         assert!(!flow.takes_more());
         flow.accepted(2);
         assert!(flow.takes_more());
-        assert_eq!((flow.bytes, flow.unanswered.len()), (2 * large, 2));
+        assert_eq!((flow.bytes, flow.in_flight.len()), (2 * large, 2));
         flow.accepted(9);
-        assert_eq!((flow.bytes, flow.unanswered.len()), (0, 0));
+        assert_eq!((flow.bytes, flow.in_flight.len()), (0, 0));
     }
 
     #[test]
@@ -387,26 +393,26 @@ mod tests {
         for last in 1..=10_000 {
             flow.sent(last, 100);
         }
-        assert!(flow.unanswered.len() as u64 <= 1_000_000 / TOGETHER_BYTES + 2);
+        assert!(flow.in_flight.len() as u64 <= 1_000_000 / COALESCE_BYTES + 2);
         assert_eq!(flow.bytes, 1_000_000);
         flow.accepted(10_000);
         assert_eq!(flow.bytes, 0);
     }
 
     #[test]
-    fn a_follower_that_accepts_nothing_is_asked_ever_more_rarely() {
+    fn probes_of_a_stalled_follower_back_off() {
         let mut flow = Flow::default();
         flow.sent(1, 1);
         let mut asked = Vec::new();
         for beat in 1..=20 {
-            flow.beat();
-            if std::mem::take(&mut flow.asks) {
+            flow.on_heartbeat();
+            if std::mem::take(&mut flow.needs_probe) {
                 asked.push(beat);
             }
         }
         assert_eq!(asked, [2, 4, 8, 16]);
         flow.accepted(1);
-        flow.beat();
-        assert!(!flow.asks);
+        flow.on_heartbeat();
+        assert!(!flow.needs_probe);
     }
 }

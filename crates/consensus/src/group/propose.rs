@@ -6,7 +6,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use timberline_storage::{Appended, EntryKind};
 
 use super::Group;
-use crate::error::Refused;
+use crate::error::ProposalRejection;
 use crate::log_store::{LogStore, Proposal};
 use crate::membership::{Change, ConfigEntry, MEMBERS_MAX, Member, Membership};
 use crate::message::NodeId;
@@ -16,8 +16,12 @@ impl<S: LogStore> Group<S> {
     /// leader.
     ///
     /// # Errors
-    /// [`Refused`]; nothing was appended.
-    pub fn propose(&mut self, proposal: &Proposal, now_ms: i64) -> Result<Appended, Refused> {
+    /// [`ProposalRejection`]; nothing was appended.
+    pub fn propose(
+        &mut self,
+        proposal: &Proposal,
+        now_ms: i64,
+    ) -> Result<Appended, ProposalRejection> {
         self.check_leads()?;
         self.wake();
         self.write_deferred(now_ms)?;
@@ -34,22 +38,22 @@ impl<S: LogStore> Group<S> {
     /// Checks that an entry could be appended now, ignoring disk space.
     ///
     /// # Errors
-    /// [`Refused`].
-    pub fn check_leads(&self) -> Result<(), Refused> {
+    /// [`ProposalRejection`].
+    pub fn check_leads(&self) -> Result<(), ProposalRejection> {
         if let Some(why) = &self.stopped {
-            return Err(Refused::Stopped(why.clone()));
+            return Err(ProposalRejection::Stopped(why.clone()));
         }
         if !self.is_leader() {
-            return Err(Refused::NotLeader {
+            return Err(ProposalRejection::NotLeader {
                 leader: self.leader(),
             });
         }
-        if self.is_handing_over() {
-            return Err(Refused::HandingOver);
+        if self.is_transferring_leadership() {
+            return Err(ProposalRejection::TransferringLeadership);
         }
         // A newly elected leader must write its no-op first.
         if self.raw.raft.raft_log.last_index() != self.raw.raft.raft_log.store.end() {
-            return Err(Refused::NotLeader { leader: None });
+            return Err(ProposalRejection::NotLeader { leader: None });
         }
         Ok(())
     }
@@ -60,7 +64,7 @@ impl<S: LogStore> Group<S> {
         appended: Appended,
         kind: EntryType,
         data: bytes::Bytes,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ProposalRejection> {
         let mut entry = Entry::default();
         entry.set_entry_type(kind);
         entry.data = data;
@@ -78,7 +82,7 @@ impl<S: LogStore> Group<S> {
         });
         match &self.stopped {
             None => Ok(()),
-            Some(why) => Err(Refused::Stopped(why.clone())),
+            Some(why) => Err(ProposalRejection::Stopped(why.clone())),
         }
     }
 
@@ -86,28 +90,30 @@ impl<S: LogStore> Group<S> {
     /// leader leaves automatically.
     ///
     /// # Errors
-    /// [`Refused`] if another change is in progress, the revision is stale or the result is
-    /// invalid.
+    /// [`ProposalRejection`] if another change is in progress, the revision is stale or the result
+    /// is invalid.
     pub fn propose_membership(
         &mut self,
         revision: u64,
         changes: Vec<Change>,
         now_ms: i64,
-    ) -> Result<u64, Refused> {
+    ) -> Result<u64, ProposalRejection> {
         self.check_leads()?;
         self.wake();
         if revision < self.revision {
-            return Err(Refused::Membership(format!(
+            return Err(ProposalRejection::Membership(format!(
                 "revision {revision} is older than {}",
                 self.revision
             )));
         }
         let raft = &self.raw.raft;
         if raft.pending_conf_index > raft.raft_log.applied {
-            return Err(Refused::Membership("another change is under way".into()));
+            return Err(ProposalRejection::Membership(
+                "another change is under way".into(),
+            ));
         }
         if self.membership.is_joint() != changes.is_empty() {
-            return Err(Refused::Membership(
+            return Err(ProposalRejection::Membership(
                 match changes.is_empty() {
                     true => "there is no joint configuration to end",
                     false => "the last change has not ended yet",
@@ -115,8 +121,8 @@ impl<S: LogStore> Group<S> {
                 .into(),
             ));
         }
-        let result =
-            after(&self.membership, &changes).map_err(|why| Refused::Membership(why.to_owned()))?;
+        let result = after(&self.membership, &changes)
+            .map_err(|why| ProposalRejection::Membership(why.to_owned()))?;
         let entry = ConfigEntry {
             revision,
             changes,
@@ -125,7 +131,7 @@ impl<S: LogStore> Group<S> {
         let change = conf_change(&entry.changes);
         let data = change
             .write_to_bytes()
-            .map_err(|error| Refused::Membership(error.to_string()))?;
+            .map_err(|error| ProposalRejection::Membership(error.to_string()))?;
         let payload = entry.encode();
         self.write_deferred(now_ms)?;
         // Configuration entries use reserved space, so that a replica can move off a full disk.
@@ -145,7 +151,7 @@ impl<S: LogStore> Group<S> {
         let due = self.is_leader()
             && self.membership.is_joint()
             && raft.pending_conf_index <= raft.raft_log.applied
-            && !self.is_handing_over();
+            && !self.is_transferring_leadership();
         if due {
             // On a full disk, the next tick retries. Time 0 is safe because log timestamps never
             // decrease.

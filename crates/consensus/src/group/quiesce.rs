@@ -19,7 +19,7 @@ use crate::membership::Member;
 use crate::message::{Body, Envelope, NodeId};
 
 /// Quiescence requests a leader sends before backing off.
-const ASKED_MAX: u8 = 3;
+const QUIESCE_REQUESTS_MAX: u8 = 3;
 
 /// The quiescence state of a group.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,7 +51,7 @@ pub enum Tick {
 
 impl<S: LogStore> Group<S> {
     /// Whether the group is quiescent and needs no ticks.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         matches!(self.quiet, Quiet::Leads { .. } | Quiet::Follows { .. })
     }
 
@@ -117,7 +117,7 @@ impl<S: LogStore> Group<S> {
                 if number < until {
                     return Some(Tick::Quiet { until });
                 }
-                self.ask(0, out);
+                self.request_quiescence(0, out);
                 Some(Tick::Idle)
             }
             Quiet::Asked { times, yes } => {
@@ -130,33 +130,33 @@ impl<S: LogStore> Group<S> {
                     self.quiet = Quiet::Leads { until };
                     return Some(Tick::Quiet { until });
                 }
-                if !self.is_beat(number) {
+                if !self.is_heartbeat(number) {
                     return Some(Tick::Idle);
                 }
-                if times >= ASKED_MAX || !self.may_fall_silent(&silent_for) {
+                if times >= QUIESCE_REQUESTS_MAX || !self.may_quiesce(&silent_for) {
                     self.ask_at = number + timing.renew_ticks as u64;
                     self.note_silence(silent_for);
                     return None;
                 }
-                self.ask(times, out);
+                self.request_quiescence(times, out);
                 Some(Tick::Idle)
             }
             Quiet::No => {
                 let asks = number >= self.ask_at
-                    && self.is_beat(number)
+                    && self.is_heartbeat(number)
                     && self.is_leader()
-                    && self.may_fall_silent(silent_for);
+                    && self.may_quiesce(silent_for);
                 if !asks {
                     return None;
                 }
-                self.ask(0, out);
+                self.request_quiescence(0, out);
                 Some(Tick::Idle)
             }
         }
     }
 
-    fn is_beat(&self, number: u64) -> bool {
-        number.is_multiple_of(self.options.timing.beat_ticks as u64)
+    fn is_heartbeat(&self, number: u64) -> bool {
+        number.is_multiple_of(self.options.timing.heartbeat_ticks as u64)
     }
 
     fn others(&self) -> impl Iterator<Item = NodeId> {
@@ -179,23 +179,23 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Whether the leader is idle and all followers are caught up.
-    fn may_fall_silent(&self, silent_for: impl Fn(Member) -> u64) -> bool {
+    fn may_quiesce(&self, silent_for: impl Fn(Member) -> u64) -> bool {
         let silent_ticks = self.options.timing.silent_ticks as u64;
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         self.is_settled()
-            && !self.is_handing_over()
+            && !self.is_transferring_leadership()
             && !self.membership.is_joint()
             && raft.prs().iter().all(|(&id, progress)| {
                 id == self.options.node
                     || progress.state != ProgressState::Snapshot
                         && progress.matched == last
                         && progress.pending_request_snapshot == 0
-                        && self.was_heard(id)
+                        && self.responded_recently(id)
                         && self.silence(id, &silent_for) < silent_ticks
             })
             // Heartbeat responses determine when removed members may leave.
-            && self.is_membership_kept()
+            && self.is_membership_durable()
     }
 
     /// Whether everything is committed, durable and sent.
@@ -217,7 +217,7 @@ impl<S: LogStore> Group<S> {
             && raft.msgs.is_empty()
     }
 
-    fn ask(&mut self, times: u8, out: &mut Output) {
+    fn request_quiescence(&mut self, times: u8, out: &mut Output) {
         let (group, from, term) = (self.options.tag, self.options.node, self.term());
         let commit = self.committed;
         out.messages.extend(self.others().map(|to| Envelope {
@@ -260,7 +260,7 @@ impl<S: LogStore> Group<S> {
                 continue;
             }
             self.raw.raft.election_elapsed = 0;
-            self.heard
+            self.last_response
                 .insert(node, self.awake_ticks.saturating_sub(silent));
             if let Some(progress) = self.raw.raft.mut_prs().get_mut(node) {
                 progress.recent_active = false;

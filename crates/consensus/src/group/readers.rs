@@ -18,26 +18,26 @@ impl<S: LogStore> Group<S> {
     /// Records whether an acknowledging member has readers.
     pub(super) fn note_read(&mut self, node: NodeId, read: bool) {
         if read {
-            self.told.entry(node).or_default();
+            self.sent_commits.entry(node).or_default();
         } else {
-            self.told.remove(&node);
+            self.sent_commits.remove(&node);
         }
     }
 
     /// Records the commit index sent with entries up to `last`.
-    pub(super) fn note_told(&mut self, node: NodeId, commit: u64, last: u64) {
-        if let Some(told) = self.told.get_mut(&node) {
+    pub(super) fn record_sent_commit(&mut self, node: NodeId, commit: u64, last: u64) {
+        if let Some(told) = self.sent_commits.get_mut(&node) {
             *told = commit.min(last).max(*told);
         }
     }
 
     /// Sends the commit index to members that need it immediately.
-    pub(super) fn tell(&mut self, out: &mut Output) {
+    pub(super) fn notify_commit(&mut self, out: &mut Output) {
         if !self.is_leader() {
-            self.told.clear();
-            self.tells_all = false;
+            self.sent_commits.clear();
+            self.broadcast_commit = false;
         }
-        if self.told.is_empty() && !self.tells_all {
+        if self.sent_commits.is_empty() && !self.broadcast_commit {
             return;
         }
         // The term must be durable before sending.
@@ -60,11 +60,11 @@ impl<S: LogStore> Group<S> {
         };
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
-        let tells_all = std::mem::take(&mut self.tells_all);
+        let tells_all = std::mem::take(&mut self.broadcast_commit);
         for (&to, progress) in raft.prs().iter().filter(|(to, _)| **to != from) {
             if tells_all {
                 beat(to, progress.matched.min(self.committed));
-            } else if let Some(told) = self.told.get_mut(&to)
+            } else if let Some(told) = self.sent_commits.get_mut(&to)
                 && progress.matched == last
                 && self.committed > *told
             {

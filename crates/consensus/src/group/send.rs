@@ -31,7 +31,7 @@ impl<S: LogStore> Group<S> {
             MessageType::MsgRequestVoteResponse => Body::VoteReply(vote_reply(&message)),
             MessageType::MsgRequestPreVoteResponse => Body::PreVoteReply(vote_reply(&message)),
             MessageType::MsgHeartbeat => Body::Beat {
-                commit: self.certain(message.commit),
+                commit: self.confirmed_commit(message.commit),
                 quiesce: false,
             },
             MessageType::MsgHeartbeatResponse => Body::BeatReply {

@@ -128,7 +128,7 @@ impl<S: LogStore> Group<S> {
         message.set_snapshot(raft_storage::snapshot(&mark, &entry.result));
         self.wake();
         self.contained("installing a snapshot", |group| {
-            group.take_in(message, &mark, entry, staged)
+            group.apply_snapshot(message, &mark, entry, staged)
         });
         match self.stopped {
             None => Ok(()),
@@ -142,7 +142,7 @@ impl<S: LogStore> Group<S> {
         entry.result.broker_of(me).map(|_| entry)
     }
 
-    fn take_in(
+    fn apply_snapshot(
         &mut self,
         message: Message,
         mark: &SnapshotMark,

@@ -57,7 +57,7 @@ impl<S: LogStore> Group<S> {
         if term == 0 || term > NUMBER_MAX {
             return Err(Dropped::Malformed("term"));
         }
-        if matches!(body, Body::TimeoutNow) && (!self.may_stand() || self.is_withheld()) {
+        if matches!(body, Body::TimeoutNow) && (!self.may_campaign() || self.is_withheld()) {
             return Ok(());
         }
         if let Body::BeatReply { commit, .. } = body {
@@ -67,12 +67,12 @@ impl<S: LogStore> Group<S> {
             Body::AppendReply(reply) if reply.refused.is_none() => Some((reply.index, reply.read)),
             _ => None,
         };
-        let is_answer = matches!(body, Body::AppendReply(_) | Body::BeatReply { .. });
-        let refusal = match &body {
+        let is_response = matches!(body, Body::AppendReply(_) | Body::BeatReply { .. });
+        let rejection = match &body {
             Body::PreVoteReply(reply) => Some(*reply),
             _ => None,
         };
-        let is_behind = match &body {
+        let is_lagging = match &body {
             Body::PreVote(candidacy) => self.is_ahead_of(from, candidacy),
             _ => false,
         };
@@ -81,8 +81,8 @@ impl<S: LogStore> Group<S> {
         message.to = to;
         message.term = term;
         self.fill(&mut message, body)?;
-        if is_answer && self.is_leader() && self.raw.raft.prs().get(from).is_some() {
-            self.heard.insert(from, self.awake_ticks);
+        if is_response && self.is_leader() && self.raw.raft.prs().get(from).is_some() {
+            self.last_response.insert(from, self.awake_ticks);
             if let Some((_, read)) = accepted.filter(|_| term == self.term()) {
                 self.note_read(from, read);
             }
@@ -90,13 +90,13 @@ impl<S: LogStore> Group<S> {
         if self.is_leader() || from == self.raw.raft.leader_id {
             self.wake();
         }
-        if let Some(refusal) = refusal {
-            self.hear_of_commit(term, &refusal);
+        if let Some(rejection) = rejection {
+            self.learn_commit(term, &rejection);
         }
-        self.mistake(&mut message);
+        self.inject_bugs(&mut message);
         let of = self.reign();
-        let answers = is_answer && term == self.term();
-        let before = answers.then(|| self.before_answer(from)).flatten();
+        let answers = is_response && term == self.term();
+        let before = answers.then(|| self.before_response(from)).flatten();
         self.contained("stepping", |group| {
             match group.raw.step(message) {
                 Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
@@ -104,13 +104,13 @@ impl<S: LogStore> Group<S> {
             }
             group.guard_progress(from);
             if let Some(before) = before {
-                group.after_answer(from, before, accepted.map(|(index, _)| index));
+                group.after_response(from, before, accepted.map(|(index, _)| index));
             }
             Ok(())
         });
         self.wake_unless_same(of);
-        if is_behind {
-            self.stand_instead();
+        if is_lagging {
+            self.campaign_instead();
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ impl<S: LogStore> Group<S> {
 
     /// Campaigns when there is no leader and a lagging voter requests votes. The two may form a
     /// majority, and this replica's election slot may be seconds away.
-    fn stand_instead(&mut self) {
+    fn campaign_instead(&mut self) {
         let raft = &self.raw.raft;
         let asks = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
         let is_due = raft.election_elapsed >= self.options.timing.election_ticks;
@@ -134,7 +134,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Applies injected bugs to a message.
-    fn mistake(&mut self, message: &mut Message) {
+    fn inject_bugs(&mut self, message: &mut Message) {
         let raft = &self.raw.raft;
         let (last, own, term) = (raft.raft_log.last_index(), raft.id, raft.term);
         match message.get_msg_type() {
@@ -309,7 +309,7 @@ impl<S: LogStore> Group<S> {
     /// Uses the commit index of a vote rejection, which is valid in any term. The library drops
     /// lower-term rejections, so candidates could otherwise keep requesting a removed replica's
     /// vote forever.
-    fn hear_of_commit(&mut self, term: u64, reply: &VoteReply) {
+    fn learn_commit(&mut self, term: u64, reply: &VoteReply) {
         let raft = &self.raw.raft;
         let stands = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
         let index = reply.commit;

@@ -55,7 +55,7 @@ pub struct View {
     pub membership: Membership,
     /// The metadata revision that requested this membership.
     pub revision: u64,
-    /// Removed members are no longer needed; see [`Group::is_membership_kept`].
+    /// Removed members are no longer needed; see [`Group::is_membership_durable`].
     pub membership_kept: bool,
     /// The members as the leader sees them. Empty on other replicas.
     pub peers: Vec<PeerView>,
@@ -138,14 +138,14 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Whether a leadership transfer is under way.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
 
     /// Whether a member responded within the election timeout. The library's own flag is reset at
     /// each quorum check.
-    pub(super) fn was_heard(&self, node: NodeId) -> bool {
-        let at = self.heard.get(&node);
+    pub(super) fn responded_recently(&self, node: NodeId) -> bool {
+        let at = self.last_response.get(&node);
         at.is_some_and(|at| self.awake_ticks - at <= self.options.timing.election_ticks as u64)
     }
 
@@ -167,7 +167,7 @@ impl<S: LogStore> Group<S> {
                     true => self.log().durability().commit,
                     false => progress.committed_index,
                 },
-                active: id == node || self.was_heard(id),
+                active: id == node || self.responded_recently(id),
                 in_snapshot: progress.state == ProgressState::Snapshot,
                 next: progress.next_idx,
                 paused: self.is_held(id, progress),
@@ -180,7 +180,7 @@ impl<S: LogStore> Group<S> {
     /// Whether removed members may delete their data: a majority of voters, and every responsive
     /// voter, durably know that the membership is committed. An unaware voter would request votes
     /// from former members. Always false on non-leaders.
-    pub fn is_membership_kept(&self) -> bool {
+    pub fn is_membership_durable(&self) -> bool {
         if !self.is_leader() || self.membership.is_joint() {
             return false;
         }
@@ -216,13 +216,13 @@ impl<S: LogStore> Group<S> {
             last_index: self.raw.raft.raft_log.last_index(),
             membership: self.membership.clone(),
             revision: self.revision,
-            membership_kept: self.is_membership_kept(),
+            membership_kept: self.is_membership_durable(),
             peers: self.peers(),
             waits_for: self
                 .stages
                 .front()
                 .map(|one| (one.last_index, one.hard_version)),
-            quiet: self.is_quiet(),
+            quiet: self.is_quiescent(),
             withheld: self.withheld,
             stopped: self.stopped.clone(),
         }

@@ -5,7 +5,7 @@ use timberline_consensus::Role;
 use super::world::World;
 
 #[test]
-fn an_election_asks_first_and_ends_with_a_committed_no_op() {
+fn election_starts_with_pre_vote_and_commits_a_no_op() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     assert_eq!(
@@ -26,12 +26,12 @@ fn an_election_asks_first_and_ends_with_a_committed_no_op() {
 }
 
 #[test]
-fn a_new_groups_preferred_leader_stands_again_until_the_others_are_made() {
+fn bootstrap_leader_retries_until_peers_exist() {
     let mut world = World::of(&[1, 2, 3]);
     let mut later: Vec<_> = [2, 3]
         .map(|node| (node, world.groups.remove(&node).unwrap()))
         .into();
-    world.group(1).found();
+    world.group(1).bootstrap();
     world.turn(1);
     world.pass(3);
     assert_eq!(world.leader(), None);
@@ -45,7 +45,7 @@ fn a_new_groups_preferred_leader_stands_again_until_the_others_are_made() {
 fn a_new_groups_preferred_leader_waits_for_slow_votes() {
     let mut world = World::of(&[1, 2, 3]);
     world.slow.extend([2, 3]);
-    world.group(1).found();
+    world.group(1).bootstrap();
     world.turn(1);
     world.settle();
     assert_eq!(world.group(1).role(), Role::Candidate);
@@ -57,7 +57,7 @@ fn a_new_groups_preferred_leader_waits_for_slow_votes() {
 }
 
 #[test]
-fn a_vote_is_told_only_after_its_sync() {
+fn vote_is_sent_only_after_sync() {
     let mut world = World::of(&[1, 2, 3]);
     world.slow.extend([2, 3]);
     world.group(1).campaign();
@@ -79,7 +79,7 @@ fn a_vote_is_told_only_after_its_sync() {
 }
 
 #[test]
-fn a_voter_that_lost_power_before_its_sync_may_vote_again_for_it_told_nobody() {
+fn unsynced_vote_may_be_recast_after_power_loss() {
     let mut world = World::of(&[1, 2, 3]);
     world.cut_off.insert(3);
     world.slow.insert(2);
@@ -97,7 +97,7 @@ fn a_voter_that_lost_power_before_its_sync_may_vote_again_for_it_told_nobody() {
 }
 
 #[test]
-fn who_was_alone_for_long_stands_when_one_comes_back_that_has_less() {
+fn isolated_replica_campaigns_when_a_lagging_peer_returns() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.cut_off.insert(3);
@@ -162,7 +162,7 @@ fn a_majority_that_is_there_again_elects_a_leader_at_once() {
 }
 
 #[test]
-fn a_leader_that_hears_of_nobody_steps_down() {
+fn isolated_leader_steps_down() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.cut_off.insert(1);
@@ -176,7 +176,7 @@ fn a_leader_that_hears_of_nobody_steps_down() {
 }
 
 #[test]
-fn a_replica_that_was_cut_off_disturbs_nobody_when_it_returns() {
+fn an_isolated_replica_rejoins_without_disruption() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.cut_off.insert(3);
@@ -188,7 +188,7 @@ fn a_replica_that_was_cut_off_disturbs_nobody_when_it_returns() {
 }
 
 #[test]
-fn a_beat_is_answered_while_a_sync_is_under_way() {
+fn heartbeat_gets_a_response_during_a_sync() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.slow.extend([2, 3]);
@@ -231,7 +231,7 @@ fn a_sole_voter_leads_at_once_and_needs_no_ticks() {
 }
 
 #[test]
-fn a_hand_over_to_one_that_is_gone_is_given_up_soon() {
+fn transfer_to_a_dead_replica_is_aborted() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.cut_off.insert(2);
@@ -249,7 +249,7 @@ fn a_hand_over_to_one_that_is_gone_is_given_up_soon() {
 }
 
 #[test]
-fn a_withheld_replica_votes_but_leaves_the_lead_to_others() {
+fn withheld_replica_votes_but_does_not_campaign() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(1);

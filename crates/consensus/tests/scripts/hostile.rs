@@ -150,7 +150,7 @@ fn impossible_numbers_stop_nothing() {
 }
 
 #[test]
-fn what_lies_behind_the_log_is_not_found_there() {
+fn indexes_past_the_log_end_do_not_match() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.propose(1, "a").unwrap();

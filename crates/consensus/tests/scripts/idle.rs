@@ -57,7 +57,7 @@ fn a_new_member_finds_the_no_op_in_the_log() {
 }
 
 #[test]
-fn a_full_disk_keeps_nobody_from_leading_alone() {
+fn sole_voter_leads_on_a_full_disk() {
     let mut world = World::of(&[1]);
     world.logs[&1].disk().full = true;
     world.restart(1);

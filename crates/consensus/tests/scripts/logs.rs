@@ -1,6 +1,6 @@
 //! Replication, commit and truncation.
 
-use timberline_consensus::{Body, Envelope, Output, Proposal, Refused, Role};
+use timberline_consensus::{Body, Envelope, Output, Proposal, ProposalRejection, Role};
 
 use super::world::{MESSAGE_BYTES, World};
 
@@ -28,7 +28,7 @@ fn an_entry_on_a_minority_is_not_committed() {
 }
 
 #[test]
-fn the_tail_that_a_dead_leader_kept_to_itself_is_cut_when_it_returns() {
+fn unreplicated_tail_is_truncated_when_the_old_leader_returns() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.propose(1, "kept").unwrap();
@@ -50,7 +50,7 @@ fn the_tail_that_a_dead_leader_kept_to_itself_is_cut_when_it_returns() {
 }
 
 #[test]
-fn a_late_sync_of_a_cut_entry_does_not_count_for_the_one_in_its_place() {
+fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
     // ABA: index 3 is written twice at replica 2; the sync that began for the first must not
     // acknowledge the second.
     let mut world = World::of(&[1, 2, 3]);
@@ -92,7 +92,7 @@ fn a_late_sync_of_a_cut_entry_does_not_count_for_the_one_in_its_place() {
 }
 
 #[test]
-fn acceptances_of_entries_that_were_cut_are_never_told() {
+fn truncated_entries_are_never_acknowledged() {
     let mut world = World::of(&[1, 2, 3, 4, 5]);
     world.elect(1);
     world.slow.insert(2);
@@ -156,7 +156,10 @@ fn a_follower_refuses_a_proposal_and_names_the_leader() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(2);
     let refused = world.propose(1, "a").unwrap_err();
-    assert!(matches!(refused, Refused::NotLeader { leader: Some(2) }));
+    assert!(matches!(
+        refused,
+        ProposalRejection::NotLeader { leader: Some(2) }
+    ));
     assert!(world.wire.is_empty(), "nothing is forwarded");
 }
 
@@ -165,7 +168,10 @@ fn a_leader_without_space_refuses_and_nothing_is_in_the_log() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.logs[&1].disk().full = true;
-    assert!(matches!(world.propose(1, "a"), Err(Refused::Storage(_))));
+    assert!(matches!(
+        world.propose(1, "a"),
+        Err(ProposalRejection::Storage(_))
+    ));
     assert!(world.written(1).is_empty());
     world.logs[&1].disk().full = false;
     world.propose(1, "a").unwrap();
@@ -294,7 +300,7 @@ fn entries_on_a_slow_link_are_sent_once_however_long_they_take() {
 }
 
 #[test]
-fn entries_that_were_lost_without_a_word_are_found_missing() {
+fn silently_lost_entries_are_detected() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(10);
@@ -307,7 +313,7 @@ fn entries_that_were_lost_without_a_word_are_found_missing() {
 }
 
 #[test]
-fn a_follower_that_accepts_nothing_gets_no_more_than_so_much() {
+fn unacknowledged_bytes_are_bounded() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(10);
@@ -330,7 +336,7 @@ fn a_follower_that_accepts_nothing_gets_no_more_than_so_much() {
 }
 
 #[test]
-fn little_goes_beside_what_waits_and_all_that_is_unanswered_goes_one_way() {
+fn small_writes_get_priority_and_in_flight_entries_share_a_connection() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(10);
@@ -338,9 +344,9 @@ fn little_goes_beside_what_waits_and_all_that_is_unanswered_goes_one_way() {
         let text = "x".repeat(bytes);
         let proposal = Proposal::Command(text.into());
         world.group(1).propose(&proposal, 0).unwrap();
-        world.group(1).turn(0, &mut Output::default());
+        world.group(1).run_iteration(0, &mut Output::default());
     };
-    let beside = |world: &mut World| world.group(1).little_entries(3);
+    let beside = |world: &mut World| world.group(1).priority_entries(3);
     let behind = |world: &mut World| {
         let mut out = Output::default();
         world.group(1).next_entries(3, MESSAGE_BYTES, &mut out)
@@ -366,28 +372,38 @@ fn little_goes_beside_what_waits_and_all_that_is_unanswered_goes_one_way() {
     assert!(behind(&mut world).is_some());
     write(&mut world, 100);
     assert_eq!(beside(&mut world), None, "it would come before the others");
-    assert!(!world.group(1).is_to_go_beside(3), "too much is on its way");
+    assert!(
+        !world.group(1).should_switch_to_priority(3),
+        "too much is on its way"
+    );
     assert!(behind(&mut world).is_some());
 }
 
 #[test]
-fn who_writes_little_without_a_pause_changes_over_to_the_way_beside() {
+fn continuous_small_writer_switches_to_the_priority_connection() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(10);
     let write = |world: &mut World| {
         let proposal = Proposal::Command("x".repeat(100).into());
         world.group(1).propose(&proposal, 0).unwrap();
-        world.group(1).turn(0, &mut Output::default());
+        world.group(1).run_iteration(0, &mut Output::default());
     };
     write(&mut world);
-    assert!(!world.group(1).is_to_go_beside(3), "it may go at once");
+    assert!(
+        !world.group(1).should_switch_to_priority(3),
+        "it may go at once"
+    );
     let mut out = Output::default();
     let behind = world.group(1).next_entries(3, MESSAGE_BYTES, &mut out);
     write(&mut world);
-    assert_eq!(world.group(1).little_entries(3), None);
-    assert!(world.group(1).is_to_go_beside(3));
-    assert_eq!(world.group(1).question(3), None, "nothing seems to be lost");
+    assert_eq!(world.group(1).priority_entries(3), None);
+    assert!(world.group(1).should_switch_to_priority(3));
+    assert_eq!(
+        world.group(1).probe_log_end(3),
+        None,
+        "nothing seems to be lost"
+    );
     world.group(3).step(behind.unwrap()).unwrap();
     world.turn(3);
     while let Some(answer) = world.wire.pop_front() {
@@ -395,6 +411,6 @@ fn who_writes_little_without_a_pause_changes_over_to_the_way_beside() {
             world.group(1).step(answer).unwrap();
         }
     }
-    assert!(!world.group(1).is_to_go_beside(3));
-    assert!(world.group(1).little_entries(3).is_some());
+    assert!(!world.group(1).should_switch_to_priority(3));
+    assert!(world.group(1).priority_entries(3).is_some());
 }

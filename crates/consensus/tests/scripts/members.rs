@@ -1,10 +1,10 @@
 //! Changes of the membership, interrupted at every step.
 
-use timberline_consensus::{Body, Change, Envelope, Refused, Role, VoteReply};
+use timberline_consensus::{Body, Change, Envelope, ProposalRejection, Role, VoteReply};
 
 use super::world::{TAG, World, member};
 
-fn change(world: &mut World, leader: u64, changes: Vec<Change>) -> Result<u64, Refused> {
+fn change(world: &mut World, leader: u64, changes: Vec<Change>) -> Result<u64, ProposalRejection> {
     let index = world.group(leader).propose_membership(5, changes, 0)?;
     world.turn(leader);
     Ok(index)
@@ -176,7 +176,9 @@ fn changes_that_do_not_fit_are_refused_and_leave_nothing_in_the_log() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     let last = world.written(1).len();
-    let refused = |result: Result<u64, Refused>| matches!(result, Err(Refused::Membership(_)));
+    let refused = |result: Result<u64, ProposalRejection>| {
+        matches!(result, Err(ProposalRejection::Membership(_)))
+    };
     let voter = |node| Change::AddVoter(member(node));
     assert!(refused(change(&mut world, 1, Vec::new())), "not joint");
     let all = vec![Change::Remove(1), Change::Remove(2), Change::Remove(3)];
@@ -195,7 +197,7 @@ fn changes_that_do_not_fit_are_refused_and_leave_nothing_in_the_log() {
     assert_eq!(world.written(1).len(), last);
     assert!(matches!(
         change(&mut world, 2, vec![voter(4)]),
-        Err(Refused::NotLeader { .. })
+        Err(ProposalRejection::NotLeader { .. })
     ));
 }
 
@@ -227,12 +229,12 @@ fn the_membership_is_found_again_after_a_restart() {
 }
 
 /// Whether the leader reports that removed members can be deleted.
-fn kept(world: &World, leader: u64) -> bool {
+fn is_membership_durable(world: &World, leader: u64) -> bool {
     world.groups[&leader].view().membership_kept
 }
 
 #[test]
-fn who_leaves_stays_until_those_who_stay_know_it_for_good() {
+fn removed_member_stays_until_the_membership_is_durable() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.add_empty(4);
@@ -241,13 +243,13 @@ fn who_leaves_stays_until_those_who_stay_know_it_for_good() {
     let exchange = vec![Change::AddVoter(member(4)), Change::Remove(3)];
     change(&mut world, 1, exchange).unwrap();
     for _ in 0..200 {
-        if kept(&world, 1) && voters(&world, 1) == [1, 2, 4] {
+        if is_membership_durable(&world, 1) && voters(&world, 1) == [1, 2, 4] {
             break;
         }
         world.pass(1);
     }
-    assert!(kept(&world, 1));
-    assert!(!kept(&world, 2), "only a leader knows");
+    assert!(is_membership_durable(&world, 1));
+    assert!(!is_membership_durable(&world, 2), "only a leader knows");
     // All replicas lose power, and neither the leader nor the removed member returns. The remaining
     // members recover on their own.
     world.crash(1);
@@ -263,7 +265,7 @@ fn who_leaves_stays_until_those_who_stay_know_it_for_good() {
 }
 
 #[test]
-fn a_member_that_answers_but_does_not_know_yet_is_waited_for() {
+fn leader_waits_for_a_responsive_member_to_learn_the_new_membership() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.add_empty(4);
@@ -274,10 +276,13 @@ fn a_member_that_answers_but_does_not_know_yet_is_waited_for() {
     change(&mut world, 1, exchange).unwrap();
     world.pass(10);
     assert!(!world.groups[&1].membership().is_joint(), "3 and 4 have it");
-    assert!(!kept(&world, 1), "2 answers, and has synced nothing");
+    assert!(
+        !is_membership_durable(&world, 1),
+        "2 answers, and has synced nothing"
+    );
     world.slow.clear();
     world.pass(10);
-    assert!(kept(&world, 1));
+    assert!(is_membership_durable(&world, 1));
 }
 
 #[test]
@@ -292,7 +297,7 @@ fn a_member_that_is_away_is_not_waited_for() {
     change(&mut world, 1, exchange).unwrap();
     world.pass(60);
     assert!(!world.groups[&1].membership().is_joint());
-    assert!(kept(&world, 1));
+    assert!(is_membership_durable(&world, 1));
     // Replica 2 restarts with the old membership. One of the two replicas with the new membership
     // crashes, and the other updates replica 2.
     world.crash(3);
@@ -305,11 +310,11 @@ fn a_member_that_is_away_is_not_waited_for() {
 }
 
 #[test]
-fn a_membership_that_the_leader_itself_has_not_applied_is_not_kept() {
+fn membership_is_not_durable_before_the_leader_applies_it() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.pass(10);
-    assert!(world.group(1).is_membership_kept());
+    assert!(world.group(1).is_membership_durable());
     // The followers commit the entry while the leader's own sync is still pending.
     world.slow.insert(1);
     world.add_empty(4);
@@ -318,18 +323,18 @@ fn a_membership_that_the_leader_itself_has_not_applied_is_not_kept() {
     assert!(world.group(1).commit_index() >= index);
     assert_eq!(world.group(1).membership().broker_of(4), None);
     assert!(
-        !world.group(1).is_membership_kept(),
+        !world.group(1).is_membership_durable(),
         "4 would be taken for one that left"
     );
     world.slow.clear();
     world.turn(1);
     world.pass(20);
-    assert!(world.group(1).is_membership_kept());
+    assert!(world.group(1).is_membership_durable());
     assert!(world.group(1).membership().broker_of(4).is_some());
 }
 
 #[test]
-fn a_refusal_of_a_lower_term_still_tells_what_is_committed() {
+fn lower_term_vote_rejection_advances_the_commit_index() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     let index = world.propose(1, "a").unwrap();

@@ -8,7 +8,7 @@ use super::world::World;
 fn quiet() -> World {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.shards_beat = true;
+    world.shard_heartbeats = true;
     world.pass(20);
     assert_eq!(are_quiet(&mut world), [true; 3]);
     world.seen.clear();
@@ -16,11 +16,11 @@ fn quiet() -> World {
 }
 
 fn are_quiet(world: &mut World) -> [bool; 3] {
-    [1, 2, 3].map(|node| world.group(node).is_quiet())
+    [1, 2, 3].map(|node| world.group(node).is_quiescent())
 }
 
 #[test]
-fn a_group_in_which_nothing_happens_says_nothing_but_that_now_and_then() {
+fn idle_group_sends_only_renewals() {
     let mut world = quiet();
     let renew = Timing::default().renew_ticks;
     world.pass(10 * renew);
@@ -32,11 +32,11 @@ fn a_group_in_which_nothing_happens_says_nothing_but_that_now_and_then() {
 }
 
 #[test]
-fn a_record_wakes_a_group_and_it_falls_silent_again() {
+fn record_wakes_a_group_and_it_quiesces_again() {
     let mut world = quiet();
     world.propose(1, "one").unwrap();
     world.turn(1);
-    assert!(!world.group(1).is_quiet());
+    assert!(!world.group(1).is_quiescent());
     world.settle();
     assert_eq!(are_quiet(&mut world), [false; 3]);
     world.pass(20);
@@ -49,7 +49,7 @@ fn a_record_wakes_a_group_and_it_falls_silent_again() {
 }
 
 #[test]
-fn a_leader_whose_shard_falls_silent_is_replaced_as_soon_as_one_that_beat() {
+fn quiescent_leader_is_replaced_as_fast_as_an_active_one() {
     let timing = Timing::default();
     let mut world = quiet();
     world.cut_off.insert(1);
@@ -96,7 +96,7 @@ fn a_follower_that_starts_again_beside_a_silent_leader_finds_it() {
 }
 
 #[test]
-fn a_follower_that_is_never_asked_again_stands_whatever_the_shards_say() {
+fn follower_campaigns_without_renewal_despite_shard_heartbeats() {
     let mut world = quiet();
     // The leader's group is gone, its shard is not.
     world.groups.remove(&1);
@@ -108,13 +108,13 @@ fn a_follower_that_is_never_asked_again_stands_whatever_the_shards_say() {
 fn a_group_whose_follower_lacks_something_stays_awake() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.shards_beat = true;
+    world.shard_heartbeats = true;
     world.slow.insert(3);
     world.propose(1, "one").unwrap();
     world.turn(1);
     world.settle();
     world.pass(40);
-    assert!(!world.group(1).is_quiet());
+    assert!(!world.group(1).is_quiescent());
     world.slow.clear();
     world.turn(3);
     world.pass(50);
@@ -134,17 +134,17 @@ fn after_a_broken_connection_a_group_falls_silent_again() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_while_it_asks_steps_down_as_soon() {
+fn leader_isolated_during_renewal_steps_down() {
     let timing = Timing::default();
     let mut world = quiet();
     // The renewal request is lost.
-    while world.group(1).is_quiet() {
+    while world.group(1).is_quiescent() {
         world.pass(1);
         if world.seen.iter().any(|line| line.starts_with("1→2")) {
             break;
         }
     }
     world.cut_off.insert(1);
-    world.pass(timing.silent_ticks + timing.beat_ticks + timing.election_ticks);
+    world.pass(timing.silent_ticks + timing.heartbeat_ticks + timing.election_ticks);
     assert_ne!(world.group(1).role(), Role::Leader);
 }

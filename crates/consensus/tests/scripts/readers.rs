@@ -10,7 +10,7 @@ fn led_by_1() -> World {
 }
 
 #[test]
-fn a_follower_with_readers_hears_of_a_commit_at_once_and_the_others_with_the_next_beat() {
+fn only_followers_with_readers_are_notified_immediately() {
     let mut world = led_by_1();
     world.group(3).set_read(true);
     for n in 0..3 {
@@ -54,7 +54,7 @@ fn a_follower_with_readers_whose_disk_is_late_hears_when_it_has_everything() {
 }
 
 #[test]
-fn a_leader_that_was_deposed_tells_nobody() {
+fn deposed_leader_sends_no_commit_notifications() {
     let mut world = led_by_1();
     world.group(3).set_read(true);
     world.propose(1, "first").unwrap();

@@ -97,7 +97,7 @@ impl Node {
         let (mut messages, mut offers) = (Vec::new(), Vec::new());
         for _ in 0..20 {
             let mut out = Output::default();
-            self.group.turn(2, &mut out);
+            self.group.run_iteration(2, &mut out);
             assert_eq!(self.group.stopped(), None);
             messages.extend(std::mem::take(&mut out.messages));
             for node in self.group.lacking().collect::<Vec<_>>() {
@@ -186,7 +186,7 @@ fn ship(from: &Snapshot, to: &Arc<Log>) -> Install {
 
 #[test]
 fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
-    let mut leader = Node::new(1, Some(ConfigEntry::founding(vec![member(1)])));
+    let mut leader = Node::new(1, Some(ConfigEntry::bootstrap(vec![member(1)])));
     leader.turn();
     let propose = |leader: &mut Node, range: std::ops::Range<u32>| {
         for n in range {

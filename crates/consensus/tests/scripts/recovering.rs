@@ -93,7 +93,7 @@ fn the_survivor_goes_on_alone_and_is_healed() {
 }
 
 #[test]
-fn an_old_majority_that_comes_back_reaches_nobody_of_the_new_incarnation() {
+fn a_returning_old_majority_cannot_affect_the_new_incarnation() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(2);
     world.propose(2, "a").unwrap();
@@ -131,7 +131,7 @@ fn an_old_majority_that_comes_back_reaches_nobody_of_the_new_incarnation() {
 }
 
 #[test]
-fn a_change_that_was_under_way_is_left_behind() {
+fn recovery_discards_a_pending_membership_change() {
     for committed in [false, true] {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);

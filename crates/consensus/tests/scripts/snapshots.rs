@@ -16,7 +16,7 @@ fn propose_all(world: &mut World, leader: u64, range: std::ops::Range<u32>) {
 }
 
 /// Seals the log and trims all but `keep` entries.
-fn forget(world: &World, node: u64, keep: u64) {
+fn seal_and_trim(world: &World, node: u64, keep: u64) {
     let mut disk = world.logs[&node].disk();
     disk.close();
     let upto = disk.committed - keep;
@@ -35,7 +35,7 @@ fn lagging() -> World {
     propose_all(&mut world, 1, 0..3);
     world.cut_off.insert(3);
     propose_all(&mut world, 1, 3..10);
-    forget(&world, 1, 2);
+    seal_and_trim(&world, 1, 2);
     propose_all(&mut world, 1, 10..12);
     world.wire.clear();
     world.cut_off.clear();
@@ -69,7 +69,7 @@ fn a_follower_beyond_the_logs_start_gets_a_snapshot_and_the_tail_as_entries() {
 }
 
 #[test]
-fn who_has_the_most_of_a_log_gets_the_rest_as_entries_and_others_get_segments() {
+fn small_gaps_use_entries_and_large_gaps_use_segments() {
     const MIB: u64 = 1 << 20;
     // Replica 3 lacks all of the second segment, which is larger than what is always sent as
     // entries.
@@ -99,7 +99,7 @@ fn a_leader_that_commits_nothing_without_the_follower_offers_what_is_committed()
     propose_all(&mut world, 1, 0..3);
     world.cut_off.insert(3);
     propose_all(&mut world, 1, 3..10);
-    forget(&world, 1, 2);
+    seal_and_trim(&world, 1, 2);
     world.logs[&1].disk().boundary = None;
     world.wire.clear();
     world.cut_off = [2].into();
@@ -123,7 +123,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
     world.elect(1);
     propose_all(&mut world, 1, 0..10);
     for node in [1, 2, 3] {
-        forget(&world, node, 2);
+        seal_and_trim(&world, node, 2);
     }
     world.add_empty(4);
     let learner = vec![Change::AddLearner(member(4))];
@@ -162,7 +162,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
 }
 
 #[test]
-fn the_answer_waits_for_the_disk() {
+fn snapshot_response_waits_for_sync() {
     let mut world = lagging();
     world.slow.insert(3);
     world.seen.clear();
@@ -185,7 +185,7 @@ fn the_answer_waits_for_the_disk() {
 }
 
 #[test]
-fn whose_snapshot_waits_for_the_disk_does_not_stand() {
+fn replica_with_an_unsynced_snapshot_does_not_campaign() {
     let mut world = lagging();
     world.slow.insert(3);
     world.ship();
@@ -226,7 +226,7 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     propose_all(&mut world, 1, 0..5);
     world.pass(8);
     assert_eq!(last(&world, 3).1, last(&world, 1).1);
-    forget(&world, 3, 1);
+    seal_and_trim(&world, 3, 1);
     // Campaigning would make the library read deleted entries.
     world.group(3).campaign();
     world.turn(3);
@@ -249,7 +249,7 @@ fn unheard() -> (World, SnapshotOffer) {
 }
 
 #[test]
-fn a_beats_answer_tells_that_a_snapshot_was_installed() {
+fn heartbeat_response_reveals_an_installed_snapshot() {
     let (mut world, _) = unheard();
     assert!(world.groups[&1].peers()[2].in_snapshot);
     world.pass(12);
@@ -258,7 +258,7 @@ fn a_beats_answer_tells_that_a_snapshot_was_installed() {
 }
 
 #[test]
-fn an_offer_of_what_is_committed_is_answered() {
+fn an_offer_of_committed_entries_gets_a_response() {
     let (mut world, offer) = unheard();
     let again = Envelope {
         group: TAG,
@@ -275,7 +275,7 @@ fn an_offer_of_what_is_committed_is_answered() {
 }
 
 #[test]
-fn a_snapshot_replaces_a_tail_that_nobody_else_has() {
+fn a_snapshot_replaces_an_unreplicated_tail() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(3);
     propose_all(&mut world, 3, 0..2);
@@ -287,7 +287,7 @@ fn a_snapshot_replaces_a_tail_that_nobody_else_has() {
     world.pass(40);
     let leader = world.leader().filter(|&l| l != 3).unwrap();
     propose_all(&mut world, leader, 2..9);
-    forget(&world, leader, 1);
+    seal_and_trim(&world, leader, 1);
     world.cut_off.clear();
     world.pass(8);
     assert_eq!(world.written(3), ["0", "1", "lost 1", "lost 2"]);
@@ -305,7 +305,7 @@ fn the_leader_changes_while_a_snapshot_is_shipped() {
     let mut world = lagging();
     let (from, offer) = the_offer(&mut world);
     let staged = world.staged(from, &offer);
-    forget(&world, 2, 2);
+    seal_and_trim(&world, 2, 2);
     world.group(1).transfer(2);
     world.turn(1);
     world.settle();
@@ -462,7 +462,7 @@ fn a_snapshot_of_entries_that_are_there_commits_them() {
 }
 
 #[test]
-fn a_snapshot_that_does_not_name_its_receiver_is_refused_aloud() {
+fn snapshot_that_omits_its_receiver_is_rejected() {
     let mut world = lagging();
     let (from, mut offer) = the_offer(&mut world);
     offer.to = 4;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use timberline_consensus::{
     ConfigEntry, Envelope, Frame, Frames, Group, GroupOptions, LogStore, Member, NodeId,
-    NotInstalled, Output, Proposal, Pulse, Refused, Role, SnapshotMark, SnapshotOffer, Staged,
-    Tick, Timing,
+    NotInstalled, Output, Proposal, ProposalRejection, Pulse, Role, SnapshotMark, SnapshotOffer,
+    Staged, Tick, Timing,
 };
 use timberline_storage::{Appended, Durability, EntryKind, Error, FrameHeader, HardState};
 
@@ -323,7 +323,7 @@ impl LogStore for MemLog {
 pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 
 /// Collects an iteration's messages and as many entries as followers accept.
-pub(crate) fn said(group: &mut Group<MemLog>, out: &mut Output) -> Vec<Envelope> {
+pub(crate) fn outgoing_messages(group: &mut Group<MemLog>, out: &mut Output) -> Vec<Envelope> {
     let mut said = std::mem::take(&mut out.messages);
     for node in group.lacking().collect::<Vec<_>>() {
         while let Some(entries) = group.next_entries(node, MESSAGE_BYTES, out) {
@@ -349,9 +349,9 @@ pub(crate) struct World {
     /// One line per delivered message, for tests to inspect.
     pub(crate) seen: Vec<String>,
     /// Enables shard heartbeats, so that groups may quiesce.
-    pub(crate) shards_beat: bool,
+    pub(crate) shard_heartbeats: bool,
     /// The tick of the last shard heartbeat, by receiver and sender.
-    heard: BTreeMap<(NodeId, NodeId), u64>,
+    last_contact: BTreeMap<(NodeId, NodeId), u64>,
     ticks: u64,
 }
 
@@ -387,11 +387,11 @@ impl World {
             offers: Vec::new(),
             closes: true,
             seen: Vec::new(),
-            shards_beat: false,
-            heard: BTreeMap::new(),
+            shard_heartbeats: false,
+            last_contact: BTreeMap::new(),
             ticks: 0,
         };
-        let founding = ConfigEntry::founding(nodes.iter().copied().map(member).collect());
+        let founding = ConfigEntry::bootstrap(nodes.iter().copied().map(member).collect());
         for &node in nodes {
             let log = MemLog::default();
             {
@@ -449,9 +449,9 @@ impl World {
         };
         loop {
             let mut out = Output::default();
-            group.turn(0, &mut out);
+            group.run_iteration(0, &mut out);
             assert_eq!(group.stopped(), None, "replica {node}");
-            let said = self::said(group, &mut out);
+            let said = self::outgoing_messages(group, &mut out);
             let mut idle = said.is_empty() && !out.due;
             self.wire.extend(said);
             let offers = out.snapshots.into_iter().map(|offer| (node, offer));
@@ -465,8 +465,8 @@ impl World {
             self.logs[&node].sync();
             if idle {
                 let mut out = Output::default();
-                group.turn(0, &mut out);
-                let said = self::said(group, &mut out);
+                group.run_iteration(0, &mut out);
+                let said = self::outgoing_messages(group, &mut out);
                 idle = said.is_empty() && !out.due;
                 self.wire.extend(said);
                 if idle {
@@ -505,9 +505,9 @@ impl World {
         }
         self.seen.push(line(&envelope));
         if let Some(group) = self.groups.get_mut(&to) {
-            if self.shards_beat {
-                let silent = silence(&self.heard, to, from, self.ticks);
-                match group.pulse(&envelope, self.ticks, silent) {
+            if self.shard_heartbeats {
+                let silent = silence(&self.last_contact, to, from, self.ticks);
+                match group.try_heartbeat(&envelope, self.ticks, silent) {
                     Pulse::Beat(reply) => self.wire.push_back(reply),
                     Pulse::Reply => {}
                     Pulse::Other => {
@@ -538,7 +538,7 @@ impl World {
         self.ticks += 1;
         let number = self.ticks;
         let mut out = Output::default();
-        let heard = self.heard.clone();
+        let heard = self.last_contact.clone();
         self.group(node).tick(
             number,
             |of| silence(&heard, node, of.node, number),
@@ -552,17 +552,18 @@ impl World {
         for _ in 0..ticks {
             self.ticks += 1;
             let nodes: Vec<_> = self.logs.keys().copied().collect();
-            if self.shards_beat {
+            if self.shard_heartbeats {
                 let up = |node: &&NodeId| !self.cut_off.contains(node);
                 for from in nodes.iter().filter(up) {
                     let heard = nodes.iter().filter(up).map(|to| ((*to, *from), self.ticks));
-                    self.heard.extend(heard);
+                    self.last_contact.extend(heard);
                 }
             }
             for node in nodes {
                 if let Some(group) = self.groups.get_mut(&node) {
                     let mut out = Output::default();
-                    let silent_for = |of: Member| silence(&self.heard, node, of.node, self.ticks);
+                    let silent_for =
+                        |of: Member| silence(&self.last_contact, node, of.node, self.ticks);
                     let tick = group.tick(self.ticks, silent_for, &mut out);
                     self.wire.extend(out.messages);
                     if tick == Tick::Due {
@@ -589,7 +590,7 @@ impl World {
         leaders.max_by_key(|(_, g)| g.term()).map(|(&node, _)| node)
     }
 
-    pub(crate) fn propose(&mut self, node: NodeId, text: &str) -> Result<u64, Refused> {
+    pub(crate) fn propose(&mut self, node: NodeId, text: &str) -> Result<u64, ProposalRejection> {
         let proposal = Proposal::Command(Bytes::copy_from_slice(text.as_bytes()));
         let group = self.groups.get_mut(&node).unwrap();
         let appended = group.propose(&proposal, 0)?;

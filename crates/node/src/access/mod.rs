@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use timberline_login::Proven;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::access::{Decision, Question, Rights};
+use timberline_state::access::{AccessRequest, AclIndex, Decision};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
@@ -41,7 +41,7 @@ pub(crate) enum Lasts {
 
 impl User {
     /// The reason the authentication is no longer valid, if any.
-    pub(crate) fn is_over(&self, rights: &Rights) -> Option<String> {
+    pub(crate) fn is_over(&self, rights: &AclIndex) -> Option<String> {
         match self.lasts {
             Lasts::Connected => None,
             Lasts::Listed if rights.access().users.contains_key(&*self.name) => None,
@@ -114,7 +114,11 @@ impl AccessControl {
     }
 
     /// Authorizes an operation by the super user list and the ACLs.
-    pub(crate) fn decide(&self, rights: &Rights, question: &Question<'_>) -> Result<(), String> {
+    pub(crate) fn decide(
+        &self,
+        rights: &AclIndex,
+        question: &AccessRequest<'_>,
+    ) -> Result<(), String> {
         if self.is_super(question.user) {
             return Ok(());
         }
@@ -155,7 +159,7 @@ impl AccessControl {
     /// `PERMISSION_DENIED`, unless denials are only logged.
     pub(crate) fn note(
         &self,
-        question: &Question<'_>,
+        question: &AccessRequest<'_>,
         source: Source<'_>,
         decided: Result<(), String>,
     ) -> Result<(), ApiError> {

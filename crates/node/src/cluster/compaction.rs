@@ -82,7 +82,7 @@ impl Rounds {
         let mut wanted: BTreeMap<i32, Vec<u64>> = BTreeMap::new();
         for one in &replicas {
             let state = one.partition.log.compaction();
-            let waits = one.partition.lead().here
+            let waits = one.partition.lead().is_local
                 && state.decision.cleaned.offset < state.decision.goal.compact_below;
             for other in one
                 .others
@@ -164,7 +164,7 @@ impl CompactedReplica {
     fn decide(&self, core: &Core, reports: &Reports) {
         let (partition, lead) = (&self.partition, self.partition.lead());
         let policy = core.compaction_policy(&self.topic.config.load());
-        let Some(policy) = policy.filter(|_| lead.here && lead.settled) else {
+        let Some(policy) = policy.filter(|_| lead.is_local && lead.committed_in_term) else {
             return;
         };
         let connected = core.cluster.connected_brokers();

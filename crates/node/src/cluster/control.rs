@@ -26,7 +26,7 @@ use super::tidy::Tidy;
 use crate::core::Core;
 use crate::partition::{METADATA, METADATA_REPLICA};
 use crate::shard::Work;
-use timberline_state::metadata::control::{self as rounds, Action, Soft};
+use timberline_state::metadata::control::{self as rounds, Action, SoftState};
 use timberline_state::metadata::leaders::LeaderMove;
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::moves;
@@ -224,7 +224,7 @@ impl Rounds {
                 brokers.retain(|broker| !core.damage.is_told(topic, number, *broker));
                 brokers
             };
-            let soft = Soft {
+            let soft = SoftState {
                 view: moves::View {
                     live: &live,
                     gone: &gone,

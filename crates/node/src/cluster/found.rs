@@ -21,7 +21,7 @@ use super::seeds::ambiguity;
 use crate::Error;
 use crate::partition::{cluster_id, metadata_node};
 use crate::peer::{PeerInfo, Peers};
-use timberline_state::metadata::plan::given_up;
+use timberline_state::metadata::plan::directory_abandoned;
 
 /// Interval between polls of the seeds.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -342,7 +342,7 @@ fn check_answers(me: &pb::PeerIdentity, answers: &[Answered<'_>]) -> Result<(), 
     let ours = |answer: &pb::StatusResponse| answer.founded == me.cluster_id;
     let mut known = answers.iter().flatten();
     if known.any(|(_, answer)| answer.given_up && ours(answer)) {
-        return Err(Error::NotLetIn(Box::new(given_up(me.broker_id))));
+        return Err(Error::NotLetIn(Box::new(directory_abandoned(me.broker_id))));
     }
     let others = answers.iter().flatten().filter(|(_, answer)| {
         let answerer = answer.answerer.as_ref();
@@ -474,7 +474,7 @@ fn agree(
         return Ok(None);
     }
     let members = choose(&founders);
-    Ok(Some(ConfigEntry::founding(members)))
+    Ok(Some(ConfigEntry::bootstrap(members)))
 }
 
 /// Chooses metadata voters round-robin across racks, so that no rack has a majority if there are

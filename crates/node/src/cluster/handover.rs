@@ -35,7 +35,7 @@ impl Core {
         to: i32,
     ) -> Result<(), ApiError> {
         let hosted = self.cluster.hosted(topic, partition);
-        if let Some(hosted) = hosted.filter(|hosted| hosted.lead().here) {
+        if let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) {
             if to == self.cluster.me() {
                 return Ok(());
             }
@@ -61,7 +61,7 @@ impl Core {
         let topic = Uuid::from_slice(&wanted.topic_id)
             .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
         let hosted = self.cluster.hosted(topic, wanted.partition);
-        let hosted = hosted.filter(|hosted| hosted.lead().here);
+        let hosted = hosted.filter(|hosted| hosted.lead().is_local);
         let hosted =
             hosted.ok_or_else(|| self.cluster.not_leader(topic, wanted.partition, None))?;
         self.hand_over(hosted, wanted.broker_id).await

@@ -42,7 +42,9 @@ impl Links {
         let generation = core.metadata.table().generation().clone();
         let mut known: BTreeMap<i32, PeerInfo> = brokers
             .iter()
-            .filter(|(_, broker)| !broker.peer.is_empty() && !generation.gave_up(broker.directory))
+            .filter(|(_, broker)| {
+                !broker.peer.is_empty() && !generation.is_abandoned(broker.directory)
+            })
             .map(|(id, broker)| {
                 let info = PeerInfo {
                     address: broker.peer.clone(),
@@ -114,5 +116,5 @@ impl Links {
 
 /// Whether the broker's data directory was abandoned.
 fn gave_up(generation: &Generation, broker: &pb::PeerIdentity) -> bool {
-    Uuid::from_slice(&broker.directory_id).is_ok_and(|directory| generation.gave_up(directory))
+    Uuid::from_slice(&broker.directory_id).is_ok_and(|directory| generation.is_abandoned(directory))
 }

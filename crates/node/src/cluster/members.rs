@@ -35,7 +35,7 @@ pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let brokers = core.cluster.brokers();
     let taking_part = brokers
         .iter()
-        .filter(|(_, one)| !generation.gave_up(one.directory));
+        .filter(|(_, one)| !generation.is_abandoned(one.directory));
     let seats: BTreeMap<i32, Seat> = taking_part.map(|(id, one)| (*id, seat(one))).collect();
     let membership = &view.membership;
     let voters = membership.voters.iter().chain(&membership.outgoing);

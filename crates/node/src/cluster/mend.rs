@@ -172,7 +172,7 @@ fn others(core: &Core, log: &Log) -> Vec<i32> {
 async fn hand_over(core: &Core, log: &Log) {
     let (topic, number) = place_of(log);
     let hosted = core.cluster.hosted(topic, number);
-    let Some(hosted) = hosted.filter(|hosted| hosted.lead().here) else {
+    let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) else {
         return;
     };
     let live = core.cluster.connected_brokers();

@@ -102,7 +102,7 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
         let Some(hosted) = core.cluster.hosted(topic, number) else {
             continue;
         };
-        if !hosted.lead().settled {
+        if !hosted.lead().committed_in_term {
             continue;
         }
         let Some(view) = view(core, hosted.replica).await else {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::core::Core;
 use crate::peer::question;
-use timberline_state::metadata::plan::Left;
+use timberline_state::metadata::plan::SurvivingReplica;
 use timberline_state::metadata::table::{Partition, id_bytes};
 
 /// Requests the state of a surviving replica.
@@ -53,7 +53,7 @@ pub(crate) async fn answer(
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {
         let lead = hosted.lead();
-        hosted.replica == log.spec().replica && lead.here && lead.settled
+        hosted.replica == log.spec().replica && lead.is_local && lead.committed_in_term
     });
     let told = tokio::task::spawn_blocking(move || describe(&log, &wanted, unproven, leads));
     told.await
@@ -173,7 +173,7 @@ pub(crate) async fn gather(
     topic: Uuid,
     number: i32,
     partition: &Partition,
-) -> Result<Vec<Left>, ApiError> {
+) -> Result<Vec<SurvivingReplica>, ApiError> {
     let live = core.cluster.live_brokers();
     let there = partition
         .all()
@@ -191,12 +191,15 @@ pub(crate) async fn gather(
     let mut left = Vec::new();
     for (broker, told) in futures::future::join_all(asked).await {
         match told {
-            Ok(told) => left.push(Left { broker, told }),
+            Ok(told) => left.push(SurvivingReplica {
+                broker,
+                report: told,
+            }),
             Err(error) if error.reason == Some(Reason::NoSurvivor) => {}
             Err(error) => return Err(error.with("broker_id", broker)),
         }
     }
-    left.sort_by_key(|left| std::cmp::Reverse((left.told.last_term, left.told.last_index)));
+    left.sort_by_key(|left| std::cmp::Reverse((left.report.last_term, left.report.last_index)));
     Ok(left)
 }
 

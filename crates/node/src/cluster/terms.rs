@@ -108,7 +108,7 @@ impl Poll {
         let membership = ConfigEntry::decode(&payload).ok()?.result;
         let groups = [&membership.voters, &membership.outgoing].into_iter();
         let brokers = |group: &Vec<Member>| group.iter().map(|member| member.broker).collect();
-        (lead.here && lead.settled).then(|| Poll {
+        (lead.is_local && lead.committed_in_term).then(|| Poll {
             term: lead.term,
             voters: groups
                 .filter(|group| !group.is_empty())
@@ -132,7 +132,7 @@ impl Poll {
         let agrees = |broker: &&i32| {
             **broker == self.me || term_at(**broker).is_some_and(|at| *at <= self.term)
         };
-        lead.here
+        lead.is_local
             && lead.term == self.term
             && self
                 .voters

@@ -65,7 +65,7 @@ async fn tell_buried(core: &Arc<Core>) -> Result<(), ApiError> {
 /// # Errors
 /// The metadata change failed.
 pub(crate) async fn bury(core: &Arc<Core>, buried: &pb::BuryReplicas) -> Result<(), ApiError> {
-    let plan = |table: &Table| plan::bury(table, &buried.replica_ids).ok_or_else(idle);
+    let plan = |table: &Table| plan::remove_tombstones(table, &buried.replica_ids).ok_or_else(idle);
     match core.metadata.change("", plan).await {
         // A duplicate report.
         Err(error) if error.reason == idle().reason => Ok(()),

@@ -38,7 +38,7 @@ impl BrokerConfig {
             session_timeout_ms: ms(groups.session_timeout),
             rebalance_timeout_ms: ms(groups.rebalance_timeout),
             max_poll_interval_ms: ms(groups.max_poll_interval),
-            first_round_ms: ms(self.kafka.first_rebalance_delay),
+            initial_rebalance_delay_ms: ms(self.kafka.first_rebalance_delay),
         }
     }
 }

@@ -24,7 +24,7 @@ use self::view::View;
 use crate::core::Core;
 use crate::machines::{self, Coordinator, Location, MachineTopic, Running, keep, leads, moving};
 use timberline_state::groups::core::Groups;
-use timberline_state::groups::core::api::Answer;
+use timberline_state::groups::core::api::GroupResponse;
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::topics::Topics;
 
@@ -33,19 +33,19 @@ use timberline_state::groups::topics::Topics;
 pub(crate) enum Reply {
     /// The sender for a newly opened member stream.
     Link(Teller),
-    Call(oneshot::Sender<Answer>),
+    Call(oneshot::Sender<GroupResponse>),
     #[default]
     Nowhere,
 }
 
-impl From<oneshot::Sender<Answer>> for Reply {
-    fn from(call: oneshot::Sender<Answer>) -> Reply {
+impl From<oneshot::Sender<GroupResponse>> for Reply {
+    fn from(call: oneshot::Sender<GroupResponse>) -> Reply {
         Reply::Call(call)
     }
 }
 
 impl Coordinator for Groups {
-    type Answer = Answer;
+    type Answer = GroupResponse;
     type Reply = Reply;
     const OF: &'static str = "the group";
 }

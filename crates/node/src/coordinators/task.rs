@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use timberline_state::groups::core::api::{Answer, Effect, Input, Message};
+use timberline_state::groups::core::api::{Effect, GroupResponse, Input, Message};
 use timberline_state::groups::core::{Groups, Replay};
 use timberline_state::groups::topic::PARTITIONS;
 use timberline_state::groups::topics::Topics;
@@ -37,7 +37,7 @@ pub(super) struct GroupService {
     /// Streams of members.
     links: HashMap<u64, Teller>,
     /// Pending calls.
-    calls: HashMap<u64, oneshot::Sender<Answer>>,
+    calls: HashMap<u64, oneshot::Sender<GroupResponse>>,
 }
 
 impl Service for GroupService {
@@ -76,7 +76,7 @@ impl Service for GroupService {
         shared.tell_damaged(partition, groups.damaged());
         let mut runner = Runner::new(groups, replay.bytes, replay.image_bytes);
         if is_inconsistent {
-            runner.renew();
+            runner.force_snapshot();
         }
         let service = GroupService {
             coordinators: Arc::clone(shared),
@@ -93,7 +93,7 @@ impl Service for GroupService {
 
     fn refresh(&mut self, driver: &mut Driver<Groups>) {
         let keeps_rounds = driver.core.keeps_for_good();
-        driver.runner.machine().keep_rounds(keeps_rounds);
+        driver.runner.machine().persist_generations(keeps_rounds);
         let topics = self.coordinators.topics();
         if !Arc::ptr_eq(&topics, &self.topics) {
             self.topics = Arc::clone(&topics);

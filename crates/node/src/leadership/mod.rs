@@ -23,14 +23,14 @@ use parking_lot::{Mutex, RwLock};
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_replica::Room;
+use timberline_replica::SendCapacity;
 use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::connections::Connections;
 pub(crate) use self::currency::{Confirmed, Currency};
 use crate::events::{Events, Kind};
-use crate::partition::{Directory, Lead, METADATA, Partition, ReadHere};
+use crate::partition::{Directory, LeaderState, METADATA, Partition, ReadHere};
 use crate::peer::{KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, Peers};
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
@@ -132,7 +132,7 @@ impl Cluster {
     }
 
     /// The metadata group's leader, as known to the local replica.
-    pub(crate) fn metadata_lead(&self) -> Lead {
+    pub(crate) fn metadata_lead(&self) -> LeaderState {
         self.metadata
             .get()
             .map(|(partition, _)| partition.lead())
@@ -250,7 +250,7 @@ impl Cluster {
         &self,
         broker: i32,
         shard: u16,
-        entries: impl FnOnce(Room) -> (Vec<Envelope>, bool),
+        entries: impl FnOnce(SendCapacity) -> (Vec<Envelope>, bool),
     ) {
         let Some(peers) = &self.peers else {
             return;
@@ -273,10 +273,14 @@ impl Cluster {
 
     /// Records a local replica's view of its leader. Returns the update for peers if this broker
     /// leads or has stepped down.
-    pub(crate) fn note_lead(&self, partition: &Partition, lead: Lead) -> Option<pb::Leadership> {
+    pub(crate) fn note_lead(
+        &self,
+        partition: &Partition,
+        lead: LeaderState,
+    ) -> Option<pb::Leadership> {
         let place = (partition.topic, partition.number);
         let led_in = self.claim(place, lead.term, lead.leader, partition.in_sync());
-        let term = led_in.or(lead.here.then_some(lead.term))?;
+        let term = led_in.or(lead.is_local.then_some(lead.term))?;
         Some(pb::Leadership {
             stepped_down: led_in.is_some(),
             ..leadership(place, term, self.me, partition.in_sync())
@@ -400,7 +404,12 @@ impl Cluster {
 
     /// Builds a `NOT_LEADER` error with a leader hint, or `NO_LEADER`. `lead` is the local
     /// replica's leadership state, if there is a local replica.
-    pub(crate) fn not_leader(&self, topic: Uuid, number: i32, lead: Option<Lead>) -> ApiError {
+    pub(crate) fn not_leader(
+        &self,
+        topic: Uuid,
+        number: i32,
+        lead: Option<LeaderState>,
+    ) -> ApiError {
         let heard = self.claims.read().get(&(topic, number)).cloned();
         let local = lead.map(|lead| (lead.term, lead.leader));
         let heard = heard.map(|claim| (claim.term, claim.broker));
@@ -433,7 +442,7 @@ impl Cluster {
     pub(crate) fn check_leads(&self, partition: &Partition) -> Result<(), ApiError> {
         partition.check_open()?;
         let lead = partition.lead();
-        match lead.here {
+        match lead.is_local {
             true => Ok(()),
             false => Err(self.not_leader(partition.topic, partition.number, Some(lead))),
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::machine::Machine;
+use timberline_state::machine::StateMachine;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
@@ -22,7 +22,7 @@ const ROOM_WAIT: Duration = Duration::from_secs(1);
 const RETRY_WITHOUT: Duration = Duration::from_millis(20);
 
 /// A state machine that serves requests.
-pub(crate) trait Coordinator: Machine<Input: Send> + 'static {
+pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {
     type Answer: Send;
     /// The destination of an input's result. The default discards it.
     type Reply: From<oneshot::Sender<Self::Answer>> + Default + Send;

@@ -82,7 +82,7 @@ fn start_missing(
     for partition in topic.hosted() {
         let lead = partition.lead();
         let number = partition.number;
-        if !lead.here || tasks.contains_key(&number) {
+        if !lead.is_local || tasks.contains_key(&number) {
             continue;
         }
         if finished.get(&number).is_some_and(|one| one.0 == lead.term) {

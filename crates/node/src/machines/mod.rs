@@ -20,7 +20,7 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteRules;
-use timberline_state::machine::{Machine, Now, Runner};
+use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::oneshot;
 
 pub(crate) use self::coordinator::{
@@ -45,7 +45,7 @@ const RETRY_OVERLOADED: Duration = Duration::from_millis(20);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Drives a partition's state machine for one leadership term.
-pub(crate) struct Driver<M: Machine> {
+pub(crate) struct Driver<M: StateMachine> {
     pub(crate) core: Arc<Core>,
     pub(crate) partition: Arc<Partition>,
     term: u64,
@@ -54,7 +54,7 @@ pub(crate) struct Driver<M: Machine> {
     flying: Option<oneshot::Receiver<Outcome>>,
 }
 
-impl<M: Machine> Driver<M> {
+impl<M: StateMachine> Driver<M> {
     pub(crate) fn new(
         core: &Arc<Core>,
         partition: Arc<Partition>,
@@ -182,7 +182,7 @@ impl<M: Machine> Driver<M> {
 /// Whether the local replica is still the leader in `term`.
 pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
     let lead = partition.lead();
-    lead.here && lead.term == term
+    lead.is_local && lead.term == term
 }
 
 /// Waits until the local leader has committed an entry in its term. Returns false if it loses
@@ -203,7 +203,7 @@ async fn settled<T>(
         if !leads(partition, term) {
             return false;
         }
-        if partition.lead().settled {
+        if partition.lead().committed_in_term {
             return true;
         }
         let _ = tokio::time::timeout(LOOK_EVERY, signal.wait()).await;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::machine::{Machine, Runner};
+use timberline_state::machine::{Runner, StateMachine};
 use tokio::sync::mpsc;
 
 use super::replay::{Replay, Unreadable, replay};
@@ -68,7 +68,7 @@ pub(crate) trait Service: Sized + Send + 'static {
     fn perform(
         &mut self,
         driver: &mut Driver<Self::Machine>,
-        effects: Vec<<Self::Machine as Machine>::Effect>,
+        effects: Vec<<Self::Machine as StateMachine>::Effect>,
     );
 }
 
@@ -167,14 +167,14 @@ fn is_irreparable(core: &Core, partition: &Partition) -> bool {
 
 /// Writes a snapshot to a new segment if the log has irreparable damage. The trim that follows a
 /// snapshot then deletes the damaged segments.
-async fn replace_damaged_segments<M: Machine>(driver: &mut Driver<M>) {
+async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
     let log = Arc::clone(&driver.partition.log);
     if log.quarantined().is_empty() || !is_irreparable(&driver.core, &driver.partition) {
         return;
     }
     // A failure is retried at the next check.
     if let Ok(Ok(())) = tokio::task::spawn_blocking(move || log.roll()).await {
-        driver.runner.renew();
+        driver.runner.force_snapshot();
     }
 }
 
@@ -217,7 +217,7 @@ async fn serve<S: Service>(
         }
         let now = driver.now();
         if now.mono_ms.saturating_sub(wake_ms) > STALL_MS {
-            driver.runner.forgive(now);
+            driver.runner.reset_timeouts(now);
         }
         match driver.advance() {
             Ok(effects) => service.perform(&mut driver, effects),

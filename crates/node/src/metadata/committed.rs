@@ -13,7 +13,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::images::Images;
 use super::waiting::Waiting;
-use timberline_state::access::Rights;
+use timberline_state::access::AclIndex;
 use timberline_state::metadata::table::Table;
 
 /// State shared by the metadata backend and frontend.
@@ -21,7 +21,7 @@ pub(crate) struct Committed {
     /// The table as of `applied`.
     pub(crate) table: RwLock<Table>,
     /// The table's ACLs, indexed for authorization checks.
-    pub(crate) rights: ArcSwap<Rights>,
+    pub(crate) rights: ArcSwap<AclIndex>,
     /// Index of the last entry applied; also the revision that clients see.
     pub(crate) applied: watch::Sender<u64>,
     /// Replicas found on disk that are not (yet) in the metadata table. They are left untouched.

@@ -30,7 +30,7 @@ use crate::partition::METADATA;
 use crate::partition::METADATA_REPLICA;
 use crate::refusals;
 use crate::shard::{Shards, Work};
-use timberline_state::access::Rights;
+use timberline_state::access::AclIndex;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
 
@@ -130,7 +130,7 @@ impl Frontend {
     }
 
     /// The committed ACLs.
-    pub(crate) fn rights(&self) -> Arc<Rights> {
+    pub(crate) fn rights(&self) -> Arc<AclIndex> {
         self.committed.rights.load_full()
     }
 
@@ -142,7 +142,7 @@ impl Frontend {
     /// Whether this broker leads the metadata group and has committed in its term.
     pub(crate) fn is_controller(&self) -> bool {
         let lead = self.cluster.metadata_lead();
-        lead.here && lead.settled
+        lead.is_local && lead.committed_in_term
     }
 
     /// Waits, up to a timeout, until the committed table reaches `revision`.
@@ -256,7 +256,7 @@ impl Frontend {
         let mut plan = Some(plan);
         loop {
             let lead = self.cluster.metadata_lead();
-            if !lead.here || !lead.settled {
+            if !lead.is_local || !lead.committed_in_term {
                 let (topic, number) = METADATA;
                 return Err(self.cluster.not_leader(topic, number, Some(lead)));
             }
@@ -333,8 +333,8 @@ impl Frontend {
         let lead = self.cluster.metadata_lead();
         let mut pipeline = self.pipeline.lock();
         // The first change in a term ensures that all earlier entries are applied.
-        let is_at_rest = lead.here
-            && lead.settled
+        let is_at_rest = lead.is_local
+            && lead.committed_in_term
             && pipeline.term == lead.term
             && pipeline.under_way == 0
             && !pipeline.stale;
@@ -348,7 +348,7 @@ impl Frontend {
         self.committed.images.lock().proposed();
         let image = pb::MetadataImage {
             lacks_entries: Some(self.committed.lacks_entries.load(Ordering::Relaxed)),
-            ..self.committed.table.read().image()
+            ..self.committed.table.read().snapshot()
         };
         let image = pb::MetadataCommand {
             command: Some(Command::Image(image)),

@@ -20,7 +20,7 @@ pub(crate) fn found_group(log: &Arc<Log>, founders: Vec<Member>, now_ms: i64) ->
         return Ok(());
     }
     let term = log.hard_state().term.max(log.last_term()).max(1);
-    let payload = ConfigEntry::founding(founders).encode();
+    let payload = ConfigEntry::bootstrap(founders).encode();
     let appended = log.append(term, EntryKind::Config, payload, now_ms)?;
     log.set_hard_state(HardState {
         term,

@@ -47,7 +47,7 @@ pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, 
 pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<(), Error> {
     let (index, payload) = log.last_membership();
     let last = match index {
-        0 => ConfigEntry::founding(Vec::new()),
+        0 => ConfigEntry::bootstrap(Vec::new()),
         _ => ConfigEntry::decode(&payload).map_err(|error| Error::Metadata(error.to_string()))?,
     };
     // Decide by term, which is far above any survivor's. Revisions can repeat after a metadata

@@ -29,7 +29,7 @@ pub(super) fn image(
     if lost.is_empty() {
         return None;
     }
-    let mut image = table.image();
+    let mut image = table.snapshot();
     let highest = on_disk.keys().map(|replica| replica.0 + 1).max();
     let mut next_id = table.next_replica_id().max(highest.unwrap_or(0));
     for (id, logs) in lost {

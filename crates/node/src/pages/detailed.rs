@@ -48,7 +48,7 @@ pub(super) fn detailed(pages: &Pages) -> String {
     column(&mut text, &PARTITION_SIZE, &all, |p| p.log.size_bytes());
     column(&mut text, &PARTITION_SEGMENTS, &all, |p| p.log.segments());
     column(&mut text, &LEADER_EPOCH, &all, Partition::leader_epoch);
-    column(&mut text, &LEADS, &all, |p| p.lead().here);
+    column(&mut text, &LEADS, &all, |p| p.lead().is_local);
     let mut lags = text.metric(&PARTITION_LAG);
     for one in &all {
         for (broker, records) in replicas::lags(&one.partition) {

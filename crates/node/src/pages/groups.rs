@@ -20,7 +20,7 @@ use crate::coordinators::Coordinators;
 use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::positions::{Question, ask};
-use timberline_state::groups::core::api::{Answer, Input, Measured};
+use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 
 /// How long updates continue after a scrape.
 const WANTED_FOR: Duration = Duration::from_secs(120);
@@ -214,7 +214,7 @@ async fn look(served: &Coordinators) -> Round {
             groups_max: config.groups_max,
             offsets_max: config.group_partitions_max,
         };
-        if let Ok(Answer::Measured {
+        if let Ok(GroupResponse::Measured {
             groups,
             left_out,
             busy_left_out,

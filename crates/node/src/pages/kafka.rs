@@ -71,7 +71,7 @@ fn led(core: &Core) -> Vec<Led> {
         let hosted = core.directory.by_id(topic.id);
         let hosted = hosted.and_then(|topic| topic.hosted_here(number));
         // A leader does not know the end offset until it has committed in its term.
-        let Some(hosted) = hosted.filter(|hosted| hosted.lead().settled) else {
+        let Some(hosted) = hosted.filter(|hosted| hosted.lead().committed_in_term) else {
             continue;
         };
         let in_sync = hosted.in_sync();

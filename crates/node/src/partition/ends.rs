@@ -35,7 +35,7 @@ impl Partition {
     /// acknowledged records.
     pub(crate) fn settled_ends(&self) -> Result<Ends, ApiError> {
         let lead = self.lead();
-        match lead.here && !lead.settled {
+        match lead.is_local && !lead.committed_in_term {
             true => Err(refusals::end_unknown()),
             false => Ok(self.ends()),
         }

@@ -26,7 +26,7 @@ pub(crate) use metadata::{
 };
 pub use outcome::Outcome;
 pub use timberline_replica::Acked;
-pub(crate) use timberline_replica::{Lead, METADATA_REPLICA, Progress};
+pub(crate) use timberline_replica::{LeaderState, METADATA_REPLICA, Progress};
 pub use wait::Signal;
 pub(crate) use wait::Waiters;
 
@@ -38,7 +38,7 @@ pub(crate) struct Partition {
     pub(crate) log: Arc<Log>,
     /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
-    lead: Mutex<Lead>,
+    lead: Mutex<LeaderState>,
     /// Brokers whose replica has all committed entries. Empty unless this broker is the leader.
     in_sync: Mutex<Vec<i32>>,
     /// `None` unless this broker is the leader and has followers.
@@ -70,9 +70,9 @@ impl Partition {
             number: spec.partition as i32,
             replica: spec.replica,
             in_flight: AtomicU64::new(0),
-            lead: Mutex::new(Lead {
+            lead: Mutex::new(LeaderState {
                 term: log.hard_state().term,
-                ..Lead::default()
+                ..LeaderState::default()
             }),
             in_sync: Mutex::default(),
             progress: Mutex::default(),
@@ -90,14 +90,14 @@ impl Partition {
     }
 
     /// The current leadership.
-    pub(crate) fn lead(&self) -> Lead {
+    pub(crate) fn lead(&self) -> LeaderState {
         *self.lead.lock()
     }
 
     /// Called by the shard on a leadership change. Wakes readers, which may have to switch brokers.
-    pub(crate) fn set_lead(&self, lead: Lead) {
+    pub(crate) fn set_lead(&self, lead: LeaderState) {
         let before = std::mem::replace(&mut *self.lead.lock(), lead);
-        if before.here != lead.here || before.settled != lead.settled {
+        if before.is_local != lead.is_local || before.committed_in_term != lead.committed_in_term {
             self.waiters.wake();
         }
     }

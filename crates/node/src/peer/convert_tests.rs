@@ -133,7 +133,7 @@ fn one(body: Body) -> Envelope {
 proptest! {
     #[test]
     fn every_envelope_comes_back(envelopes in vec(envelope(), 0..8)) {
-        let (beats, others): (Vec<_>, Vec<_>) = envelopes.iter().cloned().partition(Envelope::is_beat);
+        let (beats, others): (Vec<_>, Vec<_>) = envelopes.iter().cloned().partition(Envelope::is_heartbeat);
         let expected = [others, beats].concat();
         prop_assert_eq!(read_batch(batch(envelopes), None).unwrap().messages, expected);
     }

@@ -54,7 +54,7 @@ use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::internal::peer_call_service_client::PeerCallServiceClient;
-use timberline_replica::Room;
+use timberline_replica::SendCapacity;
 use timberline_tls::{BrokerTls, ClientTls};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -84,9 +84,9 @@ pub(crate) use limits::PEER_CONNECTIONS_MAX;
 pub(crate) use stats::PeerStats;
 
 /// The capacity when there is no link.
-const NO_ROOM: Room = Room {
+const NO_ROOM: SendCapacity = SendCapacity {
     bytes: 0,
-    beside: 0,
+    priority: 0,
 };
 
 /// The identity that this broker reports to peers.
@@ -332,13 +332,13 @@ impl Peers {
     }
 
     /// The free capacity for a shard's entries to a broker.
-    pub(crate) fn room(&self, broker: i32, shard: u16) -> Room {
+    pub(crate) fn room(&self, broker: i32, shard: u16) -> SendCapacity {
         let links = self.shared.links.load();
         let link = links.get(&broker);
         let lane = link.and_then(|link| Some((link, link.bulk_lane(shard)?)));
-        lane.map_or(NO_ROOM, |(link, lane)| Room {
+        lane.map_or(NO_ROOM, |(link, lane)| SendCapacity {
             bytes: lane.room(),
-            beside: BESIDE_BYTES.saturating_sub(link.prompt_lane().queued_bytes()),
+            priority: BESIDE_BYTES.saturating_sub(link.prompt_lane().queued_bytes()),
         })
     }
 

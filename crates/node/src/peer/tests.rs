@@ -113,7 +113,7 @@ fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
         }
     }
     // Bulk entries are blocked, but priority messages and small entries still pass.
-    assert_eq!(a.peers.room(2, 0).beside, BESIDE_BYTES);
+    assert_eq!(a.peers.room(2, 0).priority, BESIDE_BYTES);
     for number in 1..=100 {
         a.peers.send(2, vec![beat(number)]);
     }

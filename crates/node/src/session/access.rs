@@ -9,7 +9,7 @@ use std::sync::Arc;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{self, TopicRef, topic_ref};
 pub use timberline_state::access::AclOperation as Operation;
-use timberline_state::access::{AclResource, CLUSTER, Question};
+use timberline_state::access::{AccessRequest, AclResource, CLUSTER};
 use timberline_state::groups::limits::PATTERN_LEN_MAX;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Cluster, topic_id};
@@ -92,7 +92,7 @@ impl Session {
         if kind == AclResource::Topic && name == CANARY && self.caller.is_server() {
             return Ok(());
         }
-        let question = Question {
+        let question = AccessRequest {
             user: &user.name,
             host: self.caller.host(),
             operation,
@@ -156,7 +156,7 @@ impl Session {
         else {
             return false;
         };
-        let question = Question {
+        let question = AccessRequest {
             user: &user.name,
             host: self.caller.host(),
             operation,
@@ -249,7 +249,7 @@ impl Session {
                     user.name
                 )),
             };
-            let question = Question {
+            let question = AccessRequest {
                 user: &user.name,
                 host,
                 operation: Operation::Read,

@@ -88,7 +88,7 @@ impl Session {
             let topic = self.topic(Operation::Describe, item.topic.as_ref()).ok()?;
             let partition = topic.hosted_here(item.partition)?;
             let lead = partition.lead();
-            (lead.here && lead.settled).then_some((at, partition))
+            (lead.is_local && lead.committed_in_term).then_some((at, partition))
         });
         let (places, led): (Vec<usize>, Vec<_>) = led.unzip();
         let mut unsure = vec![false; items.len()];

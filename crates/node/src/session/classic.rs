@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::groups::core::api::{Answer, Input};
+use timberline_state::groups::core::api::{GroupResponse, Input};
 use timberline_state::groups::core::check_group_id;
-use timberline_state::groups::core::classic::api::{Question, Reply};
+use timberline_state::groups::core::classic::api::{ClassicRequest, Reply};
 
 use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
@@ -17,7 +17,11 @@ impl Session {
     /// `NOT_COORDINATOR` with the coordinator's address, `NO_COORDINATOR`, `MEMBER_FENCED`,
     /// `INSTANCE_FENCED`, `ILLEGAL_GENERATION`, `REBALANCE_IN_PROGRESS`, `INCONSISTENT_ASSIGNOR`,
     /// `GROUP_FULL`, `INVALID_ARGUMENT`.
-    pub async fn ask_group(&self, group: &str, question: Question) -> Result<Reply, ApiError> {
+    pub async fn ask_group(
+        &self,
+        group: &str,
+        question: ClassicRequest,
+    ) -> Result<Reply, ApiError> {
         check_group_id(group).map_err(|why| convert::error(&why))?;
         self.allow(Operation::Read, Resource::Group(group))?;
         let _active = self.begin()?;
@@ -30,8 +34,8 @@ impl Session {
             question,
         });
         match answer.await? {
-            Answer::Classic(reply) => Ok(reply),
-            Answer::Failed(error) => Err(convert::error(&error)),
+            GroupResponse::Classic(reply) => Ok(reply),
+            GroupResponse::Failed(error) => Err(convert::error(&error)),
             _ => Err(ApiError::new(
                 Reason::Internal,
                 "unexpected response from the coordinator",

@@ -70,7 +70,7 @@ impl Session {
             .directory
             .by_name(topic)?
             .hosted_here(partition)?;
-        let leads = partition.lead().here;
+        let leads = partition.lead().is_local;
         leads.then(|| partition.leader_epoch())
     }
 
@@ -141,7 +141,7 @@ impl Session {
             return Ok(None);
         }
         // A leader that has not committed in its term may not know where earlier epochs end.
-        if !partition.lead().settled {
+        if !partition.lead().committed_in_term {
             return Err(refusals::end_unknown());
         }
         let end = blocking(move || partition.log.end_of_term(term)).await?;

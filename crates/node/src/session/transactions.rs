@@ -12,7 +12,9 @@ use timberline_proto::v1::{
 use timberline_record::BatchHeader;
 use timberline_state::groups::topic::TOPIC as GROUPS;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
-use timberline_state::transactions::api::{Answer, Identity, Input, Listed, Part, View};
+use timberline_state::transactions::api::{
+    Identity, Input, Listed, Participant, TransactionResponse, View,
+};
 use timberline_state::transactions::record::{identity_to, parts_to};
 use timberline_storage::ProducerView;
 use uuid::Uuid;
@@ -97,7 +99,7 @@ impl Session {
         input: impl FnOnce(u64) -> Input,
     ) -> Result<Identity, ApiError> {
         match self.node.transactions.ask(id, input).await? {
-            Answer::Producer(producer) => Ok(producer),
+            TransactionResponse::Producer(producer) => Ok(producer),
             _ => Err(ApiError::new(
                 Reason::Internal,
                 "the coordinator's response has no producer",
@@ -124,9 +126,9 @@ impl Session {
                 ApiError::new(Reason::UnknownTopic, format!("there is no topic `{name}`"))
             })?;
             topic.check_number(*number)?;
-            Ok(Part::Records(topic.id, *number))
+            Ok(Participant::Records(topic.id, *number))
         };
-        let mut found: Vec<Result<Part, ApiError>> = partitions.iter().map(look).collect();
+        let mut found: Vec<Result<Participant, ApiError>> = partitions.iter().map(look).collect();
         let mut errors = found.iter().filter_map(|result| result.as_ref().err());
         if let Some(confirm) = errors.find_map(|error| self.doubt(error)) {
             confirm.await?;
@@ -163,7 +165,7 @@ impl Session {
             call,
             name: id.into(),
             producer,
-            parts: vec![Part::Offsets(part)],
+            parts: vec![Participant::Offsets(part)],
         };
         self.node.transactions.ask(id, input).await.map(drop)
     }
@@ -185,7 +187,7 @@ impl Session {
             .coordinators
             .partition_of(&commit.group_id)
             .await?;
-        let part = Part::Offsets(part);
+        let part = Participant::Offsets(part);
         let number = self.register(id, producer, &[part], epochs).await?;
         let request = pb::CommitInTransactionRequest {
             commit: Some(commit),
@@ -215,7 +217,7 @@ impl Session {
         &self,
         id: &str,
         producer: Identity,
-        parts: &[Part],
+        parts: &[Participant],
         epochs: Epochs,
     ) -> Result<i32, ApiError> {
         let request = pb::RegisterTransactionRequest {
@@ -315,7 +317,7 @@ impl Session {
             let why = "the producer has no transaction open in this partition";
             return Err(ApiError::new(Reason::InvalidTransactionState, why));
         };
-        let part = Part::Records(partition.topic, partition.number);
+        let part = Participant::Records(partition.topic, partition.number);
         match self.node.transactions.owner(producer, part).await? {
             Some(id) => {
                 let request = AbortTransactionRequest {
@@ -349,7 +351,7 @@ impl Session {
             name: id.into(),
         };
         let found = match self.node.transactions.ask_about(id, input).await? {
-            Answer::List(found) => found.into_iter().next(),
+            TransactionResponse::List(found) => found.into_iter().next(),
             _ => None,
         };
         let why = "no producer has this transactional ID";
@@ -362,8 +364,8 @@ impl Session {
         let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
         for part in &transaction.parts {
             let (topic, partition) = match part {
-                Part::Offsets(partition) => (Some(GROUPS.to_owned()), *partition),
-                Part::Records(topic, partition) => {
+                Participant::Offsets(partition) => (Some(GROUPS.to_owned()), *partition),
+                Participant::Records(topic, partition) => {
                     let topic = self.core().directory.by_id(*topic);
                     let topic = topic.filter(|topic| self.sees(&topic.name));
                     (topic.map(|topic| topic.name.to_string()), *partition)
@@ -397,7 +399,7 @@ impl Session {
             id: batch.producer_id,
             epoch: batch.producer_epoch,
         };
-        let part = Part::Records(topic, partition);
+        let part = Participant::Records(topic, partition);
         self.register(id, producer, &[part], epochs).await
     }
 
@@ -414,8 +416,8 @@ impl Session {
         epochs: Epochs,
     ) -> Result<i32, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
-        let part = |(topic, number): &(Uuid, i32)| Part::Records(*topic, *number);
-        let parts: Vec<Part> = partitions.iter().map(part).collect();
+        let part = |(topic, number): &(Uuid, i32)| Participant::Records(*topic, *number);
+        let parts: Vec<Participant> = partitions.iter().map(part).collect();
         self.register(id, producer, &parts, epochs).await
     }
 
@@ -432,7 +434,7 @@ impl Session {
     ) -> Result<Option<i32>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let hosted = self.core().cluster.hosted(topic, partition);
-        let Some(hosted) = hosted.filter(|hosted| hosted.lead().here) else {
+        let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) else {
             // Only the partition's leader queries the coordinator.
             return Ok(Some(0));
         };

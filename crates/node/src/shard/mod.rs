@@ -15,7 +15,7 @@ mod run;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use timberline_consensus::{Change, Envelope, NodeId, Timing, View, place};
+use timberline_consensus::{Change, Envelope, NodeId, Timing, View, shard_for_replica};
 use timberline_proto::error::ApiError;
 pub(crate) use timberline_replica::{LogGroup, TICK};
 use timberline_replica::{Settings, WriteRules};
@@ -206,7 +206,7 @@ impl Shards {
     }
 
     fn place(&self, replica: ReplicaId) -> usize {
-        place(replica.0, self.inboxes.len())
+        shard_for_replica(replica.0, self.inboxes.len())
     }
 
     /// Submits work to a replica's shard. The work is rejected with `OVERLOADED` if the inbox is
@@ -389,7 +389,7 @@ impl Listener for Shards {
                 updates
                     .iter()
                     .copied()
-                    .filter(|(replica, _)| place(replica.0, count) == at),
+                    .filter(|(replica, _)| shard_for_replica(replica.0, count) == at),
             );
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use timberline_consensus::NodeId;
 use timberline_proto::internal as pb;
 use timberline_replica::{
-    Acked, Election, Fault, Lead, Offered, Outside, Progress, Reason, Refusal,
+    Acked, Election, Fault, Host, LeaderState, OfferedSnapshot, Progress, Reason, Rejection,
 };
 use timberline_storage::{ColdRead, ReplicaId};
 use tokio::runtime::Handle;
@@ -58,14 +58,14 @@ pub(super) struct Surroundings {
 impl Surroundings {
     /// Returns a sequence error only after a majority confirms leadership, because a broker that
     /// hung may have missed writes. The batch keeps its in-flight permit meanwhile.
-    fn answer_if_led(&self, hosted: &Hosted, waiter: Waiter, why: Refusal) {
+    fn answer_if_led(&self, hosted: &Hosted, waiter: Waiter, why: Rejection) {
         let partition = Arc::clone(&hosted.partition);
         let (cluster, metrics) = (Arc::clone(&self.cluster), Arc::clone(&self.metrics));
         self.runtime.spawn(async move {
             let confirmed = confirm_leads(&cluster, std::slice::from_ref(&partition)).await;
             let why = match confirmed == [true] {
                 true => why,
-                false => Refusal::NotLeader(partition.lead()),
+                false => Rejection::NotLeader(partition.lead()),
             };
             let mut wakes = Wakes::default();
             let outcome = Err(Box::new(refused(&cluster, &partition, why)));
@@ -84,7 +84,7 @@ fn complete(waiter: Waiter, outcome: Outcome, metrics: &Metrics, wakes: &mut Wak
     }
 }
 
-impl Outside for Surroundings {
+impl Host for Surroundings {
     type Partition = Hosted;
     type Waiter = Waiter;
 
@@ -115,9 +115,9 @@ impl Outside for Surroundings {
         }
     }
 
-    fn answer(&mut self, hosted: &Hosted, waiter: Waiter, outcome: Result<Acked, Refusal>) {
+    fn respond(&mut self, hosted: &Hosted, waiter: Waiter, outcome: Result<Acked, Rejection>) {
         let outcome = match outcome {
-            Err(why @ Refusal::Sequence(..)) if self.cluster.peers().is_some() => {
+            Err(why @ Rejection::Sequence(..)) if self.cluster.peers().is_some() => {
                 return self.answer_if_led(hosted, waiter, why);
             }
             Err(why) => Err(Box::new(refused(&self.cluster, &hosted.partition, why))),
@@ -138,7 +138,7 @@ impl Outside for Surroundings {
         tracing::info!(%replica, from, revision, "retention is advancing the log start offset");
     }
 
-    fn set_lead(&mut self, hosted: &Hosted, lead: Lead) {
+    fn set_leadership(&mut self, hosted: &Hosted, lead: LeaderState) {
         hosted.partition.set_lead(lead);
     }
 
@@ -150,7 +150,7 @@ impl Outside for Surroundings {
         hosted.partition.set_progress(progress);
     }
 
-    fn tell_lead(&mut self, hosted: &Hosted, lead: Lead) {
+    fn announce_leadership(&mut self, hosted: &Hosted, lead: LeaderState) {
         // Do not record leadership for a deleted topic.
         if hosted.partition.check_open().is_ok() {
             let told = self.cluster.note_lead(&hosted.partition, lead);
@@ -178,7 +178,7 @@ impl Outside for Surroundings {
         self.cluster.events().record(kind);
     }
 
-    fn pull(&mut self, offered: Offered) {
+    fn pull(&mut self, offered: OfferedSnapshot) {
         let (replica, from, term) = (offered.log.spec().replica, offered.from, offered.term);
         let pull = Pull {
             cluster: Arc::clone(&self.cluster),

@@ -1,38 +1,40 @@
 //! Maps a replica's rejections to client errors.
 
-use timberline_consensus::Refused;
+use timberline_consensus::ProposalRejection;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
-use timberline_replica::{Refusal, TransactionFault};
+use timberline_replica::{Rejection, TransactionFault};
 use timberline_storage::{Error as StorageError, SequenceCheck};
 
 use crate::leadership::Cluster;
 use crate::partition::Partition;
 use crate::refusals;
 
-pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) -> ApiError {
+pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Rejection) -> ApiError {
     let not_leader = |lead| cluster.not_leader(partition.topic, partition.number, lead);
     match why {
-        Refusal::NotLeader(lead) => not_leader(Some(lead)),
-        Refusal::Sequence(header, check) => sequence_error(&header, check),
-        Refusal::Transaction(header, fault) => transaction_error(&header, fault),
-        Refusal::Early { refused_here } => refusals::early(refused_here),
-        Refusal::Record(error) => refusals::from_record(&error),
-        Refusal::Group(Refused::NotLeader { .. }) => not_leader(Some(partition.lead())),
-        Refusal::Group(Refused::HandingOver) => refusals::handing_over(),
+        Rejection::NotLeader(lead) => not_leader(Some(lead)),
+        Rejection::Sequence(header, check) => sequence_error(&header, check),
+        Rejection::Transaction(header, fault) => transaction_error(&header, fault),
+        Rejection::Early { refused_here } => refusals::early(refused_here),
+        Rejection::Record(error) => refusals::from_record(&error),
+        Rejection::Group(ProposalRejection::NotLeader { .. }) => not_leader(Some(partition.lead())),
+        Rejection::Group(ProposalRejection::TransferringLeadership) => refusals::handing_over(),
         // The disk is at fault, and the next leader will accept the batch. After a fatal error the
         // producer would resend later batches under a new epoch, duplicating them.
-        Refusal::Group(Refused::Storage(error @ StorageError::Io { .. }))
+        Rejection::Group(ProposalRejection::Storage(error @ StorageError::Io { .. }))
             if !error.is_shortage() =>
         {
             refusals::disk_failed(&error)
         }
-        Refusal::Group(Refused::Storage(error)) => refusals::from_storage(&error),
-        Refusal::Group(Refused::Membership(why)) => ApiError::new(Reason::Overloaded, why),
-        Refusal::Group(Refused::Stopped(why)) | Refusal::Poisoned(why) => {
+        Rejection::Group(ProposalRejection::Storage(error)) => refusals::from_storage(&error),
+        Rejection::Group(ProposalRejection::Membership(why)) => {
+            ApiError::new(Reason::Overloaded, why)
+        }
+        Rejection::Group(ProposalRejection::Stopped(why)) | Rejection::Poisoned(why) => {
             ApiError::new(Reason::StoragePoisoned, why)
         }
-        Refusal::OutOfRange {
+        Rejection::OutOfRange {
             target,
             log_start,
             high_watermark,
@@ -42,7 +44,7 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
         )
         .with("log_start", log_start)
         .with("high_watermark", high_watermark),
-        Refusal::OffsetMismatch {
+        Rejection::OffsetMismatch {
             base_offset,
             end_offset,
         } => ApiError::new(
@@ -50,15 +52,15 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Refusal) ->
             format!("the batch begins at offset {base_offset}, the log ends at {end_offset}"),
         )
         .with("end_offset", end_offset),
-        Refusal::NoSuccessor => ApiError::new(
+        Rejection::NoSuccessor => ApiError::new(
             Reason::NotInSync,
             "no other replica can currently take over leadership",
         ),
-        Refusal::Released => match partition.check_open() {
+        Rejection::Released => match partition.check_open() {
             Ok(()) => not_leader(Some(partition.lead())),
             Err(error) => error,
         },
-        Refusal::Stopping => refusals::draining(),
+        Rejection::Stopping => refusals::draining(),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use timberline_replica::{Now, Refusal, Replicas, Settings};
+use timberline_replica::{Now, Rejection, Replicas, Settings};
 use timberline_storage::ReplicaId;
 use timberline_storage::free_memory::{self, RETURN_EVERY};
 
@@ -56,7 +56,8 @@ impl Shard {
             for (broker, heard) in std::mem::take(&mut burst.alive) {
                 for (beats, at) in heard {
                     let alive: Vec<usize> = beats.alive().collect();
-                    self.replicas.hear_shards(broker, beats.shards(), alive, at);
+                    self.replicas
+                        .receive_shard_heartbeats(broker, beats.shards(), alive, at);
                 }
             }
             for work in burst.work.drain(..) {
@@ -66,8 +67,8 @@ impl Shard {
             burst.has_room = false;
             // Tick only now, because the inbox may have held a heartbeat.
             self.replicas.tick(Instant::now(), &mut self.outside);
-            while let Some(replica) = self.replicas.next_turn() {
-                self.replicas.turn(replica, &mut self.outside);
+            while let Some(replica) = self.replicas.next_scheduled() {
+                self.replicas.run_iteration(replica, &mut self.outside);
             }
             if let Some(why) = burst.poisoned.take() {
                 self.replicas.step_down(&why, &mut self.outside);
@@ -76,7 +77,7 @@ impl Shard {
             self.outside.wakes.wake();
             if burst.stop {
                 self.replicas
-                    .refuse_all(|| Refusal::Stopping, &mut self.outside);
+                    .reject_all(|| Rejection::Stopping, &mut self.outside);
                 self.outside.wakes.wake();
                 return;
             }
@@ -97,7 +98,7 @@ impl Shard {
         for (broker, messages) in self.replicas.take_messages() {
             cluster.send(broker, messages);
         }
-        if self.replicas.take_beat() {
+        if self.replicas.take_heartbeat() {
             cluster.shard_beat(number);
         }
         cluster.announce(std::mem::take(&mut self.outside.leaderships));
@@ -107,7 +108,7 @@ impl Shard {
     fn reply<T>(
         &self,
         replica: ReplicaId,
-        answer: Option<Result<T, Refusal>>,
+        answer: Option<Result<T, Rejection>>,
         reply: Option<Reply<T>>,
     ) {
         let replica = self.replicas.get(replica);
@@ -190,7 +191,7 @@ impl Shard {
                 term,
                 staged,
             } => replicas.staged(replica, from, term, staged, outside),
-            Work::SendGoesOn { replica, node } => replicas.send_goes_on(replica, node),
+            Work::SendGoesOn { replica, node } => replicas.snapshot_progressed(replica, node),
             Work::SendEnded { replica, node } => replicas.send_ended(replica, node, outside),
             Work::Transfer { replica, to, reply } => {
                 let handed_over = replicas.transfer(replica, to, outside);

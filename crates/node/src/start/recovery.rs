@@ -128,7 +128,7 @@ pub(super) async fn run(
     let identity = Arc::clone(&basis.identity);
     tasks.push(tokio::spawn(Arc::clone(&core.cluster).keep_telling()));
     if let Some(peers) = core.cluster.peers() {
-        let interval = TICK * timing(&core.config).beat_ticks as u32;
+        let interval = TICK * timing(&core.config).heartbeat_ticks as u32;
         let store = core.store.clone();
         let beating = peers
             .clone()
@@ -373,7 +373,7 @@ impl Basis {
             };
         }
         let Some(peers) = self.cluster.peers() else {
-            let entry = ConfigEntry::founding(vec![me]);
+            let entry = ConfigEntry::bootstrap(vec![me]);
             self.identity.set_found(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
                 founding: entry.encode(),
@@ -497,7 +497,8 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
             let leads = || {
                 let topics = core.directory.topics();
                 let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
-                core.metadata.is_controller() && hosted.all(|partition| partition.lead().settled)
+                core.metadata.is_controller()
+                    && hosted.all(|partition| partition.lead().committed_in_term)
             };
             // Poll, because a leader's first commit triggers no notification.
             while !leads() {

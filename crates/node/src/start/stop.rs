@@ -41,9 +41,9 @@ impl RunningNode {
             let topics = core.directory.topics();
             let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
             let (topic, number) = METADATA;
-            let metadata = core.cluster.metadata_lead().here;
+            let metadata = core.cluster.metadata_lead().is_local;
             let metadata = metadata && others(core.cluster.in_sync(topic, number));
-            let partitions = hosted.any(|one| one.lead().here && others(one.in_sync()));
+            let partitions = hosted.any(|one| one.lead().is_local && others(one.in_sync()));
             !(metadata || partitions)
         };
         if tokio::time::timeout(RESIGN_WAIT, changes.wait_for(leads_nothing))

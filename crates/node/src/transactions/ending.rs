@@ -11,7 +11,7 @@ use timberline_proto::internal as pb;
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::Input as GroupsInput;
 use timberline_state::groups::core::transactions::InTransaction;
-use timberline_state::transactions::api::{EndOfTransaction, Input, Part};
+use timberline_state::transactions::api::{EndOfTransaction, Input, Participant};
 use timberline_state::transactions::record::{identity_of, identity_to, parts_of, parts_to};
 use timberline_storage::Marker;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -74,14 +74,20 @@ pub(super) async fn end(
 }
 
 /// Returns the participants that have committed the outcome.
-async fn try_once(core: &Arc<Core>, groups: &Coordinators, ending: &EndOfTransaction) -> Vec<Part> {
-    let mut by_leader: BTreeMap<i32, Vec<Part>> = BTreeMap::new();
+async fn try_once(
+    core: &Arc<Core>,
+    groups: &Coordinators,
+    ending: &EndOfTransaction,
+) -> Vec<Participant> {
+    let mut by_leader: BTreeMap<i32, Vec<Participant>> = BTreeMap::new();
     let mut unknown = Vec::new();
     let is_known = |topic: Uuid| core.metadata.table().topic(topic).is_some();
     for part in &ending.parts {
         let (topic, partition) = match part {
-            Part::Records(topic, partition) => (Some(*topic), *partition),
-            Part::Offsets(partition) => (GROUPS_TOPIC.find(core).map(|one| one.0), *partition),
+            Participant::Records(topic, partition) => (Some(*topic), *partition),
+            Participant::Offsets(partition) => {
+                (GROUPS_TOPIC.find(core).map(|one| one.0), *partition)
+            }
         };
         let Some(topic) = topic else {
             continue;
@@ -172,8 +178,8 @@ pub(crate) async fn answer(
     let mut of_groups = Vec::new();
     for part in &parts {
         match *part {
-            Part::Records(topic, partition) => partitions.push((topic, partition)),
-            Part::Offsets(number) => of_groups.push(end_in_groups(groups, number, marker)),
+            Participant::Records(topic, partition) => partitions.push((topic, partition)),
+            Participant::Offsets(number) => of_groups.push(end_in_groups(groups, number, marker)),
         }
     }
     let ended = join(
@@ -183,8 +189,8 @@ pub(crate) async fn answer(
     let (in_partitions, in_groups) = ended.await;
     let (mut in_partitions, mut in_groups) = (in_partitions.into_iter(), in_groups.into_iter());
     let ended = parts.iter().map(|part| match part {
-        Part::Records(..) => in_partitions.next(),
-        Part::Offsets(_) => in_groups.next(),
+        Participant::Records(..) => in_partitions.next(),
+        Participant::Offsets(_) => in_groups.next(),
     });
     let errors = ended.map(|ended| {
         let error = ended.and_then(Result::err);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use prost::Message;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
-use timberline_state::transactions::api::{Answer, Input, Part};
+use timberline_state::transactions::api::{Input, Participant, TransactionResponse};
 use timberline_state::transactions::record::{parts_of, parts_to};
 use timberline_storage::{Marker, ProducerView};
 use tokio::sync::Notify;
@@ -76,7 +76,7 @@ async fn look(
         }
         for topic in transactions.core.directory.topics() {
             for partition in topic.hosted() {
-                if partition.lead().here && partition.lead().settled {
+                if partition.lead().is_local && partition.lead().committed_in_term {
                     transactions.look_at(&partition, after).await;
                 }
             }
@@ -98,7 +98,7 @@ impl Transactions {
             open
         });
         for producer in old.await.unwrap_or_default() {
-            let part = Part::Records(partition.topic, partition.number);
+            let part = Participant::Records(partition.topic, partition.number);
             match self.owner(producer.id, part).await {
                 Ok(Some(_)) => {}
                 Ok(None) => {
@@ -146,7 +146,7 @@ impl Transactions {
     pub(crate) async fn owner(
         &self,
         producer: i64,
-        part: Part,
+        part: Participant,
     ) -> Result<Option<String>, ApiError> {
         let topic = TRANSACTIONS_TOPIC.find(&self.core);
         let (topic, count) = topic.ok_or_else(moving::<Rules>)?;
@@ -192,7 +192,7 @@ impl Transactions {
             part,
         };
         match handle.call(input).await? {
-            Answer::Owner(id) => Ok(pb::OwnerOfTransactionResponse {
+            TransactionResponse::Owner(id) => Ok(pb::OwnerOfTransactionResponse {
                 transactional_id: id.map(|id| id.to_string()),
             }),
             _ => Err(malformed("the response has no owner")),

@@ -26,8 +26,12 @@ use timberline_proto::internal as pb;
 use timberline_proto::v1::SetFeatureLevelRequest;
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
-use timberline_state::transactions::api::{Answer, Call, Input, Listed, Refusal, Settings, View};
-use timberline_state::transactions::{PARTITIONS, PARTS_MAX, TOPIC, Transactions as Rules, record};
+use timberline_state::transactions::api::{
+    Call, Input, Listed, Settings, TransactionRejection, TransactionResponse, View,
+};
+use timberline_state::transactions::{
+    PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as Rules, record,
+};
 use tokio::sync::{Notify, oneshot};
 
 use crate::coordinators::Coordinators;
@@ -53,8 +57,8 @@ const CERTAIN_WITHIN: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 impl Coordinator for Rules {
-    type Answer = Answer;
-    type Reply = Option<oneshot::Sender<Answer>>;
+    type Answer = TransactionResponse;
+    type Reply = Option<oneshot::Sender<TransactionResponse>>;
     const OF: &'static str = "the transactional ID";
 }
 
@@ -168,10 +172,10 @@ impl Transactions {
         &self,
         name: &str,
         input: impl FnOnce(Call) -> Input,
-    ) -> Result<Answer, ApiError> {
+    ) -> Result<TransactionResponse, ApiError> {
         match self.find(name)?.here()?.call(input).await? {
-            Answer::Refused(why) => {
-                if why == Refusal::Timeout {
+            TransactionResponse::Refused(why) => {
+                if why == TransactionRejection::Timeout {
                     self.warn_of_timeout(name);
                 }
                 Err(refused(why, &self.settings))
@@ -203,12 +207,12 @@ impl Transactions {
         &self,
         name: &str,
         input: impl FnOnce(Call) -> Input,
-    ) -> Result<Answer, ApiError> {
+    ) -> Result<TransactionResponse, ApiError> {
         let has_begun = || TRANSACTIONS_TOPIC.find(&self.core).is_some();
         if !has_begun() {
             self.core.confirm(CERTAIN_WITHIN).await?;
             if !has_begun() {
-                return Err(refused(Refusal::UnknownId, &self.settings));
+                return Err(refused(TransactionRejection::UnknownId, &self.settings));
             }
         }
         self.ask(name, input).await
@@ -221,14 +225,14 @@ impl Transactions {
     pub(crate) async fn list(&self, listed: Listed) -> Result<Vec<View>, ApiError> {
         let topic = self.core.directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
-        let led = hosted.iter().filter(|partition| partition.lead().here);
+        let led = hosted.iter().filter(|partition| partition.lead().is_local);
         let running: Option<Vec<Handle>> = led
             .map(|partition| self.running.at(partition.number))
             .collect();
         let mut all = Vec::new();
         for handle in running.ok_or_else(moving::<Rules>)? {
             match handle.call(|call| Input::List { call, listed }).await? {
-                Answer::List(views) => all.extend(views),
+                TransactionResponse::List(views) => all.extend(views),
                 _ => return Err(malformed("the response has no transactional IDs")),
             }
         }
@@ -279,7 +283,7 @@ impl Transactions {
             begins: request.begins,
         };
         match self.ask(&name, input).await? {
-            Answer::Number(number) => Ok(number),
+            TransactionResponse::Number(number) => Ok(number),
             _ => Err(malformed("the response has no transaction number")),
         }
     }
@@ -289,37 +293,37 @@ fn malformed(why: &str) -> ApiError {
     ApiError::new(Reason::MalformedMessage, why)
 }
 
-fn refused(why: Refusal, settings: &Settings) -> ApiError {
+fn refused(why: TransactionRejection, settings: &Settings) -> ApiError {
     let (reason, why) = match why {
-        Refusal::UnknownId => (
+        TransactionRejection::UnknownId => (
             Reason::UnknownTransactionalId,
             "no producer has this transactional ID",
         ),
-        Refusal::OtherProducer => (
+        TransactionRejection::OtherProducer => (
             Reason::UnknownTransactionalId,
             "the transactional ID belongs to another producer",
         ),
-        Refusal::Fenced => (
+        TransactionRejection::Fenced => (
             Reason::ProducerFenced,
             "another producer has taken over this transactional ID",
         ),
-        Refusal::TimedOut => {
+        TransactionRejection::TimedOut => {
             let why = "the transaction was aborted: it took too long, or an administrator ended it";
             return ApiError::new(Reason::InvalidTransactionState, why).with(TIMED_OUT, true);
         }
-        Refusal::NotRegistered => (
+        TransactionRejection::NotRegistered => (
             Reason::NotInTransaction,
             "the partition was not added to the transaction",
         ),
-        Refusal::InvalidState => (
+        TransactionRejection::InvalidState => (
             Reason::InvalidTransactionState,
             "there is no such transaction to end",
         ),
-        Refusal::Concurrent => (
+        TransactionRejection::Concurrent => (
             Reason::ConcurrentTransactions,
             "the previous transaction with this ID is still completing",
         ),
-        Refusal::Timeout => {
+        TransactionRejection::Timeout => {
             let max = Duration::from_millis(settings.timeout_max_ms.into());
             let why = format!(
                 "the transaction timeout must be from 1 ms to {max:?}, which is transactions.max_timeout"
@@ -327,15 +331,16 @@ fn refused(why: Refusal, settings: &Settings) -> ApiError {
             return ApiError::invalid("transaction_timeout_ms", why);
         }
         // Not retriable.
-        Refusal::TooManyParts => {
-            let why = format!("a transaction can include at most {PARTS_MAX} partitions");
-            return ApiError::new(Reason::InvalidTransactionState, why).with("limit", PARTS_MAX);
+        TransactionRejection::TooManyParts => {
+            let why = format!("a transaction can include at most {PARTICIPANTS_MAX} partitions");
+            return ApiError::new(Reason::InvalidTransactionState, why)
+                .with("limit", PARTICIPANTS_MAX);
         }
-        Refusal::TooManyIds => (
+        TransactionRejection::TooManyIds => (
             Reason::Overloaded,
             "the coordinator has too many transactional IDs",
         ),
-        Refusal::NoIds => return moving::<Rules>(),
+        TransactionRejection::NoIds => return moving::<Rules>(),
     };
     ApiError::new(reason, why)
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use prost::Message;
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
-use timberline_state::machine::{Machine, Runner};
+use timberline_state::machine::{Runner, StateMachine};
 use timberline_state::transactions::Transactions as Rules;
-use timberline_state::transactions::api::{Answer, Call, Effect, Input};
+use timberline_state::transactions::api::{Call, Effect, Input, TransactionResponse};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::ending::end;
@@ -62,7 +62,7 @@ pub(super) struct TransactionService {
     shared: Arc<Transactions>,
     /// Background tasks report their results through this.
     handle: Handle,
-    calls: HashMap<Call, oneshot::Sender<Answer>>,
+    calls: HashMap<Call, oneshot::Sender<TransactionResponse>>,
     abort_permits: Arc<Semaphore>,
 }
 
@@ -98,7 +98,7 @@ impl Service for TransactionService {
         let mut state = replay.state;
         state.activate(now(&shared.core));
         let mut image_bytes = 0;
-        state.image(&mut |record| image_bytes += record.len() as u64);
+        state.snapshot(&mut |record| image_bytes += record.len() as u64);
         let mut runner = Runner::new(state, replay.bytes.saturating_sub(image_bytes), image_bytes);
         if let Some(cause) = replay.first_cause {
             let count = replay.inconsistencies;
@@ -111,7 +111,7 @@ impl Service for TransactionService {
             let metrics = &shared.core.metrics;
             metrics.transaction_log_inconsistencies.inc_by(count);
             shared.records_lost.notify_one();
-            runner.renew();
+            runner.force_snapshot();
         }
         let service = TransactionService {
             shared: Arc::clone(shared),

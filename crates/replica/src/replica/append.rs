@@ -1,14 +1,14 @@
 //! Appends client batches (after sequence checks), commands and trims.
 
 use bytes::Bytes;
-use timberline_consensus::{Proposal, Refused};
+use timberline_consensus::{Proposal, ProposalRejection};
 use timberline_record::{Batch, BatchHeader};
 use timberline_storage::{Appended, Decision, Error, SequenceCheck};
 
-use super::{Around, Replica};
+use super::{BurstContext, Replica};
 use crate::bugs::Bug;
-use crate::outside::{Fault, Outside};
-use crate::refusal::{Acked, Refusal};
+use crate::host::{Fault, Host};
+use crate::rejection::{Acked, Rejection};
 
 /// How a client's batch is written.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,24 +25,24 @@ pub struct WriteRules {
     pub at_its_offset: bool,
 }
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     /// Writes or rejects a client batch.
     pub(crate) fn write(
         &mut self,
         batch: Batch,
         rules: WriteRules,
         mut waiter: O::Waiter,
-        around: &mut Around<'_, O>,
+        context: &mut BurstContext<'_, O>,
     ) {
-        match self.admit(batch, rules, around) {
-            Ok(acked) if acked.duplicate && around.settings.has(Bug::AnswerDuplicateAtOnce) => {
-                around.outside.answer(&self.partition, waiter, Ok(acked));
+        match self.admit(batch, rules, context) {
+            Ok(acked) if acked.duplicate && context.settings.has(Bug::AnswerDuplicateAtOnce) => {
+                context.outside.respond(&self.partition, waiter, Ok(acked));
             }
             Ok(acked) => {
-                around.outside.appended(&mut waiter);
-                self.answer_when_committed(acked, Some(waiter));
+                context.outside.appended(&mut waiter);
+                self.respond_when_committed(acked, Some(waiter));
             }
-            Err(why) => around.outside.answer(&self.partition, waiter, Err(why)),
+            Err(error) => context.outside.respond(&self.partition, waiter, Err(error)),
         }
     }
 
@@ -51,14 +51,16 @@ impl<O: Outside> Replica<O> {
         &mut self,
         batch: Batch,
         rules: WriteRules,
-        around: &mut Around<'_, O>,
-    ) -> Result<Acked, Refusal> {
+        context: &mut BurstContext<'_, O>,
+    ) -> Result<Acked, Rejection> {
         let header = *batch.header();
-        let admitted = self.check_and_propose(batch, rules, around);
+        let admitted = self.check_and_propose(batch, rules, context);
         if rules.sends_ahead && header.producer_id >= 0 {
             match &admitted {
                 Ok(acked) if !acked.duplicate => self.missing.written(header.producer_id),
-                Err(why) if why.is_passing() => self.missing.refused(&header, around.now.at),
+                Err(error) if error.is_retriable() => {
+                    self.missing.record_rejection(&header, context.now.at)
+                }
                 _ => {}
             }
         }
@@ -70,36 +72,38 @@ impl<O: Outside> Replica<O> {
         &mut self,
         batch: Batch,
         rules: WriteRules,
-        around: &mut Around<'_, O>,
-    ) -> Result<Acked, Refusal> {
+        context: &mut BurstContext<'_, O>,
+    ) -> Result<Acked, Rejection> {
         // Only the leader's sequences are authoritative.
-        self.group.check_leads().map_err(|why| self.refusal(why))?;
+        self.group
+            .check_leads()
+            .map_err(|error| self.rejection(error))?;
         let log_append_time = rules.log_append_time;
         let header = *batch.header();
         let log = self.log();
         if rules.at_its_offset && header.base_offset != log.end_offset() {
-            return Err(Refusal::OffsetMismatch {
+            return Err(Rejection::OffsetMismatch {
                 base_offset: header.base_offset,
                 end_offset: log.end_offset(),
             });
         }
         let last_ms = log.last_append_time_ms();
-        let now_ms = around.outside.append_time_ms(around.now.ms, last_ms);
+        let now_ms = context.outside.append_time_ms(context.now.ms, last_ms);
         let mut acked = Acked {
             log_append_time_ms: log_append_time.then_some(now_ms),
             ..self.acked_at(0)
         };
-        let check = match around.settings.has(Bug::SkipSequences) {
+        let check = match context.settings.has(Bug::SkipSequences) {
             true => SequenceCheck::Accept,
             false => log.check_producer(&header),
         };
         match check {
             SequenceCheck::Accept => {}
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
-                if rules.sends_ahead && self.may_be_early(&header, check, around) =>
+                if rules.sends_ahead && self.may_be_early(&header, check, context) =>
             {
-                let refused_here = self.missing.is_behind_refused(&header);
-                return Err(Refusal::Early { refused_here });
+                let refused_here = self.missing.follows_rejected(&header);
+                return Err(Rejection::Early { refused_here });
             }
             // The producer's state has expired. That cannot happen within a transaction.
             SequenceCheck::Unknown
@@ -116,16 +120,16 @@ impl<O: Outside> Replica<O> {
                 acked.log_append_time_ms = log_append_time.then_some(append_time_ms);
                 return Ok(acked);
             }
-            refused => return Err(Refusal::Sequence(Box::new(header), refused)),
+            refused => return Err(Rejection::Sequence(Box::new(header), refused)),
         }
         self.check_transaction(&header, rules.registered)?;
         let batch = if log_append_time {
             let stamped = batch.with_log_append_time(now_ms);
-            batch.with_header(stamped).map_err(Refusal::Record)?
+            batch.with_header(stamped).map_err(Rejection::Record)?
         } else {
             batch
         };
-        let proposed = self.propose_at(&Proposal::Batch(batch), now_ms, around)?;
+        let proposed = self.propose_at(&Proposal::Batch(batch), now_ms, context)?;
         acked.index = proposed.index;
         acked.base_offset = proposed.base_offset;
         Ok(acked)
@@ -136,15 +140,15 @@ impl<O: Outside> Replica<O> {
         &self,
         header: &BatchHeader,
         check: SequenceCheck,
-        around: &Around<'_, O>,
+        context: &BurstContext<'_, O>,
     ) -> bool {
         let is_unknown = check == SequenceCheck::Unknown;
-        if around.settings.has(Bug::BeginAnywhere) && is_unknown
-            || around.settings.has(Bug::JudgeEarly) && !is_unknown
+        if context.settings.has(Bug::BeginAnywhere) && is_unknown
+            || context.settings.has(Bug::JudgeEarly) && !is_unknown
         {
             return false;
         }
-        if let Some(may_come) = self.missing.may_come(header, around.now.at) {
+        if let Some(may_come) = self.missing.may_come(header, context.now.at) {
             return may_come;
         }
         let log = self.log();
@@ -158,34 +162,34 @@ impl<O: Outside> Replica<O> {
     pub(super) fn propose(
         &mut self,
         proposal: &Proposal,
-        around: &Around<'_, O>,
-    ) -> Result<Appended, Refusal> {
-        self.propose_at(proposal, around.now.ms, around)
+        context: &BurstContext<'_, O>,
+    ) -> Result<Appended, Rejection> {
+        self.propose_at(proposal, context.now.ms, context)
     }
 
     fn propose_at(
         &mut self,
         proposal: &Proposal,
         now_ms: i64,
-        around: &Around<'_, O>,
-    ) -> Result<Appended, Refusal> {
+        context: &BurstContext<'_, O>,
+    ) -> Result<Appended, Rejection> {
         let proposed = self.group.propose(proposal, now_ms);
-        if let Err(Refused::Storage(error)) = &proposed
+        if let Err(ProposalRejection::Storage(error)) = &proposed
             && matches!(error, Error::StorageFull { .. } | Error::Io { .. })
         {
-            self.leave_for_disk(error, around.now.at);
+            self.transfer_after_disk_error(error, context.now.at);
         }
-        proposed.map_err(|why| self.refusal(why))
+        proposed.map_err(|why| self.rejection(why))
     }
 
-    pub(super) fn not_leader(&self) -> Refusal {
-        Refusal::NotLeader(self.current_lead())
+    pub(super) fn not_leader(&self) -> Rejection {
+        Rejection::NotLeader(self.current_leadership())
     }
 
-    pub(super) fn refusal(&self, why: Refused) -> Refusal {
-        match why {
-            Refused::NotLeader { .. } => self.not_leader(),
-            why => Refusal::Group(why),
+    pub(super) fn rejection(&self, error: ProposalRejection) -> Rejection {
+        match error {
+            ProposalRejection::NotLeader { .. } => self.not_leader(),
+            error => Rejection::Group(error),
         }
     }
 
@@ -195,38 +199,43 @@ impl<O: Outside> Replica<O> {
         term: u64,
         payload: Bytes,
         waiter: O::Waiter,
-        around: &mut Around<'_, O>,
+        context: &mut BurstContext<'_, O>,
     ) {
         let proposed = match self.group.term() == term {
-            true => self.propose(&Proposal::Command(payload), around),
+            true => self.propose(&Proposal::Command(payload), context),
             false => Err(self.not_leader()),
         };
-        self.answer_proposed(proposed, waiter, around.outside);
+        self.respond_proposed(proposed, waiter, context.outside);
     }
 
     /// Proposes a compaction decision, only in the term it was planned in. A rejected one is
     /// planned again.
-    pub(crate) fn compact(&mut self, term: u64, decision: Decision, around: &mut Around<'_, O>) {
+    pub(crate) fn compact(
+        &mut self,
+        term: u64,
+        decision: Decision,
+        context: &mut BurstContext<'_, O>,
+    ) {
         if self.group.term() != term || self.group.check_leads().is_err() {
             return;
         }
-        if let Err(why) = self.propose(&Proposal::Decision(decision), around) {
-            self.failed(Fault::Compact(why), around.outside);
+        if let Err(error) = self.propose(&Proposal::Decision(decision), context) {
+            self.failed(Fault::Compact(error), context.outside);
         }
     }
 
-    fn answer_proposed(
+    fn respond_proposed(
         &mut self,
-        proposed: Result<Appended, Refusal>,
+        proposed: Result<Appended, Rejection>,
         waiter: O::Waiter,
-        outside: &mut O,
+        host: &mut O,
     ) {
         match proposed {
             Ok(appended) => {
                 let acked = self.acked_at(appended.index);
-                self.answer_when_committed(acked, Some(waiter));
+                self.respond_when_committed(acked, Some(waiter));
             }
-            Err(why) => outside.answer(&self.partition, waiter, Err(why)),
+            Err(error) => host.respond(&self.partition, waiter, Err(error)),
         }
     }
 
@@ -235,15 +244,15 @@ impl<O: Outside> Replica<O> {
         &mut self,
         before: Option<i64>,
         waiter: O::Waiter,
-        around: &mut Around<'_, O>,
+        context: &mut BurstContext<'_, O>,
     ) {
         let log = self.log();
         let (log_start, high_watermark) = (log.log_start(), log.high_watermark());
         let target = before.unwrap_or(high_watermark);
-        let answer = if !self.group.is_leader() {
+        let response = if !self.group.is_leader() {
             Err(self.not_leader())
         } else if target > high_watermark || target < 0 {
-            Err(Refusal::OutOfRange {
+            Err(Rejection::OutOfRange {
                 target,
                 log_start,
                 high_watermark,
@@ -251,9 +260,9 @@ impl<O: Outside> Replica<O> {
         } else if target <= log_start {
             Ok(self.acked_at(0))
         } else {
-            let proposed = self.propose(&Proposal::LogStart(target), around);
-            return self.answer_proposed(proposed, waiter, around.outside);
+            let proposed = self.propose(&Proposal::LogStart(target), context);
+            return self.respond_proposed(proposed, waiter, context.outside);
         };
-        around.outside.answer(&self.partition, waiter, answer);
+        context.outside.respond(&self.partition, waiter, response);
     }
 }

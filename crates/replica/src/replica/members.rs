@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use timberline_consensus::{Change, NodeId, PeerView};
 
-use super::{Around, Replica};
-use crate::heard::Heard;
-use crate::lead::{Follower, Progress};
-use crate::outside::Outside;
-use crate::refusal::Refusal;
+use super::{BurstContext, Replica};
+use crate::heartbeats::ShardHeartbeats;
+use crate::host::Host;
+use crate::leadership::{Follower, Progress};
+use crate::rejection::Rejection;
 
-/// Maximum transfers caused by disk errors within [`LEAVES_WITHIN`]. Several are allowed because
-/// the controller may move leadership back.
-const LEAVES_MAX: u8 = 3;
-const LEAVES_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum transfers caused by disk errors within [`DISK_TRANSFER_WINDOW`]. Several are allowed
+/// because the controller may move leadership back.
+const DISK_TRANSFERS_MAX: u8 = 3;
+const DISK_TRANSFER_WINDOW: Duration = Duration::from_secs(30);
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     pub(super) fn broker_of(&self, node: NodeId) -> Option<i32> {
         self.group.membership().broker_of(node).or_else(|| {
             let mut senders = self.senders.iter().rev();
@@ -46,8 +46,8 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Connections to a broker were reset and cannot be reopened.
-    pub(crate) fn lost(&mut self, broker: i32, heard: &Heard) {
-        self.note_heard_shard(heard);
+    pub(crate) fn lost(&mut self, broker: i32, heard: &ShardHeartbeats) {
+        self.record_shard_contact(heard);
         if self.lead.leader == Some(broker) {
             self.succession.lost();
         }
@@ -58,8 +58,8 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Messages to or from a broker may have been lost.
-    pub(crate) fn unreachable(&mut self, broker: i32, heard: &Heard) {
-        self.note_heard_shard(heard);
+    pub(crate) fn unreachable(&mut self, broker: i32, heard: &ShardHeartbeats) {
+        self.record_shard_contact(heard);
         for member in self.group.membership().members() {
             if member.broker == broker {
                 self.group.unreachable(member.node);
@@ -68,11 +68,11 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Transfers leadership to a broker, or to the most up-to-date voter.
-    pub(crate) fn transfer(&mut self, to: Option<i32>) -> Result<(), Refusal> {
+    pub(crate) fn transfer(&mut self, to: Option<i32>) -> Result<(), Rejection> {
         if !self.group.is_leader() {
             return Err(self.not_leader());
         }
-        let best = self.successor(to).ok_or(Refusal::NoSuccessor)?;
+        let best = self.successor(to).ok_or(Rejection::NoSuccessor)?;
         self.group.transfer(best);
         Ok(())
     }
@@ -91,10 +91,15 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Transfers leadership after a failed append. Rate-limited, since all disks may be full.
-    pub(super) fn leave_for_disk(&mut self, error: &timberline_storage::Error, now: Instant) {
-        let lately = |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < LEAVES_WITHIN;
+    pub(super) fn transfer_after_disk_error(
+        &mut self,
+        error: &timberline_storage::Error,
+        now: Instant,
+    ) {
+        let lately =
+            |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < DISK_TRANSFER_WINDOW;
         let (since, times) = self.left_for_disk.filter(lately).unwrap_or((now, 0));
-        if times == LEAVES_MAX {
+        if times == DISK_TRANSFERS_MAX {
             return;
         }
         if let Some(successor) = self.successor(None) {
@@ -109,22 +114,22 @@ impl<O: Outside> Replica<O> {
         revision: u64,
         changes: Vec<Change>,
         now_ms: i64,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         self.group
             .propose_membership(revision, changes, now_ms)
-            .map_err(|why| self.refusal(why))
+            .map_err(|error| self.rejection(error))
     }
 
     /// Updates and announces the in-sync set. Uses the previous check's commit index, since under
     /// load some follower always lacks the latest. Returns whether an iteration is needed.
-    pub(crate) fn look_who_is_in_sync(&mut self, around: &mut Around<'_, O>) -> bool {
+    pub(crate) fn update_in_sync(&mut self, context: &mut BurstContext<'_, O>) -> bool {
         if !self.group.is_leader() {
             return false;
         }
         let gives_up = !self.offered.is_empty();
-        self.give_up_offers(around);
+        self.expire_offers(context);
         let now = (self.group.term(), self.group.commit_index());
-        let before = std::mem::replace(&mut self.looked, now);
+        let before = std::mem::replace(&mut self.last_in_sync_check, now);
         // A new leader has nothing to compare with.
         let committed = if before.0 == now.0 { before.1 } else { now.1 };
         let node = self.group.node();
@@ -149,8 +154,8 @@ impl<O: Outside> Replica<O> {
             followers,
         };
         let alone = progress.followers.is_empty();
-        let outside = &mut *around.outside;
-        outside.set_progress(&self.partition, (!alone).then_some(progress));
+        let host = &mut *context.outside;
+        host.set_progress(&self.partition, (!alone).then_some(progress));
         let has_it =
             |peer: &&PeerView| peer.node == node || (peer.active && peer.matched >= committed);
         let mut brokers: Vec<i32> = peers
@@ -160,17 +165,17 @@ impl<O: Outside> Replica<O> {
             .filter_map(|peer| membership.broker_of(peer.node))
             .collect();
         brokers.sort_unstable();
-        if outside.set_in_sync(&self.partition, brokers) {
+        if host.set_in_sync(&self.partition, brokers) {
             tracing::debug!(replica = %self.id(), committed, ?peers, "in sync");
-            outside.tell_lead(&self.partition, self.lead);
+            host.announce_leadership(&self.partition, self.lead);
         }
         gives_up
     }
 
     /// Expires snapshot offers that were lost or whose download failed.
-    fn give_up_offers(&mut self, around: &Around<'_, O>) {
-        let (now, patience) = (around.now.at, around.settings.offered_for);
-        let late = |(_, at): &&(NodeId, Instant)| now.saturating_duration_since(*at) > patience;
+    fn expire_offers(&mut self, context: &BurstContext<'_, O>) {
+        let (now, timeout) = (context.now.at, context.settings.offered_for);
+        let late = |(_, at): &&(NodeId, Instant)| now.saturating_duration_since(*at) > timeout;
         let Some((node, _)) = self.offered.iter().find(late).copied() else {
             return;
         };

@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 use timberline_record::BatchHeader;
 
 /// Time to wait for an earlier batch before checking against the log alone.
-const PATIENCE: Duration = Duration::from_secs(1);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a rejection expires.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 /// Maximum tracked producers; the oldest is evicted first.
 const PRODUCERS_MAX: usize = 1_000;
 
 /// A producer's rejected batches that are still unwritten.
-struct Refused {
+struct Rejected {
     epoch: i16,
     /// The lowest rejected sequence.
     first: i32,
@@ -30,7 +30,7 @@ struct Refused {
 
 /// Rejected batches by producer ID.
 #[derive(Default)]
-pub(super) struct Missing(BTreeMap<i64, Refused>);
+pub(super) struct Missing(BTreeMap<i64, Rejected>);
 
 /// Whether one sequence precedes another, allowing for wraparound.
 fn is_before(one: i32, other: i32) -> bool {
@@ -39,9 +39,9 @@ fn is_before(one: i32, other: i32) -> bool {
 
 impl Missing {
     /// Records a retriable rejection.
-    pub(super) fn refused(&mut self, batch: &BatchHeader, now: Instant) {
+    pub(super) fn record_rejection(&mut self, batch: &BatchHeader, now: Instant) {
         let (id, epoch, first) = (batch.producer_id, batch.producer_epoch, batch.base_sequence);
-        let refused = Refused {
+        let refused = Rejected {
             epoch,
             first,
             since: now,
@@ -56,14 +56,14 @@ impl Missing {
             Some(known) => *known = refused,
             None => {
                 if self.0.len() >= PRODUCERS_MAX {
-                    self.forget(now);
+                    self.evict(now);
                 }
                 self.0.insert(id, refused);
             }
         }
     }
 
-    fn forget(&mut self, now: Instant) {
+    fn evict(&mut self, now: Instant) {
         self.0.retain(|_, refused| !refused.is_over(now));
         let oldest = self.0.iter().min_by_key(|(_, refused)| refused.since);
         if let Some(id) = oldest.map(|(&id, _)| id)
@@ -76,7 +76,7 @@ impl Missing {
     /// Drops old rejections on election, since another leader may have written those batches.
     pub(super) fn begin_leading(&mut self, now: Instant) {
         self.0
-            .retain(|_, refused| now.duration_since(refused.since) < PATIENCE);
+            .retain(|_, refused| now.duration_since(refused.since) < RETRY_TIMEOUT);
     }
 
     /// Clears the producer's entry after a successful write.
@@ -87,7 +87,7 @@ impl Missing {
     }
 
     /// Whether this replica rejected an earlier batch.
-    pub(super) fn is_behind_refused(&self, batch: &BatchHeader) -> bool {
+    pub(super) fn follows_rejected(&self, batch: &BatchHeader) -> bool {
         let refused = self.0.get(&batch.producer_id);
         refused.is_some_and(|refused| {
             refused.epoch == batch.producer_epoch && refused.first != batch.base_sequence
@@ -102,11 +102,11 @@ impl Missing {
         }
         // The client retried this batch without any earlier one.
         let is_first = refused.first == batch.base_sequence;
-        Some(!is_first || now.duration_since(refused.since) < PATIENCE)
+        Some(!is_first || now.duration_since(refused.since) < RETRY_TIMEOUT)
     }
 }
 
-impl Refused {
+impl Rejected {
     fn is_over(&self, now: Instant) -> bool {
         now.duration_since(self.since) > REMEMBERED_FOR
     }
@@ -130,23 +130,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_a_refused_batch_waits_for_it() {
+    fn later_batches_wait_for_a_rejected_batch() {
         let mut missing = Missing::default();
         let now = Instant::now();
         assert_eq!(missing.may_come(&batch(7, 0, 6), now), None);
-        missing.refused(&batch(7, 0, 6), now);
-        missing.refused(&batch(7, 0, 5), now);
-        missing.refused(&batch(7, 0, 7), now);
-        let later = now + PATIENCE;
+        missing.record_rejection(&batch(7, 0, 6), now);
+        missing.record_rejection(&batch(7, 0, 5), now);
+        missing.record_rejection(&batch(7, 0, 7), now);
+        let later = now + RETRY_TIMEOUT;
         assert_eq!(missing.may_come(&batch(7, 0, 5), now), Some(true));
         assert_eq!(missing.may_come(&batch(7, 0, 5), later), Some(false));
         assert_eq!(missing.may_come(&batch(7, 0, 6), later), Some(true));
-        let behind = |sequence| missing.is_behind_refused(&batch(7, 0, sequence));
+        let behind = |sequence| missing.follows_rejected(&batch(7, 0, sequence));
         assert!(!behind(5) && behind(6));
         // A new epoch resets the state, and an older epoch does not restore its batches.
         assert_eq!(missing.may_come(&batch(7, 1, 6), now), None);
-        missing.refused(&batch(7, 1, 1), now);
-        missing.refused(&batch(7, 0, 9), now);
+        missing.record_rejection(&batch(7, 1, 1), now);
+        missing.record_rejection(&batch(7, 0, 9), now);
         assert_eq!(missing.may_come(&batch(7, 1, 2), now), Some(true));
         missing.written(7);
         assert_eq!(missing.may_come(&batch(7, 1, 2), now), None);
@@ -156,9 +156,9 @@ mod tests {
     fn a_new_leader_waits_only_for_what_it_has_just_refused() {
         let mut missing = Missing::default();
         let now = Instant::now();
-        let later = now + PATIENCE;
-        missing.refused(&batch(7, 0, 5), now);
-        missing.refused(&batch(8, 0, 5), later);
+        let later = now + RETRY_TIMEOUT;
+        missing.record_rejection(&batch(7, 0, 5), now);
+        missing.record_rejection(&batch(8, 0, 5), later);
         missing.begin_leading(later);
         assert_eq!(missing.may_come(&batch(7, 0, 6), later), None);
         assert_eq!(missing.may_come(&batch(8, 0, 6), later), Some(true));
@@ -171,15 +171,15 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded_in_number_and_time() {
+    fn tracking_is_bounded_in_count_and_time() {
         let mut missing = Missing::default();
         let now = Instant::now();
         for id in 0..=PRODUCERS_MAX as i64 {
-            missing.refused(&batch(id, 0, 1), now + Duration::from_millis(id as u64));
+            missing.record_rejection(&batch(id, 0, 1), now + Duration::from_millis(id as u64));
         }
         assert_eq!(missing.0.len(), PRODUCERS_MAX);
         assert_eq!(missing.may_come(&batch(0, 0, 2), now), None);
-        let over = now + REMEMBERED_FOR + PATIENCE * 2;
+        let over = now + REMEMBERED_FOR + RETRY_TIMEOUT * 2;
         assert_eq!(missing.may_come(&batch(9, 0, 2), over), None);
     }
 }

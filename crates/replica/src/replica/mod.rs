@@ -7,11 +7,11 @@
 //! disk. Submodules: `append` (proposals), `missing` (expected retries), `responses`, `leadership`,
 //! `members`, `snapshots` and `transactions`.
 
-mod answers;
 mod append;
-mod lead;
+mod leadership;
 mod members;
 mod missing;
+mod responses;
 mod snapshots;
 mod transactions;
 
@@ -20,18 +20,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use timberline_consensus::{
-    Alive, Body, Envelope, Group, Member, NodeId, Output, Proposal, Pulse, Tick, View,
+    Body, Envelope, Group, Member, NodeId, Output, Proposal, Pulse, ShardLiveness, Tick, View,
 };
 use timberline_storage::{Ages, Log, ReplicaId};
 
 pub use self::append::WriteRules;
 
-use self::answers::Pending;
 use self::missing::Missing;
+use self::responses::Pending;
 use crate::bugs::Bug;
-use crate::heard::Heard;
-use crate::lead::Lead;
-use crate::outside::{Fault, Outside};
+use crate::heartbeats::ShardHeartbeats;
+use crate::host::{Fault, Host};
+use crate::leadership::LeaderState;
 use crate::succession::Succession;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
@@ -49,7 +49,7 @@ pub(crate) struct Sends {
 }
 
 /// The context passed to a replica during a burst.
-pub(crate) struct Around<'a, O> {
+pub(crate) struct BurstContext<'a, O> {
     pub(crate) settings: &'a Settings,
     pub(crate) now: Now,
     pub(crate) outside: &'a mut O,
@@ -57,7 +57,7 @@ pub(crate) struct Around<'a, O> {
 }
 
 /// A replica of a partition. Uses little memory while idle, because a broker may host ten thousand.
-pub struct Replica<O: Outside> {
+pub struct Replica<O: Host> {
     group: LogGroup,
     /// The replica is scheduled in this burst.
     pub(crate) touched: bool,
@@ -66,7 +66,7 @@ pub struct Replica<O: Outside> {
     /// The tick at which a quiescent replica wakes.
     pub(crate) quiet_until: u64,
     /// The last announced leadership.
-    lead: Lead,
+    lead: LeaderState,
     succession: Succession,
     /// Non-member senders and their brokers, most recent last.
     senders: Vec<(NodeId, i32)>,
@@ -82,7 +82,7 @@ pub struct Replica<O: Outside> {
     /// The log's tail has been marked as lost.
     end_is_lost: bool,
     /// Term and commit index at the last in-sync check.
-    looked: (u64, u64),
+    last_in_sync_check: (u64, u64),
     /// The last index at election, used for followers that have not responded yet.
     led_from: u64,
     /// Window start and count of leadership transfers caused by failed appends.
@@ -91,14 +91,14 @@ pub struct Replica<O: Outside> {
     offered: Vec<(NodeId, Instant)>,
 }
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     pub(crate) fn new(group: LogGroup, partition: O::Partition) -> Replica<O> {
         Replica {
             group,
             touched: false,
             ticking: false,
             quiet_until: 0,
-            lead: Lead::default(),
+            lead: LeaderState::default(),
             succession: Succession::default(),
             senders: Vec::new(),
             partition,
@@ -107,7 +107,7 @@ impl<O: Outside> Replica<O> {
             trimming_to: None,
             pulling: false,
             end_is_lost: false,
-            looked: (0, 0),
+            last_in_sync_check: (0, 0),
             led_from: 0,
             left_for_disk: None,
             offered: Vec::new(),
@@ -143,41 +143,43 @@ impl<O: Outside> Replica<O> {
         self.log().spec().replica
     }
 
-    fn failed(&self, fault: Fault, outside: &mut O) {
-        outside.failed(&self.partition, self.id(), fault);
+    fn failed(&self, fault: Fault, host: &mut O) {
+        host.failed(&self.partition, self.id(), fault);
     }
 
     /// Has acknowledged entries that an older directory copy lacks repaired from peers, then
     /// rejoins the group.
-    fn make_end_good(&mut self, outside: &mut O) {
-        let Some(why) = self.group.lost_end() else {
+    fn repair_lost_tail(&mut self, host: &mut O) {
+        let Some(reason) = self.group.lost_end() else {
             return;
         };
         if !self.end_is_lost {
-            self.log().mark_tail_lost(why.to_owned());
+            self.log().mark_tail_lost(reason.to_owned());
             self.end_is_lost = true;
         } else if self.log().unverified().is_none() && self.is_durable() {
             self.end_is_lost = false;
-            self.open_again(outside);
+            self.open_again(host);
         }
     }
 
     /// Marks the log as an older copy.
-    pub(crate) fn lose_end(&mut self, why: &str) {
-        self.group.lose_end(why.to_owned());
+    pub(crate) fn lose_end(&mut self, reason: &str) {
+        self.group.lose_end(reason.to_owned());
     }
 
     /// Announces leadership changes, acknowledges committed entries and queues messages.
-    pub(crate) fn turn(&mut self, around: &mut Around<'_, O>) {
-        self.make_end_good(around.outside);
-        let is_read = around.outside.is_read_here(&self.partition);
+    pub(crate) fn run_iteration(&mut self, context: &mut BurstContext<'_, O>) {
+        self.repair_lost_tail(context.outside);
+        let is_read = context.outside.is_read_here(&self.partition);
         self.group.set_read(is_read);
-        let rose = self.group.turn(around.now.ms, &mut around.sends.output);
-        self.offer(around);
-        self.post(around.sends);
-        let lead = self.current_lead();
+        let rose = self
+            .group
+            .run_iteration(context.now.ms, &mut context.sends.output);
+        self.offer(context);
+        self.post(context.sends);
+        let lead = self.current_leadership();
         if lead != self.lead {
-            self.lead_changed(lead, around);
+            self.leadership_changed(lead, context);
         }
         if rose {
             let started = self.log().log_start();
@@ -186,36 +188,38 @@ impl<O: Outside> Replica<O> {
             }
             // A deferred no-op is not readable.
             let readable = self.log().commit_index();
-            around.outside.advanced(&self.partition, readable);
+            context.outside.advanced(&self.partition, readable);
         }
         if !self.pending.is_empty() {
-            self.answer_committed(self.group.commit_index(), around.outside);
+            self.respond_committed(self.group.commit_index(), context.outside);
         }
     }
 
     /// Records a message from the leader, received no earlier than `at`.
-    fn note_heard(&mut self, envelope: &Envelope, at: Instant) {
+    fn record_contact(&mut self, envelope: &Envelope, at: Instant) {
         if self.group.leader() != Some(envelope.from) || envelope.term != self.group.term() {
             return;
         }
         let log = self.group.log();
         let committed_in = || log.term_at(log.commit_index());
-        self.succession.heard(envelope.term, at, committed_in);
+        self.succession
+            .record_contact(envelope.term, at, committed_in);
         if matches!(envelope.body, Body::TimeoutNow) {
             self.succession.handed_over(envelope.term);
         }
     }
 
     /// In a quiescent group, shard heartbeats count as leader heartbeats.
-    pub(crate) fn note_heard_shard(&mut self, heard: &Heard) {
-        if !self.group.is_quiet() || self.group.is_leader() {
+    pub(crate) fn record_shard_contact(&mut self, heard: &ShardHeartbeats) {
+        if !self.group.is_quiescent() || self.group.is_leader() {
             return;
         }
         if let Some(node) = self.group.leader()
             && let Some(broker) = self.group.membership().broker_of(node)
         {
             let replica = replica_of(node, self.is_metadata());
-            self.succession.heard_shard(heard.at(broker, replica));
+            self.succession
+                .record_shard_contact(heard.at(broker, replica));
         }
     }
 
@@ -234,25 +238,25 @@ impl<O: Outside> Replica<O> {
         &mut self,
         from: i32,
         envelope: Envelope,
-        alive: &Alive,
-        around: &mut Around<'_, O>,
+        alive: &ShardLiveness,
+        context: &mut BurstContext<'_, O>,
     ) -> bool {
         let asks_for_vote = matches!(envelope.body, Body::PreVote(_) | Body::Vote(_));
-        if asks_for_vote && !self.is_metadata() && !around.outside.may_vote() {
+        if asks_for_vote && !self.is_metadata() && !context.outside.may_vote() {
             return false;
         }
         let node = envelope.from;
         let silent_for = alive.silent_for(from, replica_of(node, self.is_metadata()));
         match self.group.membership().broker_of(node) {
             Some(broker) if broker != from => {
-                self.failed(Fault::WrongBroker(node, broker, from), around.outside);
+                self.failed(Fault::WrongBroker(node, broker, from), context.outside);
                 return false;
             }
             Some(_) => {
-                self.note_heard(&envelope, around.now.began);
-                match self.group.pulse(&envelope, alive.now(), silent_for) {
+                self.record_contact(&envelope, context.now.began);
+                match self.group.try_heartbeat(&envelope, alive.now(), silent_for) {
                     Pulse::Beat(reply) => {
-                        around.sends.messages.entry(from).or_default().push(reply);
+                        context.sends.messages.entry(from).or_default().push(reply);
                         return false;
                     }
                     Pulse::Reply => return false,
@@ -272,9 +276,9 @@ impl<O: Outside> Replica<O> {
             && mark.index > committed
         {
             let mark = mark.clone();
-            self.pull(from, node, envelope.term, mark, around.outside);
-        } else if let Err(why) = self.group.step(envelope) {
-            self.failed(Fault::Message(node, why), around.outside);
+            self.pull(from, node, envelope.term, mark, context.outside);
+        } else if let Err(reason) = self.group.step(envelope) {
+            self.failed(Fault::Message(node, reason), context.outside);
         }
         true
     }
@@ -285,19 +289,19 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Whether the replica is quiescent.
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.group.is_quiet()
+    pub(crate) fn is_quiescent(&self) -> bool {
+        self.group.is_quiescent()
     }
 
     /// Ticks the group. Except in the metadata group, campaigning requires current metadata.
     pub(crate) fn tick(
         &mut self,
-        alive: &Alive,
-        heard: &Heard,
+        alive: &ShardLiveness,
+        heard: &ShardHeartbeats,
         is_current: bool,
         sends: &mut Sends,
     ) -> Tick {
-        self.note_heard_shard(heard);
+        self.record_shard_contact(heard);
         let of_metadata = self.is_metadata();
         self.group.withhold(!is_current && !of_metadata);
         let silent_for =
@@ -328,18 +332,18 @@ impl<O: Outside> Replica<O> {
     }
 
     /// A follower's missing entries, if small enough for the priority connection.
-    pub(crate) fn little_entries(&mut self, node: NodeId) -> Option<Envelope> {
-        self.group.little_entries(node)
+    pub(crate) fn priority_entries(&mut self, node: NodeId) -> Option<Envelope> {
+        self.group.priority_entries(node)
     }
 
     /// Whether a follower should switch to the priority connection.
-    pub(crate) fn is_to_go_beside(&self, node: NodeId) -> bool {
-        self.group.is_to_go_beside(node)
+    pub(crate) fn should_switch_to_priority(&self, node: NodeId) -> bool {
+        self.group.should_switch_to_priority(node)
     }
 
     /// A log-end probe for a follower, if due.
-    pub(crate) fn question(&mut self, node: NodeId) -> Option<Envelope> {
-        self.group.question(node)
+    pub(crate) fn probe_log_end(&mut self, node: NodeId) -> Option<Envelope> {
+        self.group.probe_log_end(node)
     }
 
     pub(crate) fn cold_done(&mut self, node: NodeId) {
@@ -351,12 +355,12 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Restarts a group that stopped on a write failure, once writes are possible.
-    fn revive(&mut self, outside: &mut O) {
+    fn revive(&mut self, host: &mut O) {
         if !self.group.stopped_for_now() {
             return;
         }
         if self.is_durable() && self.log().reserve(REVIVED_WITH_BYTES).is_ok() {
-            self.open_again(outside);
+            self.open_again(host);
         }
     }
 
@@ -366,31 +370,31 @@ impl<O: Outside> Replica<O> {
         log.durability().index >= log.last_index() && log.is_hard_state_durable()
     }
 
-    fn open_again(&mut self, outside: &mut O) {
+    fn open_again(&mut self, host: &mut O) {
         match Group::open(self.group.options(), Arc::clone(self.log())) {
             Ok(group) => {
                 tracing::info!(replica = %self.id(), "the replica rejoined its Raft group");
                 self.group = group;
             }
-            Err(error) => self.failed(Fault::Reopen(error), outside),
+            Err(error) => self.failed(Fault::Reopen(error), host),
         }
     }
 
     /// Rolls the segment by age, and proposes retention if the topic's configuration was recently
     /// confirmed.
-    pub(crate) fn housekeep(&mut self, ages: &Ages, around: &mut Around<'_, O>) {
-        self.revive(around.outside);
+    pub(crate) fn housekeep(&mut self, ages: &Ages, context: &mut BurstContext<'_, O>) {
+        self.revive(context.outside);
         let log = self.log();
         log.expire_producers(ages);
         if log.segments() == 0 {
             return;
         }
         if let Err(error) = log.maybe_roll(ages) {
-            self.failed(Fault::Roll(error), around.outside);
+            self.failed(Fault::Roll(error), context.outside);
         }
-        let confirmed = match around.settings.has(Bug::RetainUnconfirmed) {
+        let confirmed = match context.settings.has(Bug::RetainUnconfirmed) {
             true => Some(0),
-            false => around.outside.confirmed(),
+            false => context.outside.confirmed(),
         };
         let Some(revision) = confirmed.filter(|_| self.group.is_leader()) else {
             return;
@@ -402,13 +406,13 @@ impl<O: Outside> Replica<O> {
         if target <= log.log_start() || self.trimming_to.is_some_and(|to| to >= target) {
             return;
         }
-        match self.propose(&Proposal::LogStart(target), around) {
+        match self.propose(&Proposal::LogStart(target), context) {
             Ok(appended) => {
-                around.outside.retains(&self.partition, target, revision);
+                context.outside.retains(&self.partition, target, revision);
                 self.trimming_to = Some(target);
-                self.answer_when_committed(self.acked_at(appended.index), None);
+                self.respond_when_committed(self.acked_at(appended.index), None);
             }
-            Err(refusal) => self.failed(Fault::Retain(refusal), around.outside),
+            Err(rejection) => self.failed(Fault::Retain(rejection), context.outside),
         }
     }
 }

@@ -7,22 +7,22 @@ use std::time::Instant;
 use timberline_consensus::{Body, Envelope, NodeId, SnapshotMark};
 use timberline_storage::Install;
 
-use super::{Around, Replica};
-use crate::outside::{Fault, Offered, Outside};
+use super::{BurstContext, Replica};
+use crate::host::{Fault, Host, OfferedSnapshot};
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     /// Offers snapshots to lagging followers, which then pull the sealed segments.
-    pub(super) fn offer(&mut self, around: &mut Around<'_, O>) {
-        let output = &mut around.sends.output;
+    pub(super) fn offer(&mut self, context: &mut BurstContext<'_, O>) {
+        let output = &mut context.sends.output;
         if let Some(index) = output.close_after.take()
             && let Err(error) = self.log().close_active(index)
         {
-            self.failed(Fault::Close(error), around.outside);
+            self.failed(Fault::Close(error), context.outside);
         }
         for offer in output.snapshots.drain(..) {
             tracing::info!(replica = %self.id(), to = offer.to, term = offer.term, index = offer.mark.index, "a snapshot is offered");
             self.offered.retain(|(node, _)| *node != offer.to);
-            self.offered.push((offer.to, around.now.at));
+            self.offered.push((offer.to, context.now.at));
             output.messages.push(Envelope {
                 group: self.group.tag(),
                 from: self.group.node(),
@@ -40,12 +40,12 @@ impl<O: Outside> Replica<O> {
         from: NodeId,
         term: u64,
         mark: SnapshotMark,
-        outside: &mut O,
+        host: &mut O,
     ) {
         if term < self.group.term() || std::mem::replace(&mut self.pulling, true) {
             return;
         }
-        outside.pull(Offered {
+        host.pull(OfferedSnapshot {
             log: Arc::clone(self.log()),
             broker,
             from,
@@ -62,17 +62,17 @@ impl<O: Outside> Replica<O> {
         from: NodeId,
         term: u64,
         staged: Option<Box<Install>>,
-        outside: &mut O,
+        host: &mut O,
     ) {
         self.pulling = false;
         let Some(staged) = staged else { return };
-        if let Err(why) = self.group.install(from, term, *staged) {
-            self.failed(Fault::Install(Box::new(why)), outside);
+        if let Err(error) = self.group.install(from, term, *staged) {
+            self.failed(Fault::Install(Box::new(error)), host);
         }
     }
 
     /// Extends the offer while the follower is downloading.
-    pub(crate) fn send_goes_on(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn snapshot_progressed(&mut self, node: NodeId, now: Instant) {
         if let Some((_, at)) = self.offered.iter_mut().find(|(other, _)| *other == node) {
             *at = now;
         }

@@ -5,19 +5,19 @@ use timberline_consensus::Proposal;
 use timberline_record::BatchHeader;
 use timberline_storage::Marker;
 
-use super::{Around, Replica};
+use super::{BurstContext, Replica};
 use crate::bugs::Bug;
-use crate::outside::Outside;
-use crate::refusal::{Refusal, TransactionFault};
+use crate::host::Host;
+use crate::rejection::{Rejection, TransactionFault};
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     /// Checks the batch against its producer's open transaction. `registered` is the number of the
     /// transaction it starts.
     pub(super) fn check_transaction(
         &self,
         header: &BatchHeader,
         registered: Option<i32>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if header.producer_id < 0 {
             return Ok(());
         }
@@ -33,7 +33,7 @@ impl<O: Outside> Replica<O> {
             (true, _) if !self.log().may_open_transaction() => TransactionFault::TooMany,
             (true, _) => return Ok(()),
         };
-        Err(Refusal::Transaction(Box::new(*header), fault))
+        Err(Rejection::Transaction(Box::new(*header), fault))
     }
 
     /// Ends a transaction and responds once the marker is committed, even for a duplicate.
@@ -41,27 +41,30 @@ impl<O: Outside> Replica<O> {
         &mut self,
         marker: Marker,
         mut waiter: O::Waiter,
-        around: &mut Around<'_, O>,
+        context: &mut BurstContext<'_, O>,
     ) {
-        let leads = self.group.check_leads().map_err(|why| self.refusal(why));
+        let leads = self
+            .group
+            .check_leads()
+            .map_err(|error| self.rejection(error));
         let known = self.log().transaction_of(marker.producer_id);
         let done = leads.and_then(|()| match known.ended >= marker.number {
             true => Ok(known.ended_at),
             false => {
-                let appended = self.propose(&Proposal::Marker(marker), around)?;
+                let appended = self.propose(&Proposal::Marker(marker), context)?;
                 Ok(appended.index)
             }
         });
         match done {
             Ok(index) => {
-                around.outside.appended(&mut waiter);
+                context.outside.appended(&mut waiter);
                 let acked = self.acked_at(index);
-                if around.settings.has(Bug::TellMarkerEarly) {
-                    return around.outside.answer(&self.partition, waiter, Ok(acked));
+                if context.settings.has(Bug::TellMarkerEarly) {
+                    return context.outside.respond(&self.partition, waiter, Ok(acked));
                 }
-                self.answer_when_committed(acked, Some(waiter));
+                self.respond_when_committed(acked, Some(waiter));
             }
-            Err(why) => around.outside.answer(&self.partition, waiter, Err(why)),
+            Err(error) => context.outside.respond(&self.partition, waiter, Err(error)),
         }
     }
 }

@@ -55,25 +55,25 @@ impl Acl {
         let Some(name) = common_name(&self.user) else {
             return Ok(());
         };
-        let why = format!(
+        let message = format!(
             "`{}` is a certificate subject, not a username; use its common name (CN), `{name}`",
             self.user
         );
-        Err(ApiError::invalid("user", why))
+        Err(ApiError::invalid("user", message))
     }
 
     /// # Errors
     /// `INVALID_ARGUMENT`, which names the field.
-    pub fn read(told: &v1::Acl) -> Result<Acl, ApiError> {
+    pub fn read(proto: &v1::Acl) -> Result<Acl, ApiError> {
         let unknown = |field: &str| ApiError::invalid(field, format!("`{field}` is unknown"));
         let mut acl = Acl {
-            resource: AclResource::try_from(told.resource).map_err(|_| unknown("resource"))?,
-            name: told.name.clone(),
-            pattern: AclPattern::try_from(told.pattern).map_err(|_| unknown("pattern"))?,
-            user: told.user.clone(),
-            host: told.host.clone(),
-            operation: AclOperation::try_from(told.operation).map_err(|_| unknown("operation"))?,
-            deny: told.deny,
+            resource: AclResource::try_from(proto.resource).map_err(|_| unknown("resource"))?,
+            name: proto.name.clone(),
+            pattern: AclPattern::try_from(proto.pattern).map_err(|_| unknown("pattern"))?,
+            user: proto.user.clone(),
+            host: proto.host.clone(),
+            operation: AclOperation::try_from(proto.operation).map_err(|_| unknown("operation"))?,
+            deny: proto.deny,
         };
         let unset = [
             ("resource", acl.resource == AclResource::Unspecified),
@@ -93,14 +93,14 @@ impl Acl {
         }
         let is_cluster = acl.name == CLUSTER && acl.pattern == AclPattern::Literal;
         if acl.resource == AclResource::Cluster && !is_cluster {
-            let why = format!("the cluster resource must be named `{CLUSTER}`");
-            return Err(ApiError::invalid("name", why));
+            let message = format!("the cluster resource must be named `{CLUSTER}`");
+            return Err(ApiError::invalid("name", message));
         }
         Ok(acl)
     }
 
     /// Converts to the form used by the API and the metadata log.
-    pub fn tell(&self) -> v1::Acl {
+    pub fn to_proto(&self) -> v1::Acl {
         v1::Acl {
             resource: self.resource.into(),
             name: self.name.clone(),

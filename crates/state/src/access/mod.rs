@@ -5,8 +5,8 @@
 //! **Invariants.** Access is denied by default. A deny ACL overrides all allow ACLs.
 
 mod acl;
+mod permissions;
 mod quota;
-mod rights;
 mod user;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 pub use acl::{Acl, AclOperation, AclPattern, AclResource, CLUSTER};
-pub use quota::{Entity, Flow, Limits, limit, read_quota, tell_quota};
-pub use rights::{Decision, Question, Rights};
+pub use permissions::{AccessRequest, AclIndex, Decision};
+pub use quota::{Entity, Flow, Limits, limit, quota_to_proto, read_quota};
 pub use user::{User, check_credential, check_name};
 
 /// Maximum number of ACLs.

@@ -48,42 +48,42 @@ impl Limits {
 
 /// # Errors
 /// `INVALID_ARGUMENT`.
-pub fn read_quota(told: &v1::Quota) -> Result<(Entity, Limits), ApiError> {
-    let names = [("user", &told.user), ("client_id", &told.client_id)];
+pub fn read_quota(proto: &v1::Quota) -> Result<(Entity, Limits), ApiError> {
+    let names = [("user", &proto.user), ("client_id", &proto.client_id)];
     if names.iter().all(|(_, name)| name.is_none()) {
-        let why = "a quota requires a user, a client ID, or both";
-        return Err(ApiError::invalid("user", why));
+        let message = "a quota requires a user, a client ID, or both";
+        return Err(ApiError::invalid("user", message));
     }
     for (field, name) in names {
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
         if !name.as_ref().is_none_or(fits) {
-            let why = format!("a name must have 1 to {NAME_BYTES_MAX} bytes");
-            return Err(ApiError::invalid(field, why));
+            let message = format!("a name must have 1 to {NAME_BYTES_MAX} bytes");
+            return Err(ApiError::invalid(field, message));
         }
     }
     let limits = [
-        ("produce_bytes", told.produce_bytes),
-        ("consume_bytes", told.consume_bytes),
-        ("request_micros", told.request_micros),
+        ("produce_bytes", proto.produce_bytes),
+        ("consume_bytes", proto.consume_bytes),
+        ("request_micros", proto.request_micros),
     ];
     if let Some((field, _)) = limits.iter().find(|(_, limit)| *limit == Some(0)) {
-        let why = "a quota must be at least 1; use a deny ACL to block access";
-        return Err(ApiError::invalid(*field, why));
+        let message = "a quota must be at least 1; use a deny ACL to block access";
+        return Err(ApiError::invalid(*field, message));
     }
     let entity = Entity {
-        user: told.user.clone(),
-        client: told.client_id.clone(),
+        user: proto.user.clone(),
+        client: proto.client_id.clone(),
     };
     let limits = Limits {
-        produce: told.produce_bytes,
-        consume: told.consume_bytes,
-        requests: told.request_micros,
+        produce: proto.produce_bytes,
+        consume: proto.consume_bytes,
+        requests: proto.request_micros,
     };
     Ok((entity, limits))
 }
 
 /// Converts to the form used by the API and the metadata log.
-pub fn tell_quota(entity: &Entity, limits: Limits) -> v1::Quota {
+pub fn quota_to_proto(entity: &Entity, limits: Limits) -> v1::Quota {
     v1::Quota {
         user: entity.user.clone(),
         client_id: entity.client.clone(),
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_closest_limit_holds_and_each_has_its_own() {
+    fn most_specific_quota_applies_and_defaults_are_not_shared() {
         let entity = |user: &str, client: &str| Entity {
             user: (!user.is_empty()).then(|| user.to_owned()),
             client: (!client.is_empty()).then(|| client.to_owned()),

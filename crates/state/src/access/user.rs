@@ -57,14 +57,14 @@ pub fn check_credential(credential: &ScramCredential) -> Result<(), ApiError> {
     };
     if !ITERATIONS.contains(&credential.iterations) {
         let (least, most) = (ITERATIONS.start(), ITERATIONS.end());
-        let why = format!("the SCRAM iteration count must be from {least} to {most}");
-        return Err(ApiError::invalid("iterations", why));
+        let message = format!("the SCRAM iteration count must be from {least} to {most}");
+        return Err(ApiError::invalid("iterations", message));
     }
     let keys = [&credential.stored_key, &credential.server_key];
     if !SALT_BYTES.contains(&credential.salt.len()) || keys.iter().any(|key| key.len() != key_bytes)
     {
-        let why = "salt or keys have a wrong length";
-        return Err(ApiError::invalid("credential", why));
+        let message = "salt or keys have a wrong length";
+        return Err(ApiError::invalid("credential", message));
     }
     Ok(())
 }

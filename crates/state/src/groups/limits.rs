@@ -31,7 +31,7 @@ pub const OFFSETS_MAX: usize = 200_000;
 pub const PARTITIONS_MAX: u32 = 1 << 20;
 
 /// Maximum bytes of a classic group's metadata and assignments, which must fit in one record.
-pub const ROUND_BYTES_MAX: usize = 12 << 20;
+pub const GENERATION_BYTES_MAX: usize = 12 << 20;
 /// Maximum protocols per classic member.
 pub const PROTOCOLS_MAX: usize = 64;
 /// Session timeouts that a member may ask for, ms.
@@ -71,13 +71,13 @@ pub struct Settings {
     pub rebalance_timeout_ms: i64,
     pub max_poll_interval_ms: i64,
     /// How long a classic group's first rebalance waits after the latest join, in ms.
-    pub first_round_ms: i64,
+    pub initial_rebalance_delay_ms: i64,
     #[cfg(test)]
     pub(crate) bug: Option<Bug>,
 }
 
 /// Whether this bug is injected.
-pub(crate) fn planted(settings: &Settings, bug: Bug) -> bool {
+pub(crate) fn injected(settings: &Settings, bug: Bug) -> bool {
     #[cfg(test)]
     return settings.bug == Some(bug);
     #[cfg(not(test))]
@@ -97,7 +97,7 @@ impl Default for Settings {
             session_timeout_ms: 10_000,
             rebalance_timeout_ms: 60_000,
             max_poll_interval_ms: 300_000,
-            first_round_ms: 500,
+            initial_rebalance_delay_ms: 500,
             #[cfg(test)]
             bug: None,
         }

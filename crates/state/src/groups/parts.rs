@@ -16,9 +16,9 @@ pub struct Tp {
 /// A set of partitions. Partition numbers are sorted and take four bytes each. Topics without
 /// partitions are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Parts(BTreeMap<TopicId, Vec<u32>>);
+pub struct PartitionSet(BTreeMap<TopicId, Vec<u32>>);
 
-impl Parts {
+impl PartitionSet {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -64,27 +64,27 @@ impl Parts {
     }
 
     /// The partitions for which `keep` returns true.
-    pub fn filter(&self, mut keep: impl FnMut(Tp) -> bool) -> Parts {
+    pub fn filter(&self, mut keep: impl FnMut(Tp) -> bool) -> PartitionSet {
         self.iter().filter(|tp| keep(*tp)).collect()
     }
 
     /// The partitions that are not in `other`.
-    pub fn minus(&self, other: &Parts) -> Parts {
+    pub fn minus(&self, other: &PartitionSet) -> PartitionSet {
         self.filter(|tp| !other.contains(tp))
     }
 
     /// The partitions that are in both sets.
-    pub fn and(&self, other: &Parts) -> Parts {
+    pub fn and(&self, other: &PartitionSet) -> PartitionSet {
         self.filter(|tp| other.contains(tp))
     }
 
-    pub fn add(&mut self, other: &Parts) {
+    pub fn add(&mut self, other: &PartitionSet) {
         for tp in other.iter() {
             self.insert(tp);
         }
     }
 
-    pub fn subtract(&mut self, other: &Parts) {
+    pub fn subtract(&mut self, other: &PartitionSet) {
         if !other.is_empty() {
             *self = self.minus(other);
         }
@@ -96,9 +96,9 @@ impl Parts {
     }
 }
 
-impl FromIterator<Tp> for Parts {
-    fn from_iter<I: IntoIterator<Item = Tp>>(all: I) -> Parts {
-        let mut parts = Parts::default();
+impl FromIterator<Tp> for PartitionSet {
+    fn from_iter<I: IntoIterator<Item = Tp>>(all: I) -> PartitionSet {
+        let mut parts = PartitionSet::default();
         for tp in all {
             parts.insert(tp);
         }
@@ -110,7 +110,7 @@ impl FromIterator<Tp> for Parts {
 mod tests {
     use super::*;
 
-    fn parts(of: &[(u128, u32)]) -> Parts {
+    fn parts(of: &[(u128, u32)]) -> PartitionSet {
         let tp = |(topic, partition): &(u128, u32)| Tp {
             topic: TopicId(*topic),
             partition: *partition,

@@ -1,9 +1,9 @@
 //! Support for state machines stored in a partition's log.
 //!
-//! A [`Machine`] turns inputs and time into records and effects. A [`Runner`] batches the records,
-//! holds effects until they commit, and writes a snapshot when the log has grown. The partition
-//! leader appends the batches, reports commits, and discards the runner on failure. This module has
-//! no log, thread, clock or knowledge of leadership.
+//! A [`StateMachine`] turns inputs and time into records and effects. A [`Runner`] batches the
+//! records, holds effects until they commit, and writes a snapshot when the log has grown. The
+//! partition leader appends the batches, reports commits, and discards the runner on failure. This
+//! module has no log, thread, clock or knowledge of leadership.
 //!
 //! **Invariant.** No effect is released until the records produced before or with it are committed.
 
@@ -24,7 +24,7 @@ pub struct Now {
 }
 
 /// A sans-I/O state machine stored in a partition's log.
-pub trait Machine {
+pub trait StateMachine {
     /// An input event.
     type Input;
     /// An action for the driver to perform.
@@ -33,20 +33,20 @@ pub trait Machine {
     /// Applies one input.
     fn input(&mut self, now: Now, input: Self::Input);
 
-    /// Runs due work. Called after every burst of inputs, and at [`Machine::deadline_ms`].
+    /// Runs due work. Called after every burst of inputs, and at [`StateMachine::deadline_ms`].
     fn tick(&mut self, now: Now);
 
-    /// When [`Machine::tick`] has something to do next, if nothing else happens.
+    /// When [`StateMachine::tick`] has something to do next, if nothing else happens.
     fn deadline_ms(&self) -> u64;
 
     /// Restarts timeouts after a process stall, since clients' messages may be waiting unread.
-    fn forgive(&mut self, now: Now);
+    fn reset_timeouts(&mut self, now: Now);
 
     /// Takes the output produced since the last call.
     fn take_output(&mut self) -> Output<Self::Effect>;
 
     /// Emits the encoded snapshot, including its start and end records.
-    fn image(&self, emit: &mut dyn FnMut(Vec<u8>));
+    fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>));
 }
 
 /// The output of a state machine.
@@ -57,5 +57,5 @@ pub struct Output<E> {
     /// The effects, in order. All of them follow the records.
     pub effects: Vec<E>,
     /// A snapshot must be written before the effects are released.
-    pub renews: bool,
+    pub needs_snapshot: bool,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Machine, Now, Output};
+use super::{Now, Output, StateMachine};
 
 /// Bytes of records in one batch; a record may be larger.
 const BATCH_BYTES: usize = 256 << 10;
@@ -14,13 +14,13 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 const EFFECTS_MAX: usize = 65_536;
 /// Minimum bytes between snapshots. Small, because each start may create a segment and only a
 /// snapshot allows deleting segments.
-const IMAGE_AFTER_BYTES: u64 = 128 << 10;
+const SNAPSHOT_AFTER_BYTES: u64 = 128 << 10;
 /// The log must also have grown by this multiple of the last snapshot's size.
-const IMAGE_FACTOR: u64 = 4;
+const SNAPSHOT_FACTOR: u64 = 4;
 
 /// A state machine and its uncommitted output.
 #[derive(Debug)]
-pub struct Runner<M: Machine> {
+pub struct Runner<M: StateMachine> {
     machine: M,
     /// Encoded records in order, each flagged if it must be atomic with the previous one.
     queue: VecDeque<(Vec<u8>, bool)>,
@@ -29,22 +29,22 @@ pub struct Runner<M: Machine> {
     appended: u64,
     committed: u64,
     /// Records in the in-flight batch.
-    flying: u64,
+    in_flight: u64,
     /// Effects, and how many records must be committed before each.
     held: VecDeque<(u64, M::Effect)>,
     /// Bytes written after the last snapshot.
-    since_image: u64,
-    image_bytes: u64,
-    image: Option<Image>,
+    since_snapshot: u64,
+    snapshot_bytes: u64,
+    snapshot: Option<PendingSnapshot>,
     /// Forces a snapshot regardless of log size.
-    renews: bool,
+    needs_snapshot: bool,
     /// Effects that wait for the forced snapshot.
-    until_renewed: Vec<M::Effect>,
+    awaiting_snapshot: Vec<M::Effect>,
 }
 
 /// A snapshot that is not fully committed.
 #[derive(Debug)]
-struct Image {
+struct PendingSnapshot {
     /// The numbers of the snapshot's first and last records.
     begin: u64,
     end: u64,
@@ -52,22 +52,22 @@ struct Image {
     offset: Option<i64>,
 }
 
-impl<M: Machine> Runner<M> {
+impl<M: StateMachine> Runner<M> {
     /// Creates a runner, given the bytes after the last snapshot and that snapshot's size.
-    pub fn new(machine: M, since_image: u64, image_bytes: u64) -> Runner<M> {
+    pub fn new(machine: M, since_snapshot: u64, snapshot_bytes: u64) -> Runner<M> {
         Runner {
             machine,
             queue: VecDeque::new(),
             queue_bytes: 0,
             appended: 0,
             committed: 0,
-            flying: 0,
+            in_flight: 0,
             held: VecDeque::new(),
-            since_image,
-            image_bytes,
-            image: None,
-            renews: false,
-            until_renewed: Vec::new(),
+            since_snapshot,
+            snapshot_bytes,
+            snapshot: None,
+            needs_snapshot: false,
+            awaiting_snapshot: Vec::new(),
         }
     }
 
@@ -86,7 +86,7 @@ impl<M: Machine> Runner<M> {
         self.machine.tick(now);
         let output = self.machine.take_output();
         self.take(output);
-        self.image_if_due();
+        self.snapshot_if_due();
     }
 
     /// When [`Runner::tick`] has something to do next, if nothing else happens.
@@ -94,20 +94,20 @@ impl<M: Machine> Runner<M> {
         self.machine.deadline_ms()
     }
 
-    /// See [`Machine::forgive`].
-    pub fn forgive(&mut self, now: Now) {
-        self.machine.forgive(now);
+    /// See [`StateMachine::reset_timeouts`].
+    pub fn reset_timeouts(&mut self, now: Now) {
+        self.machine.reset_timeouts(now);
     }
 
     /// Whether the backlog is too large to accept more inputs.
     pub fn is_full(&self) -> bool {
-        let held = self.held.len() + self.until_renewed.len();
+        let held = self.held.len() + self.awaiting_snapshot.len();
         self.queue_bytes >= QUEUED_BYTES_MAX || held >= EFFECTS_MAX
     }
 
     /// Forces a snapshot to replace inconsistent records.
-    pub fn renew(&mut self) {
-        self.renews = true;
+    pub fn force_snapshot(&mut self) {
+        self.needs_snapshot = true;
     }
 
     /// Queues an output. Effects are held back until all earlier records are committed.
@@ -115,9 +115,9 @@ impl<M: Machine> Runner<M> {
         for (record, belongs) in output.records {
             self.push(record, belongs);
         }
-        if output.renews || !self.until_renewed.is_empty() {
-            self.renew();
-            self.until_renewed.extend(output.effects);
+        if output.needs_snapshot || !self.awaiting_snapshot.is_empty() {
+            self.force_snapshot();
+            self.awaiting_snapshot.extend(output.effects);
         } else {
             self.hold(output.effects);
         }
@@ -131,44 +131,44 @@ impl<M: Machine> Runner<M> {
 
     fn push(&mut self, record: Vec<u8>, belongs: bool) {
         self.queue_bytes += record.len();
-        self.since_image += record.len() as u64;
+        self.since_snapshot += record.len() as u64;
         self.queue.push_back((record, belongs));
         self.appended += 1;
     }
 
     /// Queues a snapshot if one is due.
-    fn image_if_due(&mut self) {
-        let due = IMAGE_AFTER_BYTES.max(self.image_bytes * IMAGE_FACTOR);
-        if self.image.is_some() || self.since_image < due && !self.renews {
+    fn snapshot_if_due(&mut self) {
+        let due = SNAPSHOT_AFTER_BYTES.max(self.snapshot_bytes * SNAPSHOT_FACTOR);
+        if self.snapshot.is_some() || self.since_snapshot < due && !self.needs_snapshot {
             return;
         }
         let begin = self.appended + 1;
-        let before = self.since_image;
+        let before = self.since_snapshot;
         let mut records = Vec::new();
-        self.machine.image(&mut |record| records.push(record));
+        self.machine.snapshot(&mut |record| records.push(record));
         for record in records {
             self.push(record, false);
         }
-        self.image_bytes = self.since_image - before;
-        self.since_image = 0;
-        self.image = Some(Image {
+        self.snapshot_bytes = self.since_snapshot - before;
+        self.since_snapshot = 0;
+        self.snapshot = Some(PendingSnapshot {
             begin,
             end: self.appended,
             offset: None,
         });
-        self.renews = false;
-        let waited = std::mem::take(&mut self.until_renewed);
+        self.needs_snapshot = false;
+        let waited = std::mem::take(&mut self.awaiting_snapshot);
         self.hold(waited);
     }
 
     /// The next batch, unless one is in flight. A snapshot starts a new batch.
     pub fn next_batch(&mut self) -> Option<Vec<Vec<u8>>> {
-        if self.flying > 0 || self.queue.is_empty() {
+        if self.in_flight > 0 || self.queue.is_empty() {
             return None;
         }
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let image_begin = self.image.as_ref().map(|image| image.begin);
+        let image_begin = self.snapshot.as_ref().map(|snapshot| snapshot.begin);
         while let Some((record, belongs)) = self.queue.front() {
             let number = self.committed + batch.len() as u64 + 1;
             let most = if *belongs {
@@ -184,7 +184,7 @@ impl<M: Machine> Runner<M> {
             batch.extend(self.queue.pop_front().map(|(record, _)| record));
         }
         self.queue_bytes -= bytes;
-        self.flying = batch.len() as u64;
+        self.in_flight = batch.len() as u64;
         Some(batch)
     }
 
@@ -192,15 +192,15 @@ impl<M: Machine> Runner<M> {
     /// complete.
     pub fn batch_committed(&mut self, base_offset: i64) -> Option<i64> {
         let first = self.committed + 1;
-        self.committed += std::mem::take(&mut self.flying);
-        let image = self.image.as_mut()?;
-        if image.begin == first {
-            image.offset = Some(base_offset);
+        self.committed += std::mem::take(&mut self.in_flight);
+        let snapshot = self.snapshot.as_mut()?;
+        if snapshot.begin == first {
+            snapshot.offset = Some(base_offset);
         }
-        if image.end > self.committed {
+        if snapshot.end > self.committed {
             return None;
         }
-        self.image.take()?.offset
+        self.snapshot.take()?.offset
     }
 
     /// Takes the effects whose records are committed, in order.
@@ -219,7 +219,7 @@ mod tests {
     #[derive(Default)]
     struct Parrot(Vec<Output<u32>>);
 
-    impl Machine for Parrot {
+    impl StateMachine for Parrot {
         type Input = Output<u32>;
         type Effect = u32;
 
@@ -233,19 +233,19 @@ mod tests {
             u64::MAX
         }
 
-        fn forgive(&mut self, _: Now) {}
+        fn reset_timeouts(&mut self, _: Now) {}
 
         fn take_output(&mut self) -> Output<u32> {
             let mut all = output(0, None);
             for one in self.0.drain(..) {
                 all.records.extend(one.records);
                 all.effects.extend(one.effects);
-                all.renews |= one.renews;
+                all.needs_snapshot |= one.needs_snapshot;
             }
             all
         }
 
-        fn image(&self, emit: &mut dyn FnMut(Vec<u8>)) {
+        fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
             for part in ["begin", "state", "end"] {
                 emit(part.into());
             }
@@ -256,12 +256,12 @@ mod tests {
         Output {
             records: vec![(b"record".to_vec(), false); records],
             effects: effect.into().into_iter().collect(),
-            renews: false,
+            needs_snapshot: false,
         }
     }
 
-    fn runner(since_image: u64) -> Runner<Parrot> {
-        Runner::new(Parrot::default(), since_image, 0)
+    fn runner(since_snapshot: u64) -> Runner<Parrot> {
+        Runner::new(Parrot::default(), since_snapshot, 0)
     }
 
     fn put(runner: &mut Runner<Parrot>, output: Output<u32>) {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_leave_in_order_and_only_behind_their_records() {
+    fn effects_are_released_in_order_after_their_records() {
         let mut runner = runner(0);
         put(&mut runner, output(0, 1));
         assert_eq!(effects(&mut runner), [1]);
@@ -307,11 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_new_log_leaves_when_that_is_whole() {
-        let mut runner = runner(IMAGE_AFTER_BYTES);
+    fn effects_wait_for_a_forced_snapshot() {
+        let mut runner = runner(SNAPSHOT_AFTER_BYTES);
         runner.tick(Now::default());
         let renewing = Output {
-            renews: true,
+            needs_snapshot: true,
             ..output(1, 1)
         };
         put(&mut runner, renewing);
@@ -327,15 +327,15 @@ mod tests {
     }
 
     #[test]
-    fn the_log_begins_with_an_image_only_when_that_is_whole() {
-        let mut runner = runner(IMAGE_AFTER_BYTES - 1);
+    fn log_is_trimmed_only_after_a_complete_snapshot() {
+        let mut runner = runner(SNAPSHOT_AFTER_BYTES - 1);
         put(&mut runner, output(1, 1));
         runner.tick(Now::default());
         // The records before the snapshot are in a separate batch.
         assert_eq!(runner.next_batch().unwrap().len(), 1);
         assert_eq!(runner.batch_committed(7), None);
-        let image = runner.next_batch().unwrap();
-        assert_eq!(image, [b"begin".as_slice(), b"state", b"end"]);
+        let snapshot = runner.next_batch().unwrap();
+        assert_eq!(snapshot, [b"begin".as_slice(), b"state", b"end"]);
         assert_eq!(runner.batch_committed(8), Some(8));
         runner.tick(Now::default());
         assert!(runner.next_batch().is_none());

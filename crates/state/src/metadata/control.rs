@@ -11,12 +11,12 @@ use uuid::Uuid;
 
 use super::growth::{self, Growth};
 use super::leaders::{self, LeaderMove};
-use super::moves::{self, Move, View, Why};
+use super::moves::{self, Move, MoveReason, View};
 use super::plan;
 use super::table::{OperationKind, Table};
 
 /// Soft state, as the controller knows it.
-pub struct Soft<'a> {
+pub struct SoftState<'a> {
     pub view: View<'a>,
     pub leaders: &'a HashMap<(Uuid, i32), i32>,
     /// Brokers whose replica of a partition is in sync.
@@ -59,7 +59,7 @@ impl Action {
     pub fn plan(&self, table: &Table, now_ms: i64) -> Option<Command> {
         match self {
             Action::TurnBack { topic, partition } => {
-                plan::turn_back(table, *topic, *partition, now_ms)
+                plan::roll_back(table, *topic, *partition, now_ms)
             }
             Action::Replace { planned, operation } => plan::replace(table, planned, *operation),
             Action::Grow(growth) => plan::grow(table, growth),
@@ -81,7 +81,7 @@ impl Action {
 
 /// The actions to propose, in order. Bounded by the reassignment and operation limits and, for
 /// preferred leaders, by the partition count.
-pub fn actions(table: &Table, soft: &Soft<'_>, now_ms: i64) -> Vec<Action> {
+pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> {
     let stuck = moves::stuck(table, soft.view).into_iter();
     let mut actions: Vec<Action> = stuck
         .map(|(topic, partition)| Action::TurnBack { topic, partition })
@@ -108,20 +108,20 @@ pub fn actions(table: &Table, soft: &Soft<'_>, now_ms: i64) -> Vec<Action> {
         actions.extend(growth.map(Action::Grow));
     }
     if idle && balance.is_some() {
-        let orders = leaders::level_preferred(table).into_iter();
+        let orders = leaders::balance_preferred(table).into_iter();
         actions.extend(orders.map(|(topic, partition, replicas)| Action::Prefer {
             topic,
             partition,
             order: replicas.iter().map(|replica| replica.id).collect(),
         }));
     }
-    let ends = plan::settle(table, soft.leaders, soft.view.live, soft.voters, now_ms);
+    let ends = plan::finish_completed(table, soft.leaders, soft.view.live, soft.voters, now_ms);
     actions.extend(ends.into_iter().map(|end| Action::Settle(Box::new(end))));
     actions
 }
 
 /// Leadership transfers to start now.
-pub fn transfers(table: &Table, soft: &Soft<'_>) -> Vec<LeaderMove> {
+pub fn transfers(table: &Table, soft: &SoftState<'_>) -> Vec<LeaderMove> {
     leaders::leader_moves(table, soft.leaders, soft.in_sync, soft.view.live)
 }
 
@@ -133,13 +133,13 @@ fn open_balance(table: &Table) -> Option<Uuid> {
 
 /// The open operation that a move is part of.
 fn operation_of(table: &Table, planned: &Move, balance: Option<Uuid>) -> Option<Uuid> {
-    match planned.why {
-        Why::Balance => balance,
-        Why::Decommission => {
+    match planned.reason {
+        MoveReason::Balance => balance,
+        MoveReason::Decommission => {
             let mut open = table.operations().open();
             open.find(|one| one.broker == Some(planned.from))
                 .map(|one| one.id)
         }
-        Why::Lost | Why::Gone | Why::Spread => None,
+        MoveReason::Lost | MoveReason::Gone | MoveReason::Spread => None,
     }
 }

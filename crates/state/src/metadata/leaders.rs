@@ -82,7 +82,7 @@ pub fn leader_moves(
 
 /// Returns replica orders that balance preferred leaders across active brokers, per topic first.
 /// Only the order changes.
-pub fn level_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
+pub fn balance_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
     let mut placement = Placement::of(table, |_, broker| broker.is_active());
     let active: BTreeSet<i32> = placement.open_brokers().collect();
     let mut orders: BTreeMap<(Uuid, i32), Vec<Replica>> = BTreeMap::new();

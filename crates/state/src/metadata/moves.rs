@@ -19,7 +19,7 @@ pub const MOVES_PER_BROKER_MAX: usize = 2;
 /// Maximum moves per balancing plan.
 pub const BALANCE_MOVES_MAX: usize = 1000;
 /// Largest difference in replica counts that still counts as balanced.
-const LEVEL_WITHIN: usize = 1;
+const BALANCE_TOLERANCE: usize = 1;
 
 /// Broker liveness, as known locally.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub struct View<'a> {
 
 /// Why a replica should move; the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Why {
+pub enum MoveReason {
     /// The broker restarted without the replica's data.
     Lost,
     /// The replica's broker has been offline for too long.
@@ -55,7 +55,7 @@ pub struct Move {
     pub from: i32,
     /// The same as `from` when only the disk was lost.
     pub to: i32,
-    pub why: Why,
+    pub reason: MoveReason,
 }
 
 /// A partition whose spread over domains could be better.
@@ -143,8 +143,13 @@ pub fn healing(table: &Table, view: View<'_>) -> Vec<Move> {
         domains: domains(table),
         moves: Vec::new(),
     };
-    for why in [Why::Lost, Why::Gone, Why::Decommission, Why::Spread] {
-        healing.pass(why);
+    for reason in [
+        MoveReason::Lost,
+        MoveReason::Gone,
+        MoveReason::Decommission,
+        MoveReason::Spread,
+    ] {
+        healing.pass(reason);
     }
     healing.moves
 }
@@ -167,7 +172,7 @@ struct Healing<'a> {
 }
 
 impl Healing<'_> {
-    fn pass(&mut self, why: Why) {
+    fn pass(&mut self, reason: MoveReason) {
         let planned: HashSet<(Uuid, i32)> = self.moves.iter().map(Move::key).collect();
         for (topic, number, partition) in self.table.partitions() {
             if partition.reassign.is_some()
@@ -177,11 +182,11 @@ impl Healing<'_> {
                 continue;
             }
             let replicas = &partition.replicas;
-            let found = match why {
-                Why::Lost => self.lost(replicas),
-                Why::Gone => self.gone(topic, replicas),
-                Why::Decommission => self.leaving(topic, replicas),
-                Why::Spread | Why::Balance => self.spread(topic, replicas),
+            let found = match reason {
+                MoveReason::Lost => self.lost(replicas),
+                MoveReason::Gone => self.gone(topic, replicas),
+                MoveReason::Decommission => self.leaving(topic, replicas),
+                MoveReason::Spread | MoveReason::Balance => self.spread(topic, replicas),
             };
             let Some((rank, to)) = found else { continue };
             let replica = replicas[rank];
@@ -193,7 +198,7 @@ impl Healing<'_> {
                 replica: replica.id,
                 from: replica.broker,
                 to,
-                why,
+                reason,
             });
         }
     }
@@ -368,7 +373,8 @@ impl<'a> Balance<'a> {
         brokers.sort_by_key(|&broker| (self.placement.replicas(broker), broker));
         for &from in brokers.iter().rev() {
             for &to in &brokers {
-                if self.placement.replicas(from) <= self.placement.replicas(to) + LEVEL_WITHIN {
+                if self.placement.replicas(from) <= self.placement.replicas(to) + BALANCE_TOLERANCE
+                {
                     break;
                 }
                 if let Some(found) = self.best(from, to) {
@@ -410,7 +416,7 @@ impl<'a> Balance<'a> {
             replica: one.replica.id,
             from: one.replica.broker,
             to,
-            why: Why::Balance,
+            reason: MoveReason::Balance,
         };
         let leads = one.rank == 0;
         self.placement.shift(planned.topic, planned.from, to, leads);

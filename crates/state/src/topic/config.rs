@@ -98,7 +98,7 @@ impl Key {
     }
 
     /// Whether the default is worth showing for a topic that does not set the key.
-    pub fn tells(&self) -> bool {
+    pub fn shows_default(&self) -> bool {
         // For example, `min.insync.replicas=1` would understate the real guarantee.
         !WITHOUT_EFFECT.contains(&self.name)
     }
@@ -393,9 +393,9 @@ pub const KEYS: &[Key] = &[
 ];
 
 /// Kafka keys that are recognized only to report them as unsupported.
-const NOT_SERVED: &[&str] = &["message.downconversion.enable", "message.format.version"];
+const UNSUPPORTED: &[&str] = &["message.downconversion.enable", "message.format.version"];
 
-fn refuse(key: &str, message: String) -> ApiError {
+fn reject(key: &str, message: String) -> ApiError {
     ApiError::new(Reason::InvalidConfig, message)
         .with("key", shown(key))
         .with_field("config")
@@ -415,8 +415,8 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
         return Ok(key);
     }
     let name_shown = shown(name);
-    if NOT_SERVED.contains(&name) {
-        return Err(refuse(
+    if UNSUPPORTED.contains(&name) {
+        return Err(reject(
             name,
             format!("configuration key `{name_shown}` is not supported yet"),
         ));
@@ -425,7 +425,7 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
         Some(near) => format!("unknown configuration key `{name_shown}`; did you mean `{near}`?"),
         None => format!("unknown configuration key `{name_shown}`"),
     };
-    Err(refuse(name, message))
+    Err(reject(name, message))
 }
 
 /// Validates `min.insync.replicas` against the replica count.
@@ -438,7 +438,7 @@ pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), Api
     if name != "min.insync.replicas" || wanted <= majority {
         return Ok(());
     }
-    Err(refuse(
+    Err(reject(
         name,
         format!(
             "{name}: records are acknowledged when a majority has them, which is {majority} of {replicas}; {wanted} cannot be guaranteed"
@@ -457,12 +457,12 @@ pub fn check(name: &str, value: &str, defaults: &Defaults) -> Result<(), ApiErro
         false => VALUE_LEN_MAX,
     };
     if value.len() > len_max {
-        return Err(refuse(
+        return Err(reject(
             name,
             format!("the value of `{name}` is longer than {len_max} bytes"),
         ));
     }
-    (key.check)(value, defaults).map_err(|why| refuse(name, format!("{name}: {why}")))
+    (key.check)(value, defaults).map_err(|why| reject(name, format!("{name}: {why}")))
 }
 
 impl TopicConfig {
@@ -589,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_compacted_is_not_deleted() {
+    fn compact_policy_disables_retention() {
         let explicit = |policy: &str| {
             Explicit::from([
                 ("cleanup.policy".to_owned(), policy.to_owned()),

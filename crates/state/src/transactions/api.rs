@@ -15,7 +15,7 @@ pub struct Settings {
     /// The longest transaction timeout a producer may request.
     pub timeout_max_ms: u32,
     /// Idle time after which a transactional ID expires.
-    pub forget_after_ms: i64,
+    pub expire_after_ms: i64,
     /// An injected bug.
     #[cfg(feature = "planted-bugs")]
     pub bug: Option<Bug>,
@@ -26,7 +26,7 @@ impl Settings {
     pub fn new(timeout_max_ms: u32, forget_after_ms: i64) -> Settings {
         Settings {
             timeout_max_ms,
-            forget_after_ms,
+            expire_after_ms: forget_after_ms,
             #[cfg(feature = "planted-bugs")]
             bug: None,
         }
@@ -72,7 +72,7 @@ impl Identity {
 
 /// A participant in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Part {
+pub enum Participant {
     /// Records of a partition.
     Records(Uuid, i32),
     /// Offsets of groups, in this partition of their topic.
@@ -97,14 +97,14 @@ pub enum Input {
         call: Call,
         name: Arc<str>,
         producer: Identity,
-        parts: Vec<Part>,
+        parts: Vec<Participant>,
     },
     /// A partition leader registers or verifies participants.
     Register {
         call: Call,
         name: Arc<str>,
         producer: Identity,
-        parts: Vec<Part>,
+        parts: Vec<Participant>,
         /// Whether participants may be added. Otherwise the client must have added them.
         begins: bool,
     },
@@ -123,7 +123,7 @@ pub enum Input {
     Ended {
         name: Arc<str>,
         number: i32,
-        parts: Vec<Part>,
+        parts: Vec<Participant>,
     },
     /// Newly allocated producer IDs; empty if none are available.
     Ids(Vec<i64>),
@@ -144,7 +144,7 @@ pub enum Input {
     Owner {
         call: Call,
         producer: i64,
-        part: Part,
+        part: Participant,
     },
 }
 
@@ -167,7 +167,7 @@ impl Input {
 
 /// The reason a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum TransactionRejection {
     UnknownId,
     /// The transactional ID is another producer's.
     OtherProducer,
@@ -192,7 +192,7 @@ pub enum Refusal {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum TransactionResponse {
     /// The producer's new identity.
     Producer(Identity),
     /// The transaction's number.
@@ -200,7 +200,7 @@ pub enum Answer {
     Done,
     List(Vec<View>),
     Owner(Option<Arc<str>>),
-    Refused(Refusal),
+    Refused(TransactionRejection),
 }
 
 /// Which transactional IDs are listed.
@@ -223,7 +223,7 @@ pub struct View {
     /// The start time of the open or ending transaction, or else the ID's last use, in ms since the
     /// Unix epoch.
     pub since_ms: i64,
-    pub parts: Vec<Part>,
+    pub parts: Vec<Participant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,7 +242,7 @@ pub struct EndOfTransaction {
     pub producer: Identity,
     pub number: i32,
     pub commits: bool,
-    pub parts: Vec<Part>,
+    pub parts: Vec<Participant>,
 }
 
 /// An action to perform once all preceding records are committed.
@@ -250,14 +250,12 @@ pub struct EndOfTransaction {
 pub enum Effect {
     Answer {
         call: Call,
-        answer: Answer,
+        answer: TransactionResponse,
     },
     /// Write markers, retrying until [`Input::Ended`] has reported every participant.
     End(EndOfTransaction),
     /// The outcome was decided. Used for metrics.
-    Decided {
-        commits: bool,
-    },
+    Decided { commits: bool },
     /// Requests producer IDs, which arrive as [`Input::Ids`].
     WantIds(usize),
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::machine::Now;
 
-use super::api::{EndOfTransaction, Identity, Input, Part, State, View};
+use super::api::{EndOfTransaction, Identity, Input, Participant, State, View};
 
 /// Time for a producer to reach a coordinator that was unavailable when its transaction timed out.
 pub(super) const GRACE_MS: u64 = 1_000;
@@ -26,7 +26,7 @@ pub(super) struct TransactionalId {
     pub(super) timeout_ms: u32,
     pub(super) phase: Phase,
     /// Participants of the open transaction, or those still lacking the marker.
-    pub(super) parts: BTreeSet<Part>,
+    pub(super) parts: BTreeSet<Participant>,
     /// The open transaction ends under a newer epoch.
     pub(super) raises_epoch: bool,
     /// The marker's producer identity, and whether it commits.
@@ -75,7 +75,7 @@ impl TransactionalId {
         asked_as: Option<Identity>,
         timeout_ms: u32,
     ) {
-        self.go_on_as(producer);
+        self.continue_as(producer);
         self.asked_as = asked_as;
         self.timeout_ms = timeout_ms;
         self.ended_by = None;
@@ -83,7 +83,7 @@ impl TransactionalId {
     }
 
     /// Switches identity while idle. A new producer ID restarts transaction numbering.
-    pub(super) fn go_on_as(&mut self, producer: Identity) {
+    pub(super) fn continue_as(&mut self, producer: Identity) {
         if producer.id != self.producer.id {
             self.number = 0;
         }
@@ -91,14 +91,14 @@ impl TransactionalId {
     }
 
     /// Completes the transaction once all participants have the marker.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn complete(&mut self) {
         self.phase = Phase::Idle;
         if self.ends_as.0.id != self.producer.id {
             self.number = 0;
         }
     }
 
-    pub(super) fn open(&mut self, now: Now, parts: Vec<Part>, raises_epoch: bool) {
+    pub(super) fn open(&mut self, now: Now, parts: Vec<Participant>, raises_epoch: bool) {
         self.phase = Phase::Open;
         self.number += 1;
         self.parts = parts.into_iter().collect();

@@ -10,8 +10,8 @@
 //! retried until every participant has one. Requests for an ID wait while its transaction is
 //! ending.
 //!
-//! This module implements the [`Machine`]. `api`: inputs and effects. `id`: one transactional ID.
-//! `record`: persistence.
+//! This module implements the [`StateMachine`]. `api`: inputs and effects. `id`: one transactional
+//! ID. `record`: persistence.
 //!
 //! **Invariants.** A partition accepts a transaction's records only while it is a participant and
 //! the transaction is open. No two producers share an identity.
@@ -28,13 +28,16 @@ use std::sync::Arc;
 
 use timberline_proto::internal::TransactionRecord;
 
-use self::api::{Answer, Call, Effect, Identity, Input, Listed, Part, Refusal, Settings, View};
+use self::api::{
+    Call, Effect, Identity, Input, Listed, Participant, Settings, TransactionRejection,
+    TransactionResponse, View,
+};
 use self::bugs::Bug;
 use self::id::{Phase, TransactionalId};
-use crate::machine::{Machine, Now, Output};
+use crate::machine::{Now, Output, StateMachine};
 
 /// Maximum participants per transaction.
-pub const PARTS_MAX: usize = 10_000;
+pub const PARTICIPANTS_MAX: usize = 10_000;
 /// Maximum transactional IDs per coordinator.
 pub const IDS_MAX: usize = 1_000_000;
 /// Maximum requests waiting for one transaction to end.
@@ -78,7 +81,7 @@ pub struct Transactions {
     /// Unused producer IDs.
     stock: Vec<i64>,
     /// More producer IDs have been requested.
-    asked_for_ids: bool,
+    ids_requested: bool,
     /// Requests waiting for a producer ID.
     without_id: VecDeque<Input>,
     records: Vec<(Vec<u8>, bool)>,
@@ -98,7 +101,7 @@ impl Transactions {
             busy: BTreeSet::new(),
             sweep_ms: 0,
             stock: Vec::new(),
-            asked_for_ids: false,
+            ids_requested: false,
             without_id: VecDeque::new(),
             records: Vec::new(),
             settled: BTreeSet::new(),
@@ -151,17 +154,20 @@ impl Transactions {
         (self.busy.len(), oldest)
     }
 
-    fn answer(&mut self, call: Call, answer: Answer) {
-        self.effects.push(Effect::Answer { call, answer });
+    fn respond(&mut self, call: Call, response: TransactionResponse) {
+        self.effects.push(Effect::Answer {
+            call,
+            answer: response,
+        });
     }
 
-    fn refuse(&mut self, call: Call, why: Refusal) {
-        self.answer(call, Answer::Refused(why));
+    fn reject(&mut self, call: Call, reason: TransactionRejection) {
+        self.respond(call, TransactionResponse::Refused(reason));
     }
 
     fn stock_up(&mut self) {
-        if self.stock.len() < STOCK / 2 && !self.asked_for_ids {
-            self.asked_for_ids = true;
+        if self.stock.len() < STOCK / 2 && !self.ids_requested {
+            self.ids_requested = true;
             self.effects.push(Effect::WantIds(STOCK));
         }
     }
@@ -190,7 +196,7 @@ impl Transactions {
     }
 
     /// Persists completed transactions.
-    fn save_settled(&mut self) {
+    fn save_completed(&mut self) {
         for name in std::mem::take(&mut self.settled) {
             if let Some(one) = self.all.get(&name) {
                 self.records.push((record::state(&name, one), false));
@@ -205,7 +211,7 @@ impl Transactions {
             return;
         };
         if one.waiting.len() >= WAITING_MAX {
-            return self.refuse(input.call(), Refusal::Concurrent);
+            return self.reject(input.call(), TransactionRejection::Concurrent);
         }
         one.waiting.push_back((now.mono_ms + WAIT_MS, input));
         self.deadlines.extend(one.due(name));
@@ -224,11 +230,11 @@ impl Transactions {
         };
         let name = Arc::clone(name);
         if timeout_ms == 0 || timeout_ms > self.settings.timeout_max_ms {
-            return self.refuse(call, Refusal::Timeout);
+            return self.reject(call, TransactionRejection::Timeout);
         }
         let Some(one) = self.all.get(&name) else {
             if self.all.len() >= IDS_MAX {
-                return self.refuse(call, Refusal::TooManyIds);
+                return self.reject(call, TransactionRejection::TooManyIds);
             }
             let Some(id) = self.stock.pop() else {
                 self.without_id.push_back(input);
@@ -239,16 +245,16 @@ impl Transactions {
             let one = TransactionalId::new(producer, timeout_ms);
             self.all.insert(Arc::clone(&name), one);
             self.save(now, &name);
-            return self.answer(call, Answer::Producer(producer));
+            return self.respond(call, TransactionResponse::Producer(producer));
         };
         if let Some(known) = returning.filter(|_| !is_admitted) {
             if one.asked_as == Some(known) && one.phase == Phase::Idle {
                 let producer = one.producer;
-                return self.answer(call, Answer::Producer(producer));
+                return self.respond(call, TransactionResponse::Producer(producer));
             }
             let has_ended = one.ended_by.is_some_and(|(by, _)| by == known);
             if known != one.producer && !has_ended {
-                return self.refuse(call, Refusal::Fenced);
+                return self.reject(call, TransactionRejection::Fenced);
             }
         }
         match one.phase {
@@ -265,7 +271,7 @@ impl Transactions {
                     one.begin_producer(producer, returning, timeout_ms);
                 }
                 self.save(now, &name);
-                self.answer(call, Answer::Producer(producer));
+                self.respond(call, TransactionResponse::Producer(producer));
             }
             // Bump the epoch so that the old producer's writes cannot join the next transaction.
             Phase::Open => {
@@ -276,7 +282,7 @@ impl Transactions {
                     ended_by: returning,
                 };
                 if !self.decide(now, &name, end) {
-                    return self.refuse(call, Refusal::Concurrent);
+                    return self.reject(call, TransactionRejection::Concurrent);
                 }
                 let input = Input::Init {
                     call,
@@ -292,13 +298,17 @@ impl Transactions {
     }
 
     /// Looks up the transactional ID and verifies the producer's identity.
-    fn known(&self, name: &str, producer: Identity) -> Result<&TransactionalId, Refusal> {
-        let one = self.all.get(name).ok_or(Refusal::UnknownId)?;
+    fn known(
+        &self,
+        name: &str,
+        producer: Identity,
+    ) -> Result<&TransactionalId, TransactionRejection> {
+        let one = self.all.get(name).ok_or(TransactionRejection::UnknownId)?;
         match producer.id == one.producer.id {
-            false => Err(Refusal::OtherProducer),
+            false => Err(TransactionRejection::OtherProducer),
             true if producer == one.producer => Ok(one),
-            true if one.ended_by == Some((producer, false)) => Err(Refusal::TimedOut),
-            true => Err(Refusal::Fenced),
+            true if one.ended_by == Some((producer, false)) => Err(TransactionRejection::TimedOut),
+            true => Err(TransactionRejection::Fenced),
         }
     }
 
@@ -322,14 +332,14 @@ impl Transactions {
             _ => return,
         };
         if parts.is_empty() {
-            return self.refuse(call, Refusal::InvalidState);
+            return self.reject(call, TransactionRejection::InvalidState);
         }
         let one = match self.known(&name, producer) {
-            Ok(one) if one.is_over => return self.refuse(call, Refusal::TimedOut),
+            Ok(one) if one.is_over => return self.reject(call, TransactionRejection::TimedOut),
             Ok(one) => one,
-            Err(why) => return self.refuse(call, why),
+            Err(reason) => return self.reject(call, reason),
         };
-        let new: Vec<Part> = parts
+        let new: Vec<Participant> = parts
             .iter()
             .filter(|part| !one.parts.contains(part))
             .copied()
@@ -341,13 +351,17 @@ impl Transactions {
             }
             Phase::Ending => {}
             Phase::Idle | Phase::Open if !may_add && !new.is_empty() => {
-                return self.refuse(call, Refusal::NotRegistered);
+                return self.reject(call, TransactionRejection::NotRegistered);
             }
-            Phase::Open if new.is_empty() => return self.answer(call, Answer::Number(number)),
-            Phase::Idle | Phase::Open if one.parts.len() + new.len() > PARTS_MAX => {
-                return self.refuse(call, Refusal::TooManyParts);
+            Phase::Open if new.is_empty() => {
+                return self.respond(call, TransactionResponse::Number(number));
             }
-            Phase::Idle if one.number == i32::MAX => return self.refuse(call, Refusal::Fenced),
+            Phase::Idle | Phase::Open if one.parts.len() + new.len() > PARTICIPANTS_MAX => {
+                return self.reject(call, TransactionRejection::TooManyParts);
+            }
+            Phase::Idle if one.number == i32::MAX => {
+                return self.reject(call, TransactionRejection::Fenced);
+            }
             Phase::Idle | Phase::Open => {}
         }
         let Some(one) = self.all.get_mut(&name) else {
@@ -367,7 +381,7 @@ impl Transactions {
             }
         }
         let number = self.all.get(&name).map_or(number, |one| one.number);
-        self.answer(call, Answer::Number(number));
+        self.respond(call, TransactionResponse::Number(number));
     }
 
     /// Decides the outcome of an open transaction. Returns false if the epochs are exhausted and no
@@ -413,7 +427,7 @@ impl Transactions {
         };
         let name = Arc::clone(name);
         let Some(one) = self.all.get(&name) else {
-            return self.refuse(call, Refusal::UnknownId);
+            return self.reject(call, TransactionRejection::UnknownId);
         };
         let is_theirs = producer.id == one.producer.id && self.settings.has(Bug::TellAnybody);
         let is_repeated = one.ended_by == Some((producer, commits)) || is_theirs;
@@ -427,10 +441,12 @@ impl Transactions {
                     ended_by: Some(producer),
                 };
                 if !self.decide(now, &name, end) {
-                    return self.refuse(call, Refusal::Concurrent);
+                    return self.reject(call, TransactionRejection::Concurrent);
                 }
                 match self.all.get(&name) {
-                    Some(one) if !waits => self.answer(call, Answer::Producer(one.producer)),
+                    Some(one) if !waits => {
+                        self.respond(call, TransactionResponse::Producer(one.producer))
+                    }
                     // Respond once the committed records are readable.
                     _ => self.wait(now, &name, input),
                 }
@@ -443,32 +459,32 @@ impl Transactions {
                     }
                     self.save(now, &name);
                 }
-                self.answer(call, Answer::Producer(current));
+                self.respond(call, TransactionResponse::Producer(current));
             }
             // The producer's batches may not have reached any partition yet.
             Phase::Idle if is_current && raises && !commits => {
                 let Some(next) = self.next_identity(producer) else {
-                    return self.refuse(call, Refusal::Concurrent);
+                    return self.reject(call, TransactionRejection::Concurrent);
                 };
                 if let Some(one) = self.all.get_mut(&name) {
-                    one.go_on_as(next);
+                    one.continue_as(next);
                     one.ended_by = Some((producer, false));
                 }
                 self.save(now, &name);
-                self.answer(call, Answer::Producer(next));
+                self.respond(call, TransactionResponse::Producer(next));
             }
             _ if producer.id != current.id
                 && one.ended_by.is_none_or(|(by, _)| by.id != producer.id) =>
             {
-                self.refuse(call, Refusal::OtherProducer);
+                self.reject(call, TransactionRejection::OtherProducer);
             }
             Phase::Idle
                 if one.is_over || !is_current && one.ended_by == Some((producer, false)) =>
             {
-                self.refuse(call, Refusal::TimedOut);
+                self.reject(call, TransactionRejection::TimedOut);
             }
-            _ if !is_current => self.refuse(call, Refusal::Fenced),
-            _ => self.refuse(call, Refusal::InvalidState),
+            _ if !is_current => self.reject(call, TransactionRejection::Fenced),
+            _ => self.reject(call, TransactionRejection::InvalidState),
         }
     }
 
@@ -487,7 +503,7 @@ impl Transactions {
     }
 
     /// Records that these participants have committed the marker.
-    fn ended(&mut self, now: Now, name: &Arc<str>, number: i32, parts: &[Part]) {
+    fn ended(&mut self, now: Now, name: &Arc<str>, number: i32, parts: &[Participant]) {
         let Some(one) = self.all.get_mut(name) else {
             return;
         };
@@ -501,7 +517,7 @@ impl Transactions {
             if let Some(since) = one.since_ms() {
                 self.busy.remove(&(since, Arc::clone(name)));
             }
-            one.settle();
+            one.complete();
             one.used_at_ms = now.wall_ms;
             let waiting = std::mem::take(&mut one.waiting);
             self.settled.insert(Arc::clone(name));
@@ -515,7 +531,7 @@ impl Transactions {
 
     /// Times out waiting requests. The request that ended the transaction succeeds, since the
     /// outcome is decided.
-    fn give_up_waiting(&mut self, now: Now, name: &Arc<str>) {
+    fn expire_waiting(&mut self, now: Now, name: &Arc<str>) {
         let Some(one) = self.all.get_mut(name) else {
             return;
         };
@@ -539,21 +555,21 @@ impl Transactions {
             self.save(now, name);
         }
         for (_, input) in late {
-            let answer = match has_ended_it(&input) {
-                true => Answer::Producer(producer),
-                false => Answer::Refused(Refusal::Concurrent),
+            let response = match has_ended_it(&input) {
+                true => TransactionResponse::Producer(producer),
+                false => TransactionResponse::Refused(TransactionRejection::Concurrent),
             };
-            self.answer(input.call(), answer);
+            self.respond(input.call(), response);
         }
     }
 
     fn sweep_interval_ms(&self) -> u64 {
-        let retention_ms = self.settings.forget_after_ms.unsigned_abs();
+        let retention_ms = self.settings.expire_after_ms.unsigned_abs();
         retention_ms.clamp(WAIT_MS, SWEEP_EVERY_MS)
     }
 
     fn sweep(&mut self, now: Now) {
-        let retention_ms = self.settings.forget_after_ms.unsigned_abs();
+        let retention_ms = self.settings.expire_after_ms.unsigned_abs();
         let Some(before) = now.ages.before_ms(retention_ms) else {
             return;
         };
@@ -562,7 +578,7 @@ impl Transactions {
         let unused: Vec<Arc<str>> = unused.map(|(name, _)| Arc::clone(name)).collect();
         for name in unused {
             self.all.remove(&name);
-            self.records.push((record::forgotten(&name), false));
+            self.records.push((record::expired(&name), false));
         }
     }
 
@@ -571,7 +587,7 @@ impl Transactions {
     }
 }
 
-impl Machine for Transactions {
+impl StateMachine for Transactions {
     type Input = Input;
     type Effect = Effect;
 
@@ -586,23 +602,25 @@ impl Machine for Transactions {
                 parts,
             } => self.ended(now, &name, number, &parts),
             Input::Ids(ids) => {
-                self.asked_for_ids = false;
+                self.ids_requested = false;
                 let none = ids.is_empty();
                 self.stock.extend(ids);
                 for input in std::mem::take(&mut self.without_id) {
                     match none {
-                        true => self.refuse(input.call(), Refusal::NoIds),
+                        true => self.reject(input.call(), TransactionRejection::NoIds),
                         false => self.input(now, input),
                     }
                 }
             }
             Input::Abort { call, name } => {
-                let answer = match self.abort(now, &name) {
-                    true => Answer::Done,
-                    false if self.all.contains_key(&name) => Answer::Refused(Refusal::InvalidState),
-                    false => Answer::Refused(Refusal::UnknownId),
+                let response = match self.abort(now, &name) {
+                    true => TransactionResponse::Done,
+                    false if self.all.contains_key(&name) => {
+                        TransactionResponse::Refused(TransactionRejection::InvalidState)
+                    }
+                    false => TransactionResponse::Refused(TransactionRejection::UnknownId),
                 };
-                self.answer(call, answer);
+                self.respond(call, response);
             }
             Input::List { call, listed } => {
                 let views = match listed {
@@ -614,7 +632,7 @@ impl Machine for Transactions {
                         busy.filter_map(view).collect()
                     }
                 };
-                self.answer(call, Answer::List(views));
+                self.respond(call, TransactionResponse::List(views));
             }
             Input::Owner {
                 call,
@@ -630,11 +648,11 @@ impl Machine for Transactions {
                 let owner = busy
                     .find(|name| self.all.get(*name).is_some_and(has))
                     .cloned();
-                self.answer(call, Answer::Owner(owner));
+                self.respond(call, TransactionResponse::Owner(owner));
             }
             Input::Describe { call, name } => {
                 let one = self.all.get(&name).map(|one| one.view(&name));
-                self.answer(call, Answer::List(one.into_iter().collect()));
+                self.respond(call, TransactionResponse::List(one.into_iter().collect()));
             }
         }
     }
@@ -646,7 +664,7 @@ impl Machine for Transactions {
                 break;
             };
             self.deadlines.pop_first();
-            self.give_up_waiting(now, &name);
+            self.expire_waiting(now, &name);
             let is_late =
                 |one: &TransactionalId| one.phase == Phase::Open && one.deadline_ms <= now.mono_ms;
             if self.all.get(&name).is_some_and(is_late) && !self.abort(now, &name) {
@@ -659,7 +677,7 @@ impl Machine for Transactions {
         }
         // Do not delay pending effects with this write.
         if now.mono_ms >= self.settled_until_ms && self.effects.is_empty() {
-            self.save_settled();
+            self.save_completed();
         }
         if now.mono_ms >= self.sweep_ms {
             self.sweep_ms = now.mono_ms + self.sweep_interval_ms();
@@ -672,7 +690,7 @@ impl Machine for Transactions {
         first.min(self.sweep_ms).min(self.settled_until_ms)
     }
 
-    fn forgive(&mut self, now: Now) {
+    fn reset_timeouts(&mut self, now: Now) {
         for (name, one) in &mut self.all {
             one.grant_grace(now);
             self.deadlines.extend(one.due(name));
@@ -681,16 +699,16 @@ impl Machine for Transactions {
 
     fn take_output(&mut self) -> Output<Effect> {
         if !self.records.is_empty() {
-            self.save_settled();
+            self.save_completed();
         }
         Output {
             records: std::mem::take(&mut self.records),
             effects: std::mem::take(&mut self.effects),
-            renews: false,
+            needs_snapshot: false,
         }
     }
 
-    fn image(&self, emit: &mut dyn FnMut(Vec<u8>)) {
+    fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
         // Each record holds an ID's full state, so a partial snapshot is harmless.
         for (name, one) in &self.all {
             emit(record::state(name, one));

@@ -8,7 +8,7 @@ use timberline_proto::internal as pb;
 use timberline_proto::internal::transaction_record::Change;
 use uuid::Uuid;
 
-use super::api::{Identity, Part};
+use super::api::{Identity, Participant};
 use super::id::{Phase, TransactionalId};
 
 fn record(name: &str, change: Change) -> Vec<u8> {
@@ -47,11 +47,11 @@ pub(super) fn state(name: &str, one: &TransactionalId) -> Vec<u8> {
 }
 
 /// Encodes participants added to an open transaction.
-pub(super) fn added(name: &str, parts: &[Part]) -> Vec<u8> {
+pub(super) fn added(name: &str, parts: &[Participant]) -> Vec<u8> {
     record(name, Change::Added(parts_to(parts.iter())))
 }
 
-pub(super) fn forgotten(name: &str) -> Vec<u8> {
+pub(super) fn expired(name: &str) -> Vec<u8> {
     record(name, Change::Forgotten(pb::TransactionForgotten {}))
 }
 
@@ -67,7 +67,7 @@ pub(super) fn apply(
         None if name.is_empty() => {}
         None => return Err("a change that this version does not know"),
         Some(Change::State(state)) => {
-            let one = one_of(state)?;
+            let one = decode_state(state)?;
             all.insert(name.into(), one);
         }
         Some(Change::Added(parts)) => {
@@ -86,13 +86,14 @@ pub(super) fn apply(
     Ok(())
 }
 
-fn one_of(state: pb::TransactionState) -> Result<TransactionalId, &'static str> {
+fn decode_state(state: pb::TransactionState) -> Result<TransactionalId, &'static str> {
     let producer = state
         .producer
         .as_ref()
         .ok_or("a transactional ID without a producer")?;
     let producer = identity_of(producer)?;
-    let optional = |told: &Option<pb::ProducerIdentity>| told.as_ref().map(identity_of).transpose();
+    let optional =
+        |proto: &Option<pb::ProducerIdentity>| proto.as_ref().map(identity_of).transpose();
     let timeout_ms = u32::try_from(state.timeout_ms).map_err(|_| "invalid transaction timeout")?;
     let phase = match pb::TransactionPhase::try_from(state.phase) {
         Ok(pb::TransactionPhase::Idle) => Phase::Idle,
@@ -128,20 +129,23 @@ pub fn identity_to(identity: Identity) -> pb::ProducerIdentity {
 
 /// # Errors
 /// The producer ID or epoch is out of range.
-pub fn identity_of(told: &pb::ProducerIdentity) -> Result<Identity, &'static str> {
-    let epoch = i16::try_from(told.epoch).ok();
-    let epoch = epoch.filter(|epoch| *epoch >= 0 && told.id >= 0);
+pub fn identity_of(proto: &pb::ProducerIdentity) -> Result<Identity, &'static str> {
+    let epoch = i16::try_from(proto.epoch).ok();
+    let epoch = epoch.filter(|epoch| *epoch >= 0 && proto.id >= 0);
     let epoch = epoch.ok_or("invalid producer ID or epoch")?;
-    Ok(Identity { id: told.id, epoch })
+    Ok(Identity {
+        id: proto.id,
+        epoch,
+    })
 }
 
-pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Part>) -> pb::TransactionParts {
+pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Participant>) -> pb::TransactionParts {
     let parts = parts.map(|part| match part {
-        Part::Records(topic, partition) => pb::TransactionPart {
+        Participant::Records(topic, partition) => pb::TransactionPart {
             topic_id: topic.as_bytes().to_vec().into(),
             partition: *partition,
         },
-        Part::Offsets(partition) => pb::TransactionPart {
+        Participant::Offsets(partition) => pb::TransactionPart {
             topic_id: bytes::Bytes::new(),
             partition: *partition,
         },
@@ -153,12 +157,12 @@ pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Part>) -> pb::TransactionPar
 
 /// # Errors
 /// A topic ID is malformed.
-pub fn parts_of(told: &pb::TransactionParts) -> Result<Vec<Part>, &'static str> {
+pub fn parts_of(proto: &pb::TransactionParts) -> Result<Vec<Participant>, &'static str> {
     let part = |part: &pb::TransactionPart| match part.topic_id.is_empty() {
-        true => Ok(Part::Offsets(part.partition)),
+        true => Ok(Participant::Offsets(part.partition)),
         false => Uuid::from_slice(&part.topic_id)
-            .map(|topic| Part::Records(topic, part.partition))
+            .map(|topic| Participant::Records(topic, part.partition))
             .map_err(|_| "a topic ID must have 16 bytes"),
     };
-    told.parts.iter().map(part).collect()
+    proto.parts.iter().map(part).collect()
 }

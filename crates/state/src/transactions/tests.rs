@@ -14,7 +14,7 @@ struct World {
     now: Now,
     /// The simulated log.
     records: Vec<Vec<u8>>,
-    answers: BTreeMap<Call, Answer>,
+    responses: BTreeMap<Call, TransactionResponse>,
     endings: Vec<EndOfTransaction>,
     calls: Call,
 }
@@ -25,7 +25,7 @@ impl World {
             machine: Transactions::new(settings()),
             now: Now::default(),
             records: Vec::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             endings: Vec::new(),
             calls: 0,
         };
@@ -58,7 +58,7 @@ impl World {
                 match effect {
                     Effect::Answer { call, answer } => {
                         assert!(
-                            self.answers.insert(call, answer).is_none(),
+                            self.responses.insert(call, answer).is_none(),
                             "answered twice"
                         );
                     }
@@ -85,9 +85,9 @@ impl World {
         call
     }
 
-    fn call(&mut self, make: impl FnOnce(Call) -> Input) -> Option<Answer> {
+    fn call(&mut self, make: impl FnOnce(Call) -> Input) -> Option<TransactionResponse> {
         let call = self.begin(make);
-        self.answers.get(&call).cloned()
+        self.responses.get(&call).cloned()
     }
 
     /// Acknowledges all pending markers.
@@ -106,8 +106,8 @@ impl World {
     fn init(&mut self, returning: Option<Identity>) -> Identity {
         let call = self.begin(|call| init(call, returning));
         self.settle();
-        match &self.answers[&call] {
-            Answer::Producer(producer) => *producer,
+        match &self.responses[&call] {
+            TransactionResponse::Producer(producer) => *producer,
             other => panic!("{other:?}"),
         }
     }
@@ -123,11 +123,11 @@ impl World {
 
     fn state(&mut self) -> State {
         let list = |listed| move |call| Input::List { call, listed };
-        let Some(Answer::List(busy)) = self.call(list(Listed::Busy)) else {
+        let Some(TransactionResponse::List(busy)) = self.call(list(Listed::Busy)) else {
             panic!("not a list");
         };
         match self.call(list(Listed::All)) {
-            Some(Answer::List(views)) => {
+            Some(TransactionResponse::List(views)) => {
                 let (state, is_idle) = (views[0].state, views[0].state == State::Empty);
                 assert_eq!(busy, if is_idle { Vec::new() } else { views });
                 state
@@ -181,46 +181,49 @@ fn end(call: Call, producer: Identity, commits: bool, raises: bool) -> Input {
     }
 }
 
-fn part(partition: i32) -> Part {
-    Part::Records(Uuid::from_u128(7), partition)
+fn part(partition: i32) -> Participant {
+    Participant::Records(Uuid::from_u128(7), partition)
 }
 
-const fn refused(why: Refusal) -> Option<Answer> {
-    Some(Answer::Refused(why))
+const fn refused(why: TransactionRejection) -> Option<TransactionResponse> {
+    Some(TransactionResponse::Refused(why))
 }
 
 #[test]
-fn an_end_is_answered_when_all_parts_have_it() {
+fn end_responds_after_all_markers_are_written() {
     let mut world = World::new();
     let producer = world.init(None);
     assert_eq!(
         world.call(|call| register(call, producer, 0, false)),
-        refused(Refusal::NotRegistered)
+        refused(TransactionRejection::NotRegistered)
     );
     assert_eq!(
         world.call(|call| add(call, producer, 0)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
     assert_eq!(
         world.call(|call| add(call, producer, 1)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
     assert_eq!(
         world.call(|call| register(call, producer, 1, false)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
     let commit = world.begin(|call| end(call, producer, true, false));
-    assert_eq!(world.answers.get(&commit), None);
+    assert_eq!(world.responses.get(&commit), None);
     // The next request waits for the transaction to end.
     let next = world.begin(|call| add(call, producer, 0));
     assert_eq!(world.endings[0].parts, [part(0), part(1)]);
     world.settle();
-    assert_eq!(world.answers[&commit], Answer::Producer(producer));
-    assert_eq!(world.answers[&next], Answer::Number(2));
+    assert_eq!(
+        world.responses[&commit],
+        TransactionResponse::Producer(producer)
+    );
+    assert_eq!(world.responses[&next], TransactionResponse::Number(2));
 }
 
 #[test]
-fn an_end_that_does_not_wait_is_answered_at_once_and_the_next_transaction_waits() {
+fn a_non_waiting_end_responds_immediately_and_the_next_transaction_waits() {
     for raises in [false, true] {
         let mut world = World::new();
         let producer = world.init(None);
@@ -235,13 +238,13 @@ fn an_end_that_does_not_wait_is_answered_at_once_and_the_next_transaction_waits(
         });
         let epoch = producer.epoch + i16::from(raises);
         let producer = Identity { epoch, ..producer };
-        assert_eq!(answer, Some(Answer::Producer(producer)));
+        assert_eq!(answer, Some(TransactionResponse::Producer(producer)));
         world.fail_over();
         assert_eq!(world.state(), State::Committing);
         let next = world.begin(|call| add(call, producer, 0));
-        assert_eq!(world.answers.get(&next), None);
+        assert_eq!(world.responses.get(&next), None);
         world.settle();
-        assert_eq!(world.answers[&next], Answer::Number(2));
+        assert_eq!(world.responses[&next], TransactionResponse::Number(2));
     }
 }
 
@@ -253,7 +256,7 @@ fn whatever_was_decided_is_finished_by_the_next_coordinator() {
     world.fail_over();
     assert_eq!(
         world.call(|call| register(call, producer, 3, false)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
     world.begin(|call| end(call, producer, true, false));
     world.fail_over();
@@ -264,16 +267,16 @@ fn whatever_was_decided_is_finished_by_the_next_coordinator() {
     // The client retries; the opposite outcome is rejected.
     assert_eq!(
         world.call(|call| end(call, producer, true, false)),
-        Some(Answer::Producer(producer))
+        Some(TransactionResponse::Producer(producer))
     );
     assert_eq!(
         world.call(|call| end(call, producer, false, false)),
-        refused(Refusal::InvalidState)
+        refused(TransactionRejection::InvalidState)
     );
 }
 
 #[test]
-fn another_producer_ends_what_is_open_and_shuts_the_first_one_out() {
+fn new_producer_aborts_the_transaction_and_fences_the_old_one() {
     let mut world = World::new();
     for raises in [false, true] {
         let first = world.init(None);
@@ -286,7 +289,7 @@ fn another_producer_ends_what_is_open_and_shuts_the_first_one_out() {
         assert!(world.endings[0].producer.epoch > first.epoch);
         let fenced_as = world.endings[0].producer;
         world.settle();
-        let Answer::Producer(second) = world.answers[&second] else {
+        let TransactionResponse::Producer(second) = world.responses[&second] else {
             panic!("no producer");
         };
         assert!(
@@ -296,16 +299,16 @@ fn another_producer_ends_what_is_open_and_shuts_the_first_one_out() {
         for commits in [true, false] {
             assert_eq!(
                 world.call(|call| end(call, first, commits, raises)),
-                refused(Refusal::Fenced)
+                refused(TransactionRejection::Fenced)
             );
         }
         assert_eq!(
             world.call(|call| add(call, first, 0)),
-            refused(Refusal::Fenced)
+            refused(TransactionRejection::Fenced)
         );
         assert_eq!(
             world.call(|call| init(call, Some(first))),
-            refused(Refusal::Fenced)
+            refused(TransactionRejection::Fenced)
         );
     }
 }
@@ -324,11 +327,11 @@ fn a_producer_that_returns_is_not_fenced_by_its_own_call() {
     // Another producer has fenced it by now.
     world.init(None);
     let refused_again = world.call(|call| init(call, Some(new)));
-    assert_eq!(refused_again, refused(Refusal::Fenced));
+    assert_eq!(refused_again, refused(TransactionRejection::Fenced));
 }
 
 #[test]
-fn what_is_open_is_known_until_every_part_has_heard_of_its_end() {
+fn transaction_is_listed_until_all_markers_are_written() {
     let mut world = World::new();
     world.pass(7);
     let producer = world.init(None);
@@ -345,7 +348,7 @@ fn what_is_open_is_known_until_every_part_has_heard_of_its_end() {
     };
     for _ in 0..2 {
         assert_eq!(world.machine.busy(), (1, Some(began)));
-        let owner = |known| Some(Answer::Owner(known));
+        let owner = |known| Some(TransactionResponse::Owner(known));
         let known = world.call(|call| look(call, producer.id));
         assert_eq!(known, owner(Some(NAME.into())));
         let unknown = world.call(|call| look(call, producer.id + 1));
@@ -355,11 +358,11 @@ fn what_is_open_is_known_until_every_part_has_heard_of_its_end() {
     world.settle();
     assert_eq!(world.machine.busy(), (0, None));
     let nobody = world.call(|call| look(call, producer.id));
-    assert_eq!(nobody, Some(Answer::Owner(None)));
+    assert_eq!(nobody, Some(TransactionResponse::Owner(None)));
 }
 
 #[test]
-fn who_did_not_hear_of_its_time_out_can_only_abort() {
+fn producer_can_only_abort_after_a_timeout() {
     let mut world = World::new();
     let old = world.init(None);
     world.call(|call| add(call, old, 0));
@@ -372,19 +375,19 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     world.settle();
     assert_eq!(
         world.call(|call| add(call, old, 0)),
-        refused(Refusal::TimedOut)
+        refused(TransactionRejection::TimedOut)
     );
     assert_eq!(
         world.call(|call| end(call, old, true, false)),
-        refused(Refusal::TimedOut)
+        refused(TransactionRejection::TimedOut)
     );
     assert_eq!(
         world.call(|call| end(call, old, false, false)),
-        Some(Answer::Producer(old))
+        Some(TransactionResponse::Producer(old))
     );
     assert_eq!(
         world.call(|call| add(call, old, 0)),
-        Some(Answer::Number(2))
+        Some(TransactionResponse::Number(2))
     );
     world.call(|call| end(call, old, false, false));
     world.settle();
@@ -395,7 +398,7 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     world.settle();
     assert_eq!(
         world.call(|call| end(call, new, true, true)),
-        refused(Refusal::TimedOut)
+        refused(TransactionRejection::TimedOut)
     );
     let next = Identity {
         epoch: new.epoch + 1,
@@ -403,12 +406,12 @@ fn who_did_not_hear_of_its_time_out_can_only_abort() {
     };
     assert_eq!(
         world.call(|call| end(call, new, false, true)),
-        Some(Answer::Producer(next))
+        Some(TransactionResponse::Producer(next))
     );
 }
 
 #[test]
-fn nobody_waits_for_a_partition_without_leader_for_ever() {
+fn wait_for_a_leaderless_partition_is_bounded() {
     let mut world = World::new();
     let producer = world.init(None);
     world.call(|call| add(call, producer, 0));
@@ -417,17 +420,17 @@ fn nobody_waits_for_a_partition_without_leader_for_ever() {
     let another = world.begin(|call| init(call, None));
     world.pass(WAIT_MS);
     assert_eq!(
-        world.answers[&commit],
-        Answer::Producer(producer),
+        world.responses[&commit],
+        TransactionResponse::Producer(producer),
         "it is decided"
     );
     assert_eq!(
-        Some(world.answers[&next].clone()),
-        refused(Refusal::Concurrent)
+        Some(world.responses[&next].clone()),
+        refused(TransactionRejection::Concurrent)
     );
     assert_eq!(
-        Some(world.answers[&another].clone()),
-        refused(Refusal::Concurrent)
+        Some(world.responses[&another].clone()),
+        refused(TransactionRejection::Concurrent)
     );
     world.settle();
     assert_eq!(world.state(), State::Empty);
@@ -444,12 +447,12 @@ fn a_repeated_init_gives_the_same_identity() {
     assert_eq!(world.init(Some(second)).epoch, second.epoch + 1);
     assert_eq!(
         world.call(|call| init(call, Some(first))),
-        refused(Refusal::Fenced)
+        refused(TransactionRejection::Fenced)
     );
 }
 
 #[test]
-fn behind_the_last_epoch_comes_another_id() {
+fn exhausted_epochs_allocate_a_new_id() {
     let mut world = World::new();
     let mut producer = world.init(None);
     let id = producer.id;
@@ -459,13 +462,13 @@ fn behind_the_last_epoch_comes_another_id() {
         let commit = world.begin(|call| end(call, producer, true, true));
         assert!(world.endings[0].producer > producer && world.endings[0].producer.id == id);
         world.settle();
-        let Answer::Producer(next) = world.answers[&commit] else {
+        let TransactionResponse::Producer(next) = world.responses[&commit] else {
             panic!("no producer");
         };
         // A retry also works after the ID changed.
         assert_eq!(
             world.call(|call| end(call, before, true, true)),
-            Some(Answer::Producer(next))
+            Some(TransactionResponse::Producer(next))
         );
         producer = next;
     }
@@ -473,25 +476,25 @@ fn behind_the_last_epoch_comes_another_id() {
     // Partitions track transaction numbers per producer ID.
     assert_eq!(
         world.call(|call| register(call, producer, 0, true)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
 }
 
 #[test]
-fn behind_the_last_number_comes_another_id() {
+fn exhausted_transaction_numbers_allocate_a_new_id() {
     let mut world = World::new();
     let producer = world.init(None);
     world.machine.all.get_mut(NAME).unwrap().number = i32::MAX;
     assert_eq!(
         world.call(|call| add(call, producer, 0)),
-        refused(Refusal::Fenced)
+        refused(TransactionRejection::Fenced)
     );
     let next = world.init(Some(producer));
     assert_ne!(next.id, producer.id);
     world.fail_over();
     assert_eq!(
         world.call(|call| add(call, next, 0)),
-        Some(Answer::Number(1))
+        Some(TransactionResponse::Number(1))
     );
 }
 
@@ -505,7 +508,7 @@ fn a_transaction_can_be_ended_once_there_are_ids_again() {
     world.machine.stock.clear();
     assert_eq!(
         world.call(|call| end(call, last, true, true)),
-        refused(Refusal::Concurrent)
+        refused(TransactionRejection::Concurrent)
     );
     assert_eq!(world.call(|call| end(call, last, true, true)), None);
     world.settle();
@@ -513,19 +516,22 @@ fn a_transaction_can_be_ended_once_there_are_ids_again() {
 }
 
 #[test]
-fn who_hears_of_an_abort_before_all_parts_do_goes_on() {
+fn producer_continues_after_an_early_abort_response() {
     let mut world = World::new();
     let producer = world.init(None);
     world.call(|call| add(call, producer, 0));
     world.time_out_without_epoch_bump();
     let abort = world.begin(|call| end(call, producer, false, false));
     world.pass(WAIT_MS);
-    assert_eq!(world.answers[&abort], Answer::Producer(producer));
+    assert_eq!(
+        world.responses[&abort],
+        TransactionResponse::Producer(producer)
+    );
     world.fail_over();
     world.settle();
     assert_eq!(
         world.call(|call| add(call, producer, 0)),
-        Some(Answer::Number(2))
+        Some(TransactionResponse::Number(2))
     );
 }
 
@@ -543,13 +549,13 @@ fn transactions_that_have_ended_leave_no_time_outs() {
 }
 
 #[test]
-fn ids_that_nobody_uses_are_forgotten_and_open_ones_are_not() {
+fn only_unused_ids_expire() {
     let mut world = World::new();
     let producer = world.init(None);
     world.call(|call| add(call, producer, 0));
     world.now.wall_ms += 8 * 86_400_000;
     world.now.ages.now_ms = world.now.wall_ms;
-    world.machine.forgive(world.now);
+    world.machine.reset_timeouts(world.now);
     world.machine.sweep(world.now);
     assert_eq!(world.machine.count(), 1);
     world.begin(|call| end(call, producer, true, false));
@@ -568,7 +574,7 @@ fn records_that_make_no_sense_change_nothing() {
     let mut machine = Transactions::new(settings());
     assert!(machine.replay(b"no record").is_err());
     assert!(machine.replay(&record::added(NAME, &[part(0)])).is_err());
-    assert!(machine.replay(&record::forgotten(NAME)).is_err());
+    assert!(machine.replay(&record::expired(NAME)).is_err());
     assert_eq!(machine.count(), 0);
 }
 
@@ -584,7 +590,11 @@ fn the_encoding_of_records_stays() {
     );
     one.number = 300;
     one.phase = super::id::Phase::Ending;
-    one.parts = [Part::Records(Uuid::from_u128(7), 4), Part::Offsets(2)].into();
+    one.parts = [
+        Participant::Records(Uuid::from_u128(7), 4),
+        Participant::Offsets(2),
+    ]
+    .into();
     one.ends_as = (
         Identity {
             id: 1 << 40,
@@ -593,11 +603,11 @@ fn the_encoding_of_records_stays() {
         true,
     );
     one.used_at_ms = 1_000;
-    let parts = [Part::Records(Uuid::from_u128(8), 5)];
+    let parts = [Participant::Records(Uuid::from_u128(8), 5)];
     let records = [
         super::record::state(NAME, &one),
         super::record::added(NAME, &parts),
-        super::record::forgotten(NAME),
+        super::record::expired(NAME),
     ];
     let hex = records.map(|one| {
         one.iter()
@@ -617,21 +627,24 @@ fn the_encoding_of_records_stays() {
 fn a_transaction_with_all_parts_that_it_may_have_takes_no_more_and_ends() {
     let mut world = World::new();
     let producer = world.init(None);
-    let most = PARTS_MAX as i32;
+    let most = PARTICIPANTS_MAX as i32;
     let added = world.call(|call| Input::Add {
         call,
         name: NAME.into(),
         producer,
         parts: (0..most).map(part).collect(),
     });
-    assert_eq!(added, Some(Answer::Number(1)));
+    assert_eq!(added, Some(TransactionResponse::Number(1)));
     let one_more = world.call(|call| add(call, producer, most));
-    assert_eq!(one_more, refused(Refusal::TooManyParts));
+    assert_eq!(one_more, refused(TransactionRejection::TooManyParts));
     world.fail_over();
     let commit = world.begin(|call| end(call, producer, true, false));
-    assert_eq!(world.endings[0].parts.len(), PARTS_MAX);
+    assert_eq!(world.endings[0].parts.len(), PARTICIPANTS_MAX);
     world.settle();
-    assert_eq!(world.answers[&commit], Answer::Producer(producer));
+    assert_eq!(
+        world.responses[&commit],
+        TransactionResponse::Producer(producer)
+    );
 }
 
 #[test]
@@ -646,7 +659,7 @@ fn transactions_that_time_out_together_are_aborted_over_several_ticks() {
             returning: None,
             is_admitted: false,
         });
-        let Some(Answer::Producer(producer)) = begun else {
+        let Some(TransactionResponse::Producer(producer)) = begun else {
             panic!("{begun:?}");
         };
         world.begin(|call| Input::Add {
@@ -672,7 +685,7 @@ fn failovers_and_stalls_do_not_restart_the_timeout() {
     world.pass(4_000);
     world.fail_over();
     world.pass(4_000);
-    world.machine.forgive(world.now);
+    world.machine.reset_timeouts(world.now);
     world.pass(1_999);
     assert_eq!(world.state(), State::Open);
     world.pass(1);

@@ -148,7 +148,7 @@ async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiEr
         topic: Some(named(topic)),
     };
     let mut entries = client.session.call(asked).await?.entries;
-    let silent = KEYS.iter().filter(|key| !key.tells());
+    let silent = KEYS.iter().filter(|key| !key.shows_default());
     for key in silent {
         if entries.iter().all(|one| one.key != key.name) {
             let value = key.default_value(&Defaults::default());

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{heartbeat, join_group, leave_group, sync_group};
 use timberline_kafka::{Code, consumer};
-use timberline_state::groups::core::classic::api::{Join, Named, Question, Reply, Share};
+use timberline_state::groups::core::classic::api::{
+    ClassicRequest, Join, MemberIdentity, Reply, Share,
+};
 use uuid::Uuid;
 
 use super::{assigned, code};
@@ -23,8 +25,8 @@ const KNOWS_NULL: i16 = 7;
 /// Longer client IDs are omitted from member IDs.
 const NAME_LEN_SHOWN: usize = 200;
 
-fn named(id: &str, instance: Option<&String>, generation: i32) -> Named {
-    Named {
+fn named(id: &str, instance: Option<&String>, generation: i32) -> MemberIdentity {
+    MemberIdentity {
         id: id.into(),
         instance: instance.map(|instance| instance.as_str().into()),
         generation,
@@ -67,10 +69,10 @@ pub(in crate::kafka) async fn join(
             .flat_map(|wanted| wanted.topics.iter())
             .map(|name| name.as_str().into())
             .collect(),
-        comes_twice: version >= COMES_TWICE,
+        requires_member_id: version >= COMES_TWICE,
         may_skip: version >= MAY_SKIP,
     };
-    let question = Question::Join(Box::new(join));
+    let question = ClassicRequest::Join(Box::new(join));
     let mut response = join_group::Response {
         member_id: request.member_id.clone(),
         protocol_name: (version < KNOWS_NULL).then(String::new),
@@ -135,7 +137,7 @@ pub(in crate::kafka) async fn sync(
             held: held.collect(),
         }
     });
-    let question = Question::Sync {
+    let question = ClassicRequest::Sync {
         member: named(
             &request.member_id,
             request.group_instance_id.as_ref(),
@@ -176,7 +178,7 @@ pub(in crate::kafka) async fn heartbeat(
     request: heartbeat::Request,
     _: i16,
 ) -> Answered<heartbeat::Response> {
-    let question = Question::Heartbeat(named(
+    let question = ClassicRequest::Heartbeat(named(
         &request.member_id,
         request.group_instance_id.as_ref(),
         request.generation_id,
@@ -208,7 +210,7 @@ pub(in crate::kafka) async fn leave(
     let gone = members
         .iter()
         .map(|one| named(&one.member_id, one.group_instance_id.as_ref(), -1));
-    let question = Question::Leave(gone.collect());
+    let question = ClassicRequest::Leave(gone.collect());
     let mut response = leave_group::Response::default();
     let codes: Result<Vec<i16>, Code> =
         match client.session.ask_group(&request.group_id, question).await {

@@ -7,7 +7,7 @@ use timberline_kafka::{Code, Head, frame};
 use timberline_node::{Epochs, ProducerIdentity, TIMED_OUT};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{CommitItem, CommitRequest, CommitResponse};
-use timberline_state::groups::core::classic::api::{Named, Question};
+use timberline_state::groups::core::classic::api::{ClassicRequest, MemberIdentity};
 
 use super::code;
 use super::offsets::{KNOWS_IDS, reference};
@@ -35,19 +35,19 @@ fn of_commit(why: &ApiError, by_id: bool) -> Code {
 
 /// Whether another member has taken over this member's instance ID. The member must then be fenced:
 /// after UNKNOWN_MEMBER_ID it would rejoin, and the two would replace each other forever.
-async fn is_replaced(client: &Client, group: &str, member: Named) -> bool {
+async fn is_replaced(client: &Client, group: &str, member: MemberIdentity) -> bool {
     if member.instance.is_none() {
         return false;
     }
     let asked = client
         .session
-        .ask_group(group, Question::Heartbeat(member))
+        .ask_group(group, ClassicRequest::Heartbeat(member))
         .await;
     asked.is_err_and(|why| why.reason == Some(Reason::InstanceFenced))
 }
 
 /// The code for a commit with an outdated epoch, which depends on the member's protocol.
-async fn stale_epoch_code(client: &Client, group: &str, member: &Named) -> Code {
+async fn stale_epoch_code(client: &Client, group: &str, member: &MemberIdentity) -> Code {
     match client
         .members()
         .get(&(group.to_owned(), member.id.to_string()))
@@ -62,7 +62,7 @@ async fn stale_epoch_code(client: &Client, group: &str, member: &Named) -> Code 
 struct Commit {
     topics: Vec<offset_commit::OffsetCommitRequestTopic>,
     by_id: bool,
-    member: Named,
+    member: MemberIdentity,
     asked: CommitRequest,
 }
 
@@ -83,7 +83,7 @@ impl Commit {
         let items: Vec<CommitItem> = items.collect();
         let is_member = !request.member_id.is_empty() || request.generation_id_or_member_epoch >= 0;
         let instance = request.group_instance_id.filter(|_| is_member);
-        let member = Named {
+        let member = MemberIdentity {
             id: request.member_id.as_str().into(),
             instance: instance.map(Arc::from),
             generation: request.generation_id_or_member_epoch,
@@ -213,7 +213,7 @@ pub(in crate::kafka) async fn commit_in_transaction(
     let count = items.len();
     let is_member = !request.member_id.is_empty() || request.generation_id >= 0;
     let instance = request.group_instance_id.filter(|_| is_member);
-    let member = Named {
+    let member = MemberIdentity {
         id: request.member_id.as_str().into(),
         instance: instance.map(Arc::from),
         generation: request.generation_id,

@@ -134,7 +134,7 @@ pub(crate) async fn answer(
     let hosted = hosted.ok_or_else(elsewhere)?;
     if let Some(term) = wanted.leader_term {
         let lead = hosted.lead();
-        if !(lead.here && lead.settled && lead.term >= term) {
+        if !(lead.is_local && lead.committed_in_term && lead.term >= term) {
             return Err(elsewhere());
         }
     }

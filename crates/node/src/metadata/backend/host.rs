@@ -197,7 +197,7 @@ impl Backend {
         let mut group = open_group(&log, replica, self.timing)?;
         // The preferred leader of a new partition need not wait for a timeout.
         if fresh && founders.first().is_some_and(|first| first.node == replica) {
-            group.found();
+            group.bootstrap();
         }
         let partition = Partition::new(log);
         self.shards.adopt(group, &partition, None);

@@ -31,7 +31,7 @@ use crate::events::Followed;
 use crate::leadership::Cluster;
 use crate::partition::{Directory, METADATA_REPLICA, Partition};
 use crate::shard::{LogGroup, OnCommit, Shards, Work};
-use timberline_state::access::Rights;
+use timberline_state::access::AclIndex;
 use timberline_state::metadata::table::{Boot, Effect, Rejected, Topic};
 use timberline_state::topic::config::Defaults;
 use uuid::Uuid;
@@ -298,7 +298,7 @@ impl Backend {
         let membership = group.membership();
         let first = membership.voters.first();
         if self.log.last_index() <= 1 && first.is_some_and(|first| first.node == joining.node) {
-            group.found();
+            group.bootstrap();
         }
         let partition = &joining.partition;
         self.committed
@@ -329,7 +329,7 @@ impl Backend {
         };
         let rights = &self.committed.rights;
         if !Arc::ptr_eq(rights.load().access(), &access) {
-            rights.store(Arc::new(Rights::of(&access)));
+            rights.store(Arc::new(AclIndex::of(&access)));
         }
         self.committed.applied.send_replace(self.next_index - 1);
     }

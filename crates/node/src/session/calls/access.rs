@@ -5,7 +5,7 @@ use std::any::Any;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1::{self, AclOperation, AclResource, ScramInfo, UserInfo};
-use timberline_state::access::{Acl, CLUSTER, Decision, Question, Rights, tell_quota};
+use timberline_state::access::{AccessRequest, Acl, AclIndex, CLUSTER, Decision, quota_to_proto};
 use timberline_state::metadata::plan::{self, ACCESS_LEVEL};
 use timberline_state::metadata::table::Table;
 use uuid::Uuid;
@@ -88,7 +88,7 @@ pub(super) async fn list_acls(
     session.certain().await?;
     let rights = session.core().metadata.rights();
     Ok(v1::ListAclsResponse {
-        acls: rights.access().acls.iter().map(Acl::tell).collect(),
+        acls: rights.access().acls.iter().map(Acl::to_proto).collect(),
     })
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn list_quotas(
     let quotas = rights.access().quotas.iter();
     Ok(v1::ListQuotasResponse {
         quotas: quotas
-            .map(|(entity, limits)| tell_quota(entity, *limits))
+            .map(|(entity, limits)| quota_to_proto(entity, *limits))
             .collect(),
     })
 }
@@ -133,7 +133,7 @@ pub(super) async fn explain(
     }
     session.certain().await?;
     let rights = session.core().metadata.rights();
-    let question = Question {
+    let question = AccessRequest {
         user: &request.user,
         host: &request.host,
         operation: request.operation(),
@@ -154,7 +154,9 @@ pub(super) async fn explain(
     let control = &session.core().access;
     let decision = rights.decide(&question);
     let (acl, mut why) = match decision {
-        Decision::Allowed(acl) | Decision::Denied(Some(acl)) => (Some(acl.tell()), acl.to_string()),
+        Decision::Allowed(acl) | Decision::Denied(Some(acl)) => {
+            (Some(acl.to_proto()), acl.to_string())
+        }
         Decision::Denied(None) => (None, format!("no ACL lets {user} {question}")),
     };
     if let (None, Some(host)) = (&acl, elsewhere(&rights, &question)) {
@@ -199,13 +201,13 @@ pub(in crate::session) fn subject(request: &dyn Any) -> String {
 }
 
 /// If the request names no host, finds one from which the operation would be allowed.
-fn elsewhere<'a>(rights: &'a Rights, question: &Question<'_>) -> Option<&'a str> {
+fn elsewhere<'a>(rights: &'a AclIndex, question: &AccessRequest<'_>) -> Option<&'a str> {
     if !question.host.is_empty() {
         return None;
     }
     let hosts = rights.access().acls.iter().map(|acl| acl.host.as_str());
     hosts.into_iter().find(|host| {
-        let from = Question { host, ..*question };
+        let from = AccessRequest { host, ..*question };
         rights.decide(&from).is_allowed()
     })
 }

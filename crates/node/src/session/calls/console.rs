@@ -84,7 +84,7 @@ fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
             roles.push(pb::ConsoleRole {
                 topic: topic.name.clone(),
                 partition: partition.number,
-                leads: lead.here,
+                leads: lead.is_local,
                 term: lead.term,
                 leader: lead.leader,
                 last_index: log.last_index(),

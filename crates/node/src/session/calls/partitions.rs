@@ -157,7 +157,7 @@ pub(super) async fn balance(
     let live = core.cluster.live_brokers();
     let (moves, orders) = {
         let table = core.metadata.table();
-        let orders = leaders::level_preferred(&table).len();
+        let orders = leaders::balance_preferred(&table).len();
         let planned = moves::balance(&table, &live);
         let shown = planned.iter().map(|one| v1::ReplicaMove {
             topic_id: id_bytes(one.topic),
@@ -219,13 +219,13 @@ pub(super) async fn force_recover(
         partition: number,
         lost: &lost,
         take: request.take,
-        left: &left,
+        survivors: &left,
         claimed_term,
         now_ms: core.clock.now_ms(),
     };
-    let taken = plan::take(&core.metadata.table(), &wish)?;
+    let taken = plan::select_survivor(&core.metadata.table(), &wish)?;
     if request.take.is_none() {
-        let indexes = left.iter().map(|left| left.told.commit_index).collect();
+        let indexes = left.iter().map(|left| left.report.commit_index).collect();
         let of = (taken.broker, taken.survivor);
         let chains = survivor::chains(core, (id, number), of, indexes).await?;
         plan::compare(&taken, &left, &chains)?;
@@ -241,7 +241,7 @@ pub(super) async fn force_recover(
         // The recovery is committed even if no leader is elected in time.
         let _ = tokio::time::timeout(RECOVERED_WITHIN, led).await;
     }
-    let committed = left.iter().map(|left| left.told.high_watermark).max();
+    let committed = left.iter().map(|left| left.report.high_watermark).max();
     let kept = left.iter().find(|left| left.broker == taken.broker);
     Ok(v1::ForceRecoverPartitionResponse {
         survivors: left.iter().map(surviving).collect(),
@@ -249,13 +249,13 @@ pub(super) async fn force_recover(
         leader_epoch: timberline_storage::leader_epoch(taken.term),
         lost: taken.lost.clone(),
         known_committed: committed.unwrap_or(0),
-        end_offset: kept.map_or(0, |left| left.told.end_offset),
+        end_offset: kept.map_or(0, |left| left.report.end_offset),
         was_in_sync: in_sync.contains(&taken.broker),
     })
 }
 
-fn surviving(left: &plan::Left) -> v1::SurvivingReplica {
-    let told = &left.told;
+fn surviving(left: &plan::SurvivingReplica) -> v1::SurvivingReplica {
+    let told = &left.report;
     v1::SurvivingReplica {
         broker_id: left.broker,
         replica_id: told.replica_id,

@@ -344,7 +344,7 @@ fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
 }
 
 fn config_entries(core: &Core, topic: &Topic) -> Vec<ConfigEntry> {
-    let shown = |key: &&Key| key.tells() || topic.config.contains_key(key.name);
+    let shown = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
     let entries = KEYS.iter().filter(shown).map(|key| {
         let default_value = key.default_value(&core.defaults);
         let own = topic.config.get(key.name);

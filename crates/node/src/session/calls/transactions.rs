@@ -8,7 +8,7 @@ use timberline_proto::v1::{
     EndTransactionRequest, EndTransactionResponse, ListTransactionsRequest,
     ListTransactionsResponse, ProducerIdentity, Transaction, TransactionPhase, TransactionTopic,
 };
-use timberline_state::transactions::api::{Identity, Listed, Part, State, View};
+use timberline_state::transactions::api::{Identity, Listed, Participant, State, View};
 
 use crate::session::Session;
 use crate::session::transactions::{Epochs, TransactionEnd};
@@ -200,7 +200,7 @@ fn transaction(session: &Session, view: View) -> Transaction {
         has_offsets: view
             .parts
             .iter()
-            .any(|part| matches!(part, Part::Offsets(_))),
+            .any(|part| matches!(part, Participant::Offsets(_))),
         transactional_id: view.name.to_string(),
         producer: told(view.producer),
         phase: match view.state {

@@ -38,7 +38,7 @@ impl Following {
         let elsewhere = || core.cluster.not_leader(topic.id, number, None);
         let partition = topic.hosted_here(number).ok_or_else(elsewhere)?;
         partition.check_open()?;
-        if !partition.lead().here && !core.cluster.is_in_sync_here(&partition) {
+        if !partition.lead().is_local && !core.cluster.is_in_sync_here(&partition) {
             return Err(refusal(core, &partition));
         }
         let following = Following {
@@ -67,7 +67,7 @@ impl Following {
             return Err(core.cluster.not_leader(topic, number, None));
         }
         let now = Instant::now();
-        if partition.lead().here || core.cluster.is_in_sync_here(partition) {
+        if partition.lead().is_local || core.cluster.is_in_sync_here(partition) {
             self.in_sync_at = now;
         }
         self.ahead_since = match offset > partition.log.end_offset() {
@@ -76,7 +76,7 @@ impl Following {
         };
         let ahead = self.ahead_since.map(|since| now - since);
         let leaves = now - self.in_sync_at > OUT_OF_SYNC_MAX
-            || !partition.lead().here && ahead.is_some_and(|span| span > AHEAD_MAX);
+            || !partition.lead().is_local && ahead.is_some_and(|span| span > AHEAD_MAX);
         match leaves {
             true => Err(refusal(core, partition)),
             false => Ok(()),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::access::Rights;
+use timberline_state::access::AclIndex;
 use timberline_storage::{
     AbortedOutcome, AbortedTransaction, ColdLookup, ColdRead, Cursor, ReadOutcome, remove_aborted,
 };
@@ -129,7 +129,7 @@ pub struct Reader {
 struct Permit {
     session: Session,
     topic: Arc<TopicHandle>,
-    rights: Arc<Rights>,
+    rights: Arc<AclIndex>,
 }
 
 impl Permit {
@@ -226,7 +226,7 @@ impl Reader {
 
     /// Whether this broker leads the partition.
     pub fn leads(&self) -> bool {
-        self.partition.lead().here
+        self.partition.lead().is_local
     }
 
     /// Moves the reader to another offset.
@@ -283,7 +283,7 @@ impl Reader {
         }
         let partition = Arc::clone(&self.partition);
         let lead = partition.lead();
-        let follows = self.following.is_some() && !lead.here;
+        let follows = self.following.is_some() && !lead.is_local;
         match follows {
             true => partition.check_open()?,
             false => self.core.check_readable(&partition)?,
@@ -291,8 +291,8 @@ impl Reader {
         let log = &partition.log;
         let offset = self.cursor.offset();
         // Only a leader that has committed in its term knows the end of the log.
-        if offset > log.end_offset() && !follows && (lead.settled || !lead.here) {
-            if !lead.here || self.end_confirmed {
+        if offset > log.end_offset() && !follows && (lead.committed_in_term || !lead.is_local) {
+            if !lead.is_local || self.end_confirmed {
                 return Err(refusals::out_of_range(offset, log));
             }
             // A newer leader may have a longer log.
@@ -439,7 +439,7 @@ impl Reader {
     /// Converts a read error to the error for the client.
     pub fn refusal(&self, error: ApiError) -> ApiError {
         // A follower's damage or lag is local, so redirect to the leader.
-        let elsewhere = self.following.is_some() && !self.partition.lead().here;
+        let elsewhere = self.following.is_some() && !self.partition.lead().is_local;
         let final_anywhere = matches!(
             error.reason,
             Some(Reason::UnknownTopic | Reason::PermissionDenied | Reason::Unauthenticated)

@@ -44,36 +44,36 @@ impl Assignor {
 }
 
 /// The input of an assignor.
-pub struct Demand<'a> {
+pub struct AssignorInput<'a> {
     /// Sorted by ID, so the order is stable.
-    pub members: Vec<Wish>,
-    pub topics: Vec<TopicOf<'a>>,
+    pub members: Vec<MemberSpec>,
+    pub topics: Vec<TopicSpec<'a>>,
     /// The current owner of each partition, or [`NONE`].
     pub held: Vec<u32>,
 }
 
 /// One member's subscription and rack.
-pub struct Wish {
+pub struct MemberSpec {
     /// Topic indexes, sorted and without duplicates.
     pub topics: std::rc::Rc<[u32]>,
     pub rack: Option<Rack>,
 }
 
 /// One topic in an assignor's input.
-pub struct TopicOf<'a> {
+pub struct TopicSpec<'a> {
     /// Racks of each partition's replicas, the preferred leader's first.
     pub racks: &'a [Box<[Rack]>],
     /// Number of its first partition.
     pub base: u32,
 }
 
-impl TopicOf<'_> {
+impl TopicSpec<'_> {
     fn partitions(&self) -> std::ops::Range<u32> {
         self.base..self.base + self.racks.len() as u32
     }
 }
 
-impl Demand<'_> {
+impl AssignorInput<'_> {
     /// The topic of each partition.
     fn topic_of(&self) -> Vec<u32> {
         let mut topic_of = vec![0; self.held.len()];
@@ -88,8 +88,8 @@ impl Demand<'_> {
     /// For each topic its subscribers, in order.
     fn subscribers(&self) -> Vec<Vec<u32>> {
         let mut subscribers = vec![Vec::new(); self.topics.len()];
-        for (member, wish) in self.members.iter().enumerate() {
-            for topic in wish.topics.iter() {
+        for (member, spec) in self.members.iter().enumerate() {
+            for topic in spec.topics.iter() {
                 subscribers[*topic as usize].push(member as u32);
             }
         }
@@ -113,10 +113,10 @@ impl Demand<'_> {
 }
 
 /// Returns each partition's target owner, or [`NONE`] if it has no subscriber.
-pub fn assign(assignor: Assignor, demand: &Demand<'_>) -> Vec<u32> {
+pub fn assign(assignor: Assignor, input: &AssignorInput<'_>) -> Vec<u32> {
     match assignor {
-        Assignor::Sticky => sticky::assign(demand),
-        Assignor::Range => range::assign(demand),
-        Assignor::RackAware => rack::assign(demand),
+        Assignor::Sticky => sticky::assign(input),
+        Assignor::Range => range::assign(input),
+        Assignor::RackAware => rack::assign(input),
     }
 }

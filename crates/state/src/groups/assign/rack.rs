@@ -3,36 +3,36 @@
 //! Partitions are offered evenly to closer members, then balanced as by `sticky`. The result is
 //! used only if it improves overall locality.
 
-use super::{Demand, NONE, sticky};
+use super::{AssignorInput, NONE, sticky};
 
 /// Maximum improvement passes. Each must improve locality, so far fewer usually run.
 const ROUNDS_MAX: usize = 16;
 
-pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
-    let mut owners = sticky::assign(demand);
-    if demand.members.iter().all(|wish| wish.rack.is_none()) {
+pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
+    let mut owners = sticky::assign(input);
+    if input.members.iter().all(|spec| spec.rack.is_none()) {
         return owners;
     }
-    let topic_of = demand.topic_of();
+    let topic_of = input.topic_of();
     let score = |owners: &[u32]| -> u64 {
         let pairs = owners.iter().enumerate();
         pairs
             .filter(|(_, owner)| **owner != NONE)
-            .map(|(at, owner)| u64::from(demand.nearness(topic_of[at], at as u32, *owner)))
+            .map(|(at, owner)| u64::from(input.nearness(topic_of[at], at as u32, *owner)))
             .sum()
     };
     // With different subscriptions the balance may change, and it takes precedence.
     let balance = |owners: &[u32]| -> u64 {
-        let mut counts = vec![0_u64; demand.members.len()];
+        let mut counts = vec![0_u64; input.members.len()];
         for owner in owners.iter().filter(|owner| **owner != NONE) {
             counts[*owner as usize] += 1;
         }
         counts.into_iter().map(|count| count * count).sum()
     };
     for _ in 0..ROUNDS_MAX {
-        let wanted = wanted(demand, &owners, &topic_of);
+        let wanted = wanted(input, &owners, &topic_of);
         let wanted = sticky::Preference { wanted: &wanted };
-        let nearer = sticky::from(demand, &owners, Some(wanted));
+        let nearer = sticky::from(input, &owners, Some(wanted));
         if balance(&nearer) > balance(&owners) || score(&nearer) <= score(&owners) {
             break;
         }
@@ -42,15 +42,15 @@ pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
 }
 
 /// Picks a closer subscriber, still under its fair share, for each partition that could have one.
-fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
-    let subscribers = demand.subscribers();
+fn wanted(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
+    let subscribers = input.subscribers();
     // Subscribers of each topic by rack.
     let by_rack: Vec<std::collections::BTreeMap<u16, Vec<u32>>> = subscribers
         .iter()
         .map(|members| {
             let mut by_rack = std::collections::BTreeMap::<u16, Vec<u32>>::new();
             for member in members {
-                if let Some(rack) = demand.members[*member as usize].rack {
+                if let Some(rack) = input.members[*member as usize].rack {
                     by_rack.entry(rack).or_default().push(*member);
                 }
             }
@@ -58,18 +58,18 @@ fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
         })
         .collect();
     let mut wanted = vec![NONE; plain.len()];
-    let mut counts = vec![0_usize; demand.members.len()];
+    let mut counts = vec![0_usize; input.members.len()];
     let mut nearness = vec![0; plain.len()];
     for (at, owner) in plain.iter().enumerate() {
         if *owner != NONE {
-            nearness[at] = demand.nearness(topic_of[at], at as u32, *owner);
+            nearness[at] = input.nearness(topic_of[at], at as u32, *owner);
             if nearness[at] == 2 {
                 counts[*owner as usize] += 1;
             }
         }
     }
     let assigned = plain.iter().filter(|owner| **owner != NONE).count();
-    let share = assigned.div_ceil(demand.members.len().max(1));
+    let share = assigned.div_ceil(input.members.len().max(1));
     // A cursor per topic and rack makes finding a member with capacity cheap.
     let mut turns = std::collections::HashMap::<(u32, u16), usize>::new();
     for (at, owner) in plain.iter().enumerate() {
@@ -77,7 +77,7 @@ fn wanted(demand: &Demand<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
             continue;
         }
         let number = topic_of[at];
-        let topic = &demand.topics[number as usize];
+        let topic = &input.topics[number as usize];
         let racks = &topic.racks[at - topic.base as usize];
         let better = racks
             .iter()

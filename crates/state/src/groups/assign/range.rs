@@ -1,9 +1,9 @@
 //! `range`: splits each topic into one range per subscriber. Co-partitioned topics with the same
 //! subscribers are assigned identically, so equal keys reach the same member.
 
-use super::{Demand, NONE};
+use super::{AssignorInput, NONE};
 
-pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
+pub(super) fn assign(demand: &AssignorInput<'_>) -> Vec<u32> {
     let mut owners = vec![NONE; demand.held.len()];
     for (topic, subscribers) in demand.topics.iter().zip(demand.subscribers()) {
         if subscribers.is_empty() {

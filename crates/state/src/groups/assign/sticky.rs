@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
-use super::{Demand, NONE};
+use super::{AssignorInput, NONE};
 
 /// Preferred owners of partitions.
 pub(super) struct Preference<'a> {
@@ -18,13 +18,13 @@ pub(super) struct Preference<'a> {
     pub(super) wanted: &'a [u32],
 }
 
-pub(super) fn assign(demand: &Demand<'_>) -> Vec<u32> {
+pub(super) fn assign(demand: &AssignorInput<'_>) -> Vec<u32> {
     from(demand, &demand.held, None)
 }
 
 /// Like [`assign`], starting from `owners` and applying preferences first.
 pub(super) fn from(
-    demand: &Demand<'_>,
+    demand: &AssignorInput<'_>,
     owners: &[u32],
     preference: Option<Preference<'_>>,
 ) -> Vec<u32> {
@@ -34,12 +34,12 @@ pub(super) fn from(
         state.grant(preference.wanted);
     }
     state.give_free();
-    state.level();
+    state.rebalance();
     state.owners
 }
 
 struct Balance<'a> {
-    demand: &'a Demand<'a>,
+    demand: &'a AssignorInput<'a>,
     topic_of: Vec<u32>,
     /// The class of each topic. Topics with the same subscribers share a class.
     class_of: Vec<u32>,
@@ -52,7 +52,7 @@ struct Balance<'a> {
 }
 
 impl<'a> Balance<'a> {
-    fn new(demand: &'a Demand<'a>) -> Balance<'a> {
+    fn new(demand: &'a AssignorInput<'a>) -> Balance<'a> {
         let members = demand.members.len();
         let mut by_subscribers: HashMap<Vec<u32>, u32> = HashMap::new();
         let mut class_of = Vec::with_capacity(demand.topics.len());
@@ -141,7 +141,7 @@ impl<'a> Balance<'a> {
         }
     }
 
-    fn level(&mut self) {
+    fn rebalance(&mut self) {
         // Each member's partitions by topic. Partitions of one topic are interchangeable.
         let mut has: Vec<HashMap<u32, Vec<u32>>> = vec![HashMap::new(); self.counts.len()];
         for (partition, owner) in self.owners.iter().enumerate() {

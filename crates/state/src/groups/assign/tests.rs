@@ -6,37 +6,37 @@ use proptest::prelude::*;
 
 use super::*;
 
-struct Question {
+struct Case {
     racks: Vec<Vec<Box<[Rack]>>>,
     wishes: Vec<(Rc<[u32]>, Option<Rack>)>,
     held: Vec<u32>,
 }
 
-impl Question {
+impl Case {
     /// Topics with these partition counts, and members that subscribe to all of them.
-    fn equal(partitions: &[usize], members: usize) -> Question {
+    fn equal(partitions: &[usize], members: usize) -> Case {
         let all: Rc<[u32]> = (0..partitions.len() as u32).collect();
         let racks = |count: &usize| vec![Box::<[Rack]>::default(); *count];
-        Question {
+        Case {
             racks: partitions.iter().map(racks).collect(),
             wishes: vec![(all, None); members],
             held: vec![NONE; partitions.iter().sum()],
         }
     }
 
-    fn demand(&self) -> Demand<'_> {
+    fn demand(&self) -> AssignorInput<'_> {
         let mut base = 0;
         let topics = self.racks.iter().map(|racks| {
-            let topic = TopicOf { racks, base };
+            let topic = TopicSpec { racks, base };
             base += racks.len() as u32;
             topic
         });
         let topics = topics.collect();
-        let wish = |(topics, rack): &(Rc<[u32]>, Option<Rack>)| Wish {
+        let wish = |(topics, rack): &(Rc<[u32]>, Option<Rack>)| MemberSpec {
             topics: Rc::clone(topics),
             rack: *rack,
         };
-        Demand {
+        AssignorInput {
             members: self.wishes.iter().map(wish).collect(),
             topics,
             held: self.held.clone(),
@@ -80,47 +80,47 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn sticky_is_level_and_moves_no_more_than_that_needs(
+    fn sticky_is_balanced_with_minimal_moves(
         partitions in prop::collection::vec(1_usize..40, 1..6),
         members in 1_usize..12,
         seed in prop::collection::vec(0_u32..14, 240),
     ) {
-        let mut question = Question::equal(&partitions, members);
-        for (held, seed) in question.held.iter_mut().zip(seed) {
+        let mut case = Case::equal(&partitions, members);
+        for (held, seed) in case.held.iter_mut().zip(seed) {
             *held = if (seed as usize) < members { seed } else { NONE };
         }
-        let owners = question.answer(Assignor::Sticky);
+        let owners = case.answer(Assignor::Sticky);
         let counts = counts(&owners, members);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
-        prop_assert_eq!(moved(&question.held, &owners), moves_needed(&question.held, members));
+        prop_assert_eq!(moved(&case.held, &owners), moves_needed(&case.held, members));
         // A second run moves nothing.
-        question.held.clone_from(&owners);
-        prop_assert_eq!(question.answer(Assignor::Sticky), owners);
+        case.held.clone_from(&owners);
+        prop_assert_eq!(case.answer(Assignor::Sticky), owners);
     }
 
     #[test]
-    fn nobody_gets_what_it_did_not_ask_for(
+    fn members_get_only_subscribed_topics(
         partitions in prop::collection::vec(1_usize..20, 1..6),
         wishes in prop::collection::vec((prop::collection::btree_set(0_u32..6, 0..6), prop::option::of(0_u16..3)), 1..10),
         seed in prop::collection::vec(0_u32..14, 120),
     ) {
-        let mut question = Question::equal(&partitions, 0);
+        let mut case = Case::equal(&partitions, 0);
         for (topics, rack) in wishes {
             let topics = topics.into_iter().filter(|topic| (*topic as usize) < partitions.len());
-            question.wishes.push((topics.collect(), rack));
+            case.wishes.push((topics.collect(), rack));
         }
-        for (held, seed) in question.held.iter_mut().zip(seed) {
-            *held = if (seed as usize) < question.wishes.len() { seed } else { NONE };
+        for (held, seed) in case.held.iter_mut().zip(seed) {
+            *held = if (seed as usize) < case.wishes.len() { seed } else { NONE };
         }
-        for racks in question.racks.iter_mut().flatten().enumerate() {
+        for racks in case.racks.iter_mut().flatten().enumerate() {
             *racks.1 = [racks.0 as u16 % 3, (racks.0 as u16 + 1) % 4].into();
         }
-        let demand = question.demand();
+        let demand = case.demand();
         let topic_of = demand.topic_of();
         for assignor in Assignor::ALL {
-            let owners = question.answer(assignor);
+            let owners = case.answer(assignor);
             for (at, owner) in owners.iter().enumerate() {
-                let wanted = |wish: &Wish| wish.topics.contains(&topic_of[at]);
+                let wanted = |wish: &MemberSpec| wish.topics.contains(&topic_of[at]);
                 if *owner == NONE {
                     prop_assert!(!demand.members.iter().any(wanted));
                 } else {
@@ -131,37 +131,37 @@ proptest! {
     }
 
     #[test]
-    fn rack_aware_is_as_level_and_near_where_it_can_be(
+    fn rack_aware_is_balanced_and_prefers_local_replicas(
         count in 1_usize..60,
         members in prop::collection::vec(prop::option::of(0_u16..3), 1..12),
     ) {
-        let mut question = Question::equal(&[count], members.len());
-        for (at, racks) in question.racks[0].iter_mut().enumerate() {
+        let mut case = Case::equal(&[count], members.len());
+        for (at, racks) in case.racks[0].iter_mut().enumerate() {
             *racks = [at as u16 % 3].into();
         }
-        for (wish, rack) in question.wishes.iter_mut().zip(&members) {
+        for (wish, rack) in case.wishes.iter_mut().zip(&members) {
             wish.1 = *rack;
         }
-        let owners = question.answer(Assignor::RackAware);
+        let owners = case.answer(Assignor::RackAware);
         let counts = counts(&owners, members.len());
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
-        question.held.clone_from(&owners);
-        prop_assert_eq!(question.answer(Assignor::RackAware), owners);
+        case.held.clone_from(&owners);
+        prop_assert_eq!(case.answer(Assignor::RackAware), owners);
     }
 }
 
 #[test]
 fn members_in_each_rack_get_what_is_led_there() {
-    let mut question = Question::equal(&[90], 6);
-    for (at, racks) in question.racks[0].iter_mut().enumerate() {
+    let mut case = Case::equal(&[90], 6);
+    for (at, racks) in case.racks[0].iter_mut().enumerate() {
         let at = at as u16;
         *racks = [at % 3, (at + 1) % 3, (at + 2) % 3].into();
     }
-    for (at, wish) in question.wishes.iter_mut().enumerate() {
+    for (at, wish) in case.wishes.iter_mut().enumerate() {
         wish.1 = Some(at as u16 % 3);
     }
-    let demand = question.demand();
-    let owners = question.answer(Assignor::RackAware);
+    let demand = case.demand();
+    let owners = case.answer(Assignor::RackAware);
     assert_eq!(counts(&owners, 6), [15; 6]);
     for (at, owner) in owners.iter().enumerate() {
         assert_eq!(demand.nearness(0, at as u32, *owner), 2);
@@ -170,8 +170,8 @@ fn members_in_each_rack_get_what_is_led_there() {
 
 #[test]
 fn ranges_are_contiguous_and_alike_for_like_topics() {
-    let question = Question::equal(&[10, 10, 3], 4);
-    let owners = question.answer(Assignor::Range);
+    let case = Case::equal(&[10, 10, 3], 4);
+    let owners = case.answer(Assignor::Range);
     assert_eq!(owners[..10], [0, 0, 0, 1, 1, 1, 2, 2, 3, 3]);
     assert_eq!(owners[10..20], owners[..10]);
     assert_eq!(owners[20..], [0, 1, 2]);
@@ -180,19 +180,19 @@ fn ranges_are_contiguous_and_alike_for_like_topics() {
 /// Assigns ten thousand partitions to a thousand members many times. A quadratic algorithm would
 /// time out.
 #[test]
-fn large_groups_are_no_trouble() {
+fn assignors_scale_to_large_groups() {
     for assignor in [Assignor::Sticky, Assignor::RackAware] {
-        let mut question = Question::equal(&[1000; 10], 0);
+        let mut case = Case::equal(&[1000; 10], 0);
         let all: Rc<[u32]> = (0..10).collect();
-        for racks in question.racks.iter_mut().flatten().enumerate() {
+        for racks in case.racks.iter_mut().flatten().enumerate() {
             *racks.1 = [racks.0 as u16 % 3].into();
         }
         for member in 0..1000 {
-            question.wishes.push((Rc::clone(&all), Some(member % 3)));
+            case.wishes.push((Rc::clone(&all), Some(member % 3)));
             if member % 20 == 19 {
-                question.held = question.answer(assignor);
+                case.held = case.answer(assignor);
             }
         }
-        assert_eq!(counts(&question.held, 1000), [10; 1000]);
+        assert_eq!(counts(&case.held, 1000), [10; 1000]);
     }
 }

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::classic::api::{Question, Reply};
+use super::classic::api::{ClassicRequest, Reply};
 use super::transactions::InTransaction;
 use crate::groups::assign::Assignor;
 use crate::groups::error::Error;
-use crate::groups::parts::{Parts, Tp};
+use crate::groups::parts::{PartitionSet, Tp};
 use crate::groups::record::{Committed, Record};
 use crate::groups::subscription::Subscription;
 use crate::groups::topics::Topics;
@@ -42,7 +42,7 @@ pub struct Join {
     pub address: Arc<str>,
     pub rack: Arc<str>,
     /// Partitions that a rejoining member still owns.
-    pub owned: Parts,
+    pub owned: PartitionSet,
 }
 
 /// Resumes a session after a coordinator change. Other member state comes from the log.
@@ -54,7 +54,7 @@ pub struct Resume {
     pub epoch: Option<i64>,
     pub address: Arc<str>,
     /// Partitions still owned. `None` means all assigned up to that epoch.
-    pub owned: Option<Parts>,
+    pub owned: Option<PartitionSet>,
 }
 
 /// One partition's offset, to be committed.
@@ -67,7 +67,7 @@ pub struct CommitItem {
     /// Allows lowering the committed offset.
     pub rewind: bool,
     /// Deletes the committed offset.
-    pub takes_back: bool,
+    pub deletes: bool,
     /// As in Kafka, a member at its current epoch may commit a partition that it is not assigned.
     pub allows_unassigned: bool,
     /// A validation error from the protocol layer.
@@ -76,7 +76,7 @@ pub struct CommitItem {
 
 /// A selection of offsets.
 #[derive(Clone, Debug)]
-pub enum Which {
+pub enum OffsetSelection {
     All,
     /// In response order. `None` selects all committed partitions of the topic.
     These(Vec<(crate::groups::parts::TopicId, Option<Vec<u32>>)>),
@@ -141,7 +141,7 @@ pub enum Input {
     Fetch {
         call: Call,
         group: Arc<str>,
-        which: Which,
+        which: OffsetSelection,
     },
     /// Commits for a group without members.
     Reset {
@@ -152,7 +152,7 @@ pub enum Input {
     DeleteOffsets {
         call: Call,
         group: Arc<str>,
-        which: Which,
+        which: OffsetSelection,
     },
     DeleteGroup {
         call: Call,
@@ -177,13 +177,13 @@ pub enum Input {
         call: Call,
         group: Arc<str>,
         /// Only report what the repair would keep.
-        only_look: bool,
+        dry_run: bool,
     },
     /// A request in Kafka's classic group protocol.
     Classic {
         call: Call,
         group: Arc<str>,
-        question: Question,
+        question: ClassicRequest,
     },
     /// The metadata changed.
     Topics(Arc<Topics>),
@@ -249,7 +249,7 @@ pub enum Message {
     /// The member's full assignment, with start offsets for new partitions.
     Assignment {
         epoch: i64,
-        parts: Parts,
+        parts: PartitionSet,
         starts: Vec<Start>,
     },
     /// Final message: the member left.
@@ -290,8 +290,8 @@ pub struct MemberView {
     pub rack: Arc<str>,
     pub epoch: i64,
     pub subscription: Arc<Subscription>,
-    pub held: Parts,
-    pub target: Parts,
+    pub held: PartitionSet,
+    pub target: PartitionSet,
     pub connected: bool,
     pub session_ms: i64,
     /// A classic member's metadata and assignment.
@@ -350,7 +350,7 @@ pub struct Repair {
 
 /// The response to a request.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum GroupResponse {
     /// One result for each item.
     Items(Vec<Result<Tp, (Tp, Error)>>),
     Offsets(Vec<(Tp, Option<Committed>)>),
@@ -372,7 +372,7 @@ pub enum Answer {
 #[derive(Clone, Debug)]
 pub enum Effect {
     Tell { link: Link, message: Message },
-    Answer { call: Call, answer: Answer },
+    Answer { call: Call, answer: GroupResponse },
 }
 
 /// The output of processing inputs.
@@ -402,11 +402,11 @@ impl Output {
         })
     }
 
-    pub(super) fn tell(&mut self, link: Link, message: Message) {
+    pub(super) fn send(&mut self, link: Link, message: Message) {
         self.effects.push(Effect::Tell { link, message });
     }
 
-    pub(super) fn answer(&mut self, call: Call, answer: Answer) {
+    pub(super) fn respond(&mut self, call: Call, answer: GroupResponse) {
         self.effects.push(Effect::Answer { call, answer });
     }
 }

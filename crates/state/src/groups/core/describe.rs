@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::Groups;
-use super::api::{Answer, Description, Measured, MemberView, Summary, rank};
+use super::api::{Description, GroupResponse, Measured, MemberView, Summary, rank};
 use super::group::Group;
 use crate::groups::error::Error;
 
@@ -21,7 +21,7 @@ impl Groups {
     }
 
     /// Collects metrics within the limits, preferring active and recently active groups.
-    pub(super) fn measure(&self, groups_max: usize, offsets_max: usize) -> Answer {
+    pub(super) fn measure(&self, groups_max: usize, offsets_max: usize) -> GroupResponse {
         fn ranked(group: &Group) -> (Reverse<i64>, &str) {
             rank(group.member_count(), group.empty_since_ms, &group.id)
         }
@@ -50,14 +50,14 @@ impl Groups {
             }
         }
         let shown = measured.iter().filter(|group| group.members > 0);
-        Answer::Measured {
+        GroupResponse::Measured {
             left_out: self.groups.len() - measured.len(),
             busy_left_out: busy - shown.count(),
             groups: measured,
         }
     }
 
-    pub(super) fn describe(&self, id: &Arc<str>) -> Result<Answer, Error> {
+    pub(super) fn describe(&self, id: &Arc<str>) -> Result<GroupResponse, Error> {
         let group = self.groups.get(id);
         let group = group.ok_or_else(|| Error::UnknownGroup(id.to_string()))?;
         let members = group.members.values().map(|member| MemberView {
@@ -76,7 +76,7 @@ impl Groups {
         });
         let classic = group.classic.views();
         let offsets = group.all_offsets();
-        Ok(Answer::Description(Box::new(Description {
+        Ok(GroupResponse::Description(Box::new(Description {
             summary: summary(group),
             epoch: group.epoch,
             members: members.chain(classic).collect(),

@@ -44,7 +44,7 @@ impl Groups {
         for id in self.sweep.left.split_off(from) {
             let over = self.with(now, &id, |group, context| group.expire(context));
             if over == Ok(true) {
-                self.forget(&id);
+                self.remove_group(&id);
             }
         }
         if self.sweep.left.is_empty() {
@@ -61,7 +61,7 @@ impl Groups {
     }
 
     /// Deletes a group and all its state.
-    pub(super) fn forget(&mut self, id: &Arc<str>) {
+    pub(super) fn remove_group(&mut self, id: &Arc<str>) {
         let Some(group) = self.groups.remove(id) else {
             return;
         };
@@ -77,7 +77,7 @@ impl Group {
     /// Expires old offsets of empty groups and unsubscribed topics (KIP-211). Returns whether the
     /// group itself expired.
     fn expire(&mut self, context: &mut Context<'_>) -> bool {
-        if self.damage.holds_back() {
+        if self.damage.needs_repair() {
             // Preserve the state for repair.
             return false;
         }
@@ -89,7 +89,7 @@ impl Group {
             && self.empty_since_ms.is_none_or(|since| since <= old_ms)
         {
             for tp in self.old_offsets(old_ms, context) {
-                self.forget_offset(tp.topic, Some(tp.partition));
+                self.remove_offset(tp.topic, Some(tp.partition));
                 context.out.records.push(Record::OffsetGone {
                     group: Arc::clone(&self.id),
                     topic: tp.topic,

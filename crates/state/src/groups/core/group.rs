@@ -8,10 +8,10 @@ use super::Context;
 use super::api::{GroupPhase, Link};
 use super::classic::{self, Classic};
 use super::repair::Damage;
-use super::transactions::Pended;
+use super::transactions::PendingOffsets;
 use crate::groups::assign::{Assignor, NONE};
 use crate::groups::limits::{EPOCH_MAX, POLL_MS, REBALANCE_MS, SESSION_MS, TIMER_MS_MAX};
-use crate::groups::parts::{Parts, TopicId, Tp};
+use crate::groups::parts::{PartitionSet, TopicId, Tp};
 use crate::groups::record::{Committed, MemberRecord, Record};
 use crate::groups::subscription::{Patterns, Subscription};
 
@@ -25,16 +25,16 @@ pub(super) struct Holder {
     pub(super) epoch: i64,
 }
 
-const NOBODY: Holder = Holder {
+const NO_HOLDER: Holder = Holder {
     slot: NONE,
     epoch: 0,
 };
 
 /// An assignment that the member has not acknowledged.
 #[derive(Debug)]
-pub(super) struct UnderWay {
+pub(super) struct PendingAssignment {
     pub(super) epoch: i64,
-    pub(super) told: Parts,
+    pub(super) sent: PartitionSet,
     /// The acknowledgment deadline.
     pub(super) until_ms: u64,
 }
@@ -52,9 +52,9 @@ pub(super) struct Member {
     /// Epoch of the last assignment.
     pub(super) epoch: i64,
     /// Partitions granted and not yet released.
-    pub(super) held: Parts,
+    pub(super) held: PartitionSet,
     /// The target assignment.
-    pub(super) target: Parts,
+    pub(super) target: PartitionSet,
     /// A target was computed since the member joined.
     pub(super) targeted: bool,
     // The remaining fields are not persisted.
@@ -62,16 +62,16 @@ pub(super) struct Member {
     /// The assignor that the member requested.
     pub(super) preferred: Option<Assignor>,
     pub(super) link: Option<Link>,
-    pub(super) heard_at_ms: u64,
-    pub(super) under_way: Option<UnderWay>,
+    pub(super) last_contact_ms: u64,
+    pub(super) pending_assignment: Option<PendingAssignment>,
     /// The assignment must be sent even if unchanged.
-    pub(super) untold: bool,
+    pub(super) resend_assignment: bool,
     /// The member does not acknowledge an unchanged assignment.
-    pub(super) says_changes_only: bool,
+    pub(super) acks_changes_only: bool,
     /// The member has not started consuming its partitions.
     pub(super) idle: bool,
     /// The member was evicted but may not know. Its partitions are freed when its session expires.
-    pub(super) ousted: bool,
+    pub(super) evicted: bool,
     /// When the member's timer fires.
     pub(super) timer_ms: Option<u64>,
 }
@@ -93,18 +93,18 @@ impl Member {
             rebalance_ms: within(&REBALANCE_MS, record.rebalance_ms),
             poll_ms: within(&POLL_MS, record.poll_ms),
             epoch: record.epoch.clamp(0, EPOCH_MAX),
-            held: Parts::default(),
-            target: Parts::default(),
+            held: PartitionSet::default(),
+            target: PartitionSet::default(),
             targeted: false,
             address: Arc::from(""),
             preferred: None,
             link: None,
-            heard_at_ms: 0,
-            under_way: None,
-            untold: true,
-            says_changes_only: false,
+            last_contact_ms: 0,
+            pending_assignment: None,
+            resend_assignment: true,
+            acks_changes_only: false,
             idle: false,
-            ousted: false,
+            evicted: false,
             timer_ms: None,
         }
     }
@@ -142,8 +142,8 @@ impl Member {
 
     /// When the member is evicted unless it responds.
     pub(super) fn deadline_ms(&self) -> u64 {
-        let session = self.heard_at_ms.saturating_add(self.session_ms as u64);
-        let under_way = self.under_way.as_ref();
+        let session = self.last_contact_ms.saturating_add(self.session_ms as u64);
+        let under_way = self.pending_assignment.as_ref();
         under_way.map_or(session, |under_way| session.min(under_way.until_ms))
     }
 }
@@ -171,11 +171,11 @@ pub(super) struct Group {
     pub(super) offsets: BTreeMap<TopicId, BTreeMap<u32, Committed>>,
     pub(super) offset_count: usize,
     /// Offsets of open transactions, by producer, with the transaction's number.
-    pub(super) pending: BTreeMap<i64, (i32, Pended)>,
+    pub(super) pending: BTreeMap<i64, (i32, PendingOffsets)>,
     /// Counts the offsets that came in transactions.
     pub(super) pended: u64,
     /// Topics that gained their first offset or lost their last since the index was updated.
-    pub(super) turned: Vec<TopicId>,
+    pub(super) changed_topics: Vec<TopicId>,
     /// A new target is due.
     pub(super) retarget_at_ms: Option<u64>,
     /// The earliest time for the next target assignment.
@@ -210,7 +210,7 @@ impl Group {
             offset_count: 0,
             pending: BTreeMap::new(),
             pended: 0,
-            turned: Vec::new(),
+            changed_topics: Vec::new(),
             retarget_at_ms: None,
             retarget_after_ms: 0,
             rebalances: 0,
@@ -273,7 +273,7 @@ impl Group {
         let holders = self.holders.entry(tp.topic).or_default();
         let at = tp.partition as usize;
         if holders.len() <= at {
-            holders.resize(at + 1, NOBODY);
+            holders.resize(at + 1, NO_HOLDER);
         }
         holders[at] = holder;
     }
@@ -282,7 +282,7 @@ impl Group {
         if let Some(holders) = self.holders.get_mut(&tp.topic)
             && let Some(holder) = holders.get_mut(tp.partition as usize)
         {
-            *holder = NOBODY;
+            *holder = NO_HOLDER;
         }
     }
 
@@ -300,7 +300,7 @@ impl Group {
     pub(super) fn put_offset(&mut self, tp: Tp, committed: Committed) {
         let topic = self.offsets.entry(tp.topic).or_default();
         if topic.is_empty() {
-            self.turned.push(tp.topic);
+            self.changed_topics.push(tp.topic);
         }
         if topic.insert(tp.partition, committed).is_none() {
             self.offset_count += 1;
@@ -321,7 +321,7 @@ impl Group {
     }
 
     /// Returns whether any offset was removed.
-    pub(super) fn forget_offset(&mut self, topic: TopicId, partition: Option<u32>) -> bool {
+    pub(super) fn remove_offset(&mut self, topic: TopicId, partition: Option<u32>) -> bool {
         let Some(of_topic) = self.offsets.get_mut(&topic) else {
             return false;
         };
@@ -331,14 +331,14 @@ impl Group {
         };
         if of_topic.is_empty() {
             self.offsets.remove(&topic);
-            self.turned.push(topic);
+            self.changed_topics.push(topic);
         }
         self.offset_count -= forgotten;
         forgotten > 0
     }
 
     pub(super) fn state(&self) -> GroupPhase {
-        if self.damage.holds_back() {
+        if self.damage.needs_repair() {
             return GroupPhase::Damaged;
         }
         if self.members.is_empty() {
@@ -352,7 +352,8 @@ impl Group {
         if self.retarget_at_ms.is_some() {
             return GroupPhase::Assigning;
         }
-        let settled = |member: &Member| member.under_way.is_none() && member.held == member.target;
+        let settled =
+            |member: &Member| member.pending_assignment.is_none() && member.held == member.target;
         match self.members.values().all(settled) {
             true => GroupPhase::Stable,
             false => GroupPhase::Reconciling,

@@ -25,7 +25,7 @@ impl Index {
                 false => self.assigned.remove(&group.id),
             };
         }
-        for topic in std::mem::take(&mut group.turned) {
+        for topic in std::mem::take(&mut group.changed_topics) {
             match group.offsets.contains_key(&topic) {
                 true => {
                     let groups = self.committed.entry(topic).or_default();

@@ -9,9 +9,9 @@ use crate::groups::assign::Assignor;
 use crate::groups::bugs::Bug;
 use crate::groups::error::Error;
 use crate::groups::limits::{
-    ID_LEN_MAX, POLL_MS, REBALANCE_MS, SESSION_MS, Settings, TEXT_LEN_MAX, is_id, planted,
+    ID_LEN_MAX, POLL_MS, REBALANCE_MS, SESSION_MS, Settings, TEXT_LEN_MAX, injected, is_id,
 };
-use crate::groups::parts::Parts;
+use crate::groups::parts::PartitionSet;
 use crate::groups::record::{MemberRecord, Record};
 use crate::groups::subscription::Subscription;
 use crate::groups::topics::Topics;
@@ -20,8 +20,8 @@ use crate::groups::topics::Topics;
 /// The ID is empty, too long or contains control characters.
 pub(crate) fn check_id(field: &'static str, id: &str) -> Result<(), Error> {
     if !is_id(id) {
-        let why = format!("{field} must have 1 to {ID_LEN_MAX} bytes and no control characters");
-        return Err(Error::invalid(field, why));
+        let reason = format!("{field} must have 1 to {ID_LEN_MAX} bytes and no control characters");
+        return Err(Error::invalid(field, reason));
     }
     Ok(())
 }
@@ -34,24 +34,24 @@ pub fn check_group_id(id: &str) -> Result<(), Error> {
 
 pub(super) fn check_text(field: &'static str, text: &str) -> Result<(), Error> {
     if text.len() > TEXT_LEN_MAX || text.chars().any(char::is_control) {
-        let why =
+        let reason =
             format!("{field} must have at most {TEXT_LEN_MAX} bytes and no control characters");
-        return Err(Error::invalid(field, why));
+        return Err(Error::invalid(field, reason));
     }
     Ok(())
 }
 
 pub(super) fn check_range(
     field: &'static str,
-    asked: i64,
+    requested: i64,
     default: i64,
     allowed: &std::ops::RangeInclusive<i64>,
 ) -> Result<i64, Error> {
-    let value = if asked == 0 { default } else { asked };
+    let value = if requested == 0 { default } else { requested };
     if !allowed.contains(&value) {
         let (low, high) = (allowed.start(), allowed.end());
-        let why = format!("{field} is {value}, but must be from {low} to {high}");
-        return Err(Error::invalid(field, why));
+        let reason = format!("{field} is {value}, but must be from {low} to {high}");
+        return Err(Error::invalid(field, reason));
     }
     Ok(value)
 }
@@ -94,8 +94,8 @@ fn check_topics(subscription: &Subscription, waits: bool, topics: &Topics) -> Re
             None if waits => {}
             None => return Err(Error::UnknownTopicNamed(name.to_string())),
             Some(topic) if topic.internal => {
-                let why = format!("`{name}` is internal and reserved for the broker");
-                return Err(Error::invalid("subscription.topics", why));
+                let reason = format!("`{name}` is internal and reserved for the broker");
+                return Err(Error::invalid("subscription.topics", reason));
             }
             Some(_) => {}
         }
@@ -166,18 +166,18 @@ impl Group {
         if let Some((id, epoch)) = join.returning.as_ref().or(again.as_ref()) {
             let slot = self.returning(id, *epoch, &join)?;
             self.check_assignor(&join)?;
-            return self.come_back(slot, link, join, record, context);
+            return self.rejoin(slot, link, join, record, context);
         }
         check_topics(&join.subscription, join.waits, context.topics)?;
         if !self.classic.members.is_empty() {
             // The first broker-assigned member chooses the assignor.
             self.assignor = join.assignor.unwrap_or(self.assignor);
             self.upgrade(context);
-            if !planted(context.settings, Bug::SameIdTwice)
+            if !injected(context.settings, Bug::SameIdTwice)
                 && let Ok(slot) = self.returning(&join.new_id, 0, &join)
             {
                 // The joining member was a classic member.
-                return self.come_back(slot, link, join, record, context);
+                return self.rejoin(slot, link, join, record, context);
             }
         }
         let instance = join.instance.as_ref();
@@ -205,7 +205,7 @@ impl Group {
         member.subscription = Arc::new(join.subscription);
         member.address = join.address;
         member.preferred = join.assignor;
-        member.heard_at_ms = context.now.mono_ms;
+        member.last_contact_ms = context.now.mono_ms;
         member.link = Some(link);
         let slot = match replaced {
             Some(slot) => {
@@ -231,7 +231,7 @@ impl Group {
 
     fn check_assignor(&self, join: &Join) -> Result<(), Error> {
         match join.assignor {
-            Some(asked) if asked != self.assignor && !join.votes => {
+            Some(requested) if requested != self.assignor && !join.votes => {
                 Err(Error::InconsistentAssignor(self.assignor.name()))
             }
             _ => Ok(()),
@@ -273,18 +273,18 @@ impl Group {
         if epoch > member.epoch {
             return Err(Error::Fenced("it has an epoch that it was never given"));
         }
-        if member.ousted {
+        if member.evicted {
             return Err(Error::Fenced("it did not release partitions in time"));
         }
         if member.instance != join.instance {
-            let why = "a rejoining member must keep its instance ID";
-            return Err(Error::invalid("instance_id", why));
+            let reason = "a rejoining member must keep its instance ID";
+            return Err(Error::invalid("instance_id", reason));
         }
         Ok(slot)
     }
 
     /// Handles a member that rejoins on a new stream, possibly after a coordinator change.
-    fn come_back(
+    fn rejoin(
         &mut self,
         slot: Slot,
         link: Link,
@@ -324,7 +324,7 @@ impl Group {
     ) -> Result<(), Error> {
         let slot = self.by_id.get(&resume.member).copied();
         let member = slot.and_then(|slot| Some((slot, self.members.get(&slot)?)));
-        let Some((slot, member)) = member.filter(|(_, member)| !member.ousted) else {
+        let Some((slot, member)) = member.filter(|(_, member)| !member.evicted) else {
             return Err(Error::Fenced("its session expired, or it left"));
         };
         let epoch = resume.epoch.unwrap_or(member.epoch);
@@ -337,7 +337,7 @@ impl Group {
         let owned = owned.unwrap_or_else(|| member.held.filter(was_told));
         self.link(slot, link, Arc::clone(&resume.address), context);
         if let Some(member) = self.members.get_mut(&slot) {
-            member.says_changes_only = true;
+            member.acks_changes_only = true;
         }
         self.hold_only(slot, &owned, context);
         Ok(())
@@ -350,21 +350,21 @@ impl Group {
         };
         if let Some(old) = member.link.replace(link) {
             context.links.remove(&old);
-            let why = Error::Fenced("it rejoined on another stream");
-            context.out.tell(old, Message::End(why));
+            let reason = Error::Fenced("it rejoined on another stream");
+            context.out.send(old, Message::End(reason));
         }
         member.address = address;
-        member.heard_at_ms = context.now.mono_ms;
-        member.under_way = None;
-        member.untold = true;
-        member.says_changes_only = false;
+        member.last_contact_ms = context.now.mono_ms;
+        member.pending_assignment = None;
+        member.resend_assignment = true;
+        member.acks_changes_only = false;
         context.links.insert(link, (Arc::clone(&self.id), slot));
         self.welcome(slot, context);
         self.set_timer(slot, context);
     }
 
     /// Releases partitions that were granted on a broken stream and never applied.
-    fn hold_only(&mut self, slot: Slot, owned: &Parts, context: &mut Context<'_>) {
+    fn hold_only(&mut self, slot: Slot, owned: &PartitionSet, context: &mut Context<'_>) {
         if let Some(member) = self.members.get(&slot) {
             let unknown = member.held.minus(owned);
             self.release(slot, &unknown, context);
@@ -380,7 +380,7 @@ impl Group {
         };
         if let Some(link) = old.link {
             context.links.remove(&link);
-            context.out.tell(link, Message::End(Error::InstanceFenced));
+            context.out.send(link, Message::End(Error::InstanceFenced));
         }
         let group = Arc::clone(&self.id);
         context.out.records.push(Record::MemberGone {
@@ -397,7 +397,7 @@ impl Group {
                 member: Arc::clone(&member.id),
                 epoch: member.epoch,
                 added: old.held.clone(),
-                removed: Parts::default(),
+                removed: PartitionSet::default(),
             });
         }
         for tp in old.held.iter() {
@@ -425,7 +425,7 @@ impl Group {
                 rebalance_ms: member.rebalance_ms,
                 poll_ms: member.poll_ms,
             };
-            context.out.tell(link, message);
+            context.out.send(link, message);
         }
     }
 
@@ -440,20 +440,20 @@ impl Group {
             return;
         };
         if since_poll_ms > member.poll_ms {
-            let why = Error::PollTimeout {
+            let reason = Error::PollTimeout {
                 since_ms: since_poll_ms,
                 max_ms: member.poll_ms,
             };
-            return self.put_out(slot, why, context);
+            return self.evict(slot, reason, context);
         }
-        member.heard_at_ms = context.now.mono_ms;
+        member.last_contact_ms = context.now.mono_ms;
         let link = member.link;
         if let Some(epoch) = applied {
             self.applied(slot, epoch, context);
         }
         // Respond after any new assignment, so that polling clients receive it immediately.
         if let Some(link) = link {
-            context.out.tell(link, Message::Beat);
+            context.out.send(link, Message::Beat);
         }
     }
 
@@ -466,13 +466,13 @@ impl Group {
     ) {
         let admitted = self.patterns.admit(&subscription);
         let admitted = admitted.and_then(|()| check_topics(&subscription, waits, context.topics));
-        if let Err(why) = admitted {
-            return self.put_out(slot, why, context);
+        if let Err(reason) = admitted {
+            return self.evict(slot, reason, context);
         }
         let Some(member) = self.members.get_mut(&slot) else {
             return;
         };
-        member.heard_at_ms = context.now.mono_ms;
+        member.last_contact_ms = context.now.mono_ms;
         if *member.subscription != subscription {
             member.subscription = Arc::new(subscription);
             context.out.records.push(Record::Member {
@@ -488,7 +488,7 @@ impl Group {
             return;
         };
         if let Some(link) = member.link {
-            context.out.tell(link, Message::Left);
+            context.out.send(link, Message::Left);
         }
         if will_return && member.instance.is_some() {
             return self.unlink(slot, context);
@@ -505,10 +505,10 @@ impl Group {
         }
     }
 
-    pub(super) fn put_out(&mut self, slot: Slot, why: Error, context: &mut Context<'_>) {
+    pub(super) fn evict(&mut self, slot: Slot, reason: Error, context: &mut Context<'_>) {
         let link = self.members.get(&slot).and_then(|member| member.link);
         if let Some(link) = link {
-            context.out.tell(link, Message::End(why));
+            context.out.send(link, Message::End(reason));
         }
         self.remove(slot, context);
     }
@@ -538,9 +538,9 @@ impl Group {
     }
 
     /// Handles a member's timer.
-    pub(super) fn ring(&mut self, slot: Slot, context: &mut Context<'_>) {
-        if slot == classic::ROUND {
-            return self.ring_round(context);
+    pub(super) fn on_timer(&mut self, slot: Slot, context: &mut Context<'_>) {
+        if slot == classic::CLASSIC_TIMER_SLOT {
+            return self.on_classic_timer(context);
         }
         let Some(member) = self.members.get_mut(&slot) else {
             return;
@@ -554,16 +554,18 @@ impl Group {
         if member.deadline_ms() > now {
             return self.set_timer(slot, context);
         }
-        let heard_until = member.heard_at_ms.saturating_add(member.session_ms as u64);
+        let heard_until = member
+            .last_contact_ms
+            .saturating_add(member.session_ms as u64);
         if heard_until <= now {
-            return self.put_out(slot, Error::Fenced("its session expired"), context);
+            return self.evict(slot, Error::Fenced("its session expired"), context);
         }
         // The member may miss the notification and keep consuming until its session expires.
-        member.ousted = true;
-        member.under_way = None;
+        member.evicted = true;
+        member.pending_assignment = None;
         if let Some(link) = member.link {
-            let why = "it did not release partitions within its rebalance timeout";
-            context.out.tell(link, Message::End(Error::Fenced(why)));
+            let reason = "it did not release partitions within its rebalance timeout";
+            context.out.send(link, Message::End(Error::Fenced(reason)));
         }
         self.unlink(slot, context);
         self.set_timer(slot, context);

@@ -33,17 +33,17 @@ pub mod transactions;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use self::api::{Answer, Effect, Input, Link, Now, Output};
+use self::api::{Effect, GroupResponse, Input, Link, Now, Output};
 use self::expiry::Sweep;
 use self::group::{Group, Slot};
 use self::index::Index;
 use self::timers::Timers;
 use super::bugs::Bug;
 use super::error::Error;
-use super::limits::{Settings, planted};
+use super::limits::{Settings, injected};
 use super::record::Record;
 use super::topics::Topics;
-use crate::machine::{self, Machine};
+use crate::machine::{self, StateMachine};
 
 pub use membership::check_group_id;
 use replay::Inconsistencies;
@@ -71,7 +71,7 @@ pub struct Groups {
     /// The highest revision that a record names.
     revision: u64,
     /// Classic generations are persisted, because all brokers can read such records.
-    keeps_rounds: bool,
+    persists_generations: bool,
     /// Live upgrade from the classic protocol is allowed, because all brokers support mixed groups.
     upgrades: bool,
     /// Transactional producer state.
@@ -89,7 +89,7 @@ struct Context<'a> {
     links: &'a mut HashMap<Link, (Arc<str>, Slot)>,
     timers: &'a mut Timers,
     due: &'a mut BTreeSet<(u64, Arc<str>)>,
-    keeps_rounds: bool,
+    persists_generations: bool,
     upgrades: bool,
     out: &'a mut Output,
 }
@@ -106,7 +106,7 @@ impl Groups {
             due: BTreeSet::new(),
             sweep: Sweep::default(),
             revision: 0,
-            keeps_rounds: false,
+            persists_generations: false,
             upgrades: false,
             producers: transactions::Producers::default(),
             inconsistent: Inconsistencies::default(),
@@ -132,7 +132,7 @@ impl Groups {
             links: &mut self.links,
             timers: &mut self.timers,
             due: &mut self.due,
-            keeps_rounds: self.keeps_rounds,
+            persists_generations: self.persists_generations,
             upgrades: self.upgrades,
             out: &mut self.out,
         };
@@ -142,11 +142,11 @@ impl Groups {
         let records = &mut self.out.records;
         if begins < records.len() {
             let is_first = !group.is_written && !matches!(records[begins], Record::Group { .. });
-            if is_first && !planted(&self.settings, Bug::ForgetHeader) {
+            if is_first && !injected(&self.settings, Bug::ForgetHeader) {
                 records.insert(begins, group.record());
             }
             group.is_written = true;
-            let cut = planted(&self.settings, Bug::CutChanges);
+            let cut = injected(&self.settings, Bug::CutChanges);
             let ends = if cut { records.len() } else { begins + 1 };
             self.out.changes.extend(begins..ends);
         }
@@ -169,21 +169,21 @@ impl Groups {
         if let Some(why) = input.needs_whole().and_then(|id| self.held_back(id)) {
             return match (&input, input.call()) {
                 (Input::Join { link, .. } | Input::Resume { link, .. }, _) => {
-                    self.out.tell(*link, api::Message::End(why));
+                    self.out.send(*link, api::Message::End(why));
                 }
-                (_, Some(call)) => self.out.answer(call, Answer::Failed(why)),
+                (_, Some(call)) => self.out.respond(call, GroupResponse::Failed(why)),
                 _ => {}
             };
         }
         match input {
             Input::Join { link, join } => {
                 if let Err(error) = self.join(now, link, *join) {
-                    self.out.tell(link, api::Message::End(error));
+                    self.out.send(link, api::Message::End(error));
                 }
             }
             Input::Resume { link, resume } => {
                 if let Err(error) = self.resume(now, link, &resume) {
-                    self.out.tell(link, api::Message::End(error));
+                    self.out.send(link, api::Message::End(error));
                 }
             }
             Input::Heartbeat {
@@ -214,16 +214,16 @@ impl Groups {
             }
             Input::Topics(topics) => self.set_topics(now, topics),
             Input::List { call, prefix } => {
-                let answer = Answer::Groups(self.list(&prefix));
-                self.out.answer(call, answer);
+                let response = GroupResponse::Groups(self.list(&prefix));
+                self.out.respond(call, response);
             }
             Input::Measure {
                 call,
                 groups_max,
                 offsets_max,
             } => {
-                let answer = self.measure(groups_max, offsets_max);
-                self.out.answer(call, answer);
+                let response = self.measure(groups_max, offsets_max);
+                self.out.respond(call, response);
             }
             Input::Commit {
                 call,
@@ -232,7 +232,7 @@ impl Groups {
                 items,
             } => {
                 let result = self.commit(now, &group, member, items);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::CommitInTransaction {
                 call,
@@ -242,21 +242,21 @@ impl Groups {
                 items,
             } => {
                 let result = self.commit_in_transaction(now, &group, member, of, items);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::EndTransaction { call, of, commits } => {
-                let answer = self.end_transaction(now, of, commits);
-                self.out.answer(call, answer);
+                let response = self.end_transaction(now, of, commits);
+                self.out.respond(call, response);
             }
             Input::Pending { call, group } => {
-                let answer = self.pending(&group);
+                let response = self.pending(&group);
                 self.out.mark = true;
-                self.out.answer(call, answer);
+                self.out.respond(call, response);
             }
             Input::Fetch { call, group, which } => {
                 let result = self.fetch(&group, &which);
                 self.out.mark = true;
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::Reset {
                 call,
@@ -264,48 +264,49 @@ impl Groups {
                 offsets,
             } => {
                 let result = self.reset(now, &group, offsets);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::DeleteOffsets { call, group, which } => {
                 let result = self.delete_offsets(now, &group, &which);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::DeleteGroup { call, group } => {
                 let result = self.delete_group(&group);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::Repair {
                 call,
                 group,
-                only_look,
+                dry_run: only_look,
             } => {
                 let result = self.repair(now, &group, only_look);
-                self.answer(call, result);
+                self.respond(call, result);
             }
             Input::Classic {
                 call,
                 group,
-                question,
+                question: request,
             } => {
-                if let Err(error) = self.ask(now, call, &group, question) {
-                    self.out.answer(call, Answer::Failed(error));
+                if let Err(error) = self.handle_classic(now, call, &group, request) {
+                    self.out.respond(call, GroupResponse::Failed(error));
                 }
             }
             Input::Describe { call, group } => {
                 let result = self.describe(&group);
-                self.answer(call, result);
+                self.respond(call, result);
             }
         }
     }
 
-    fn answer(&mut self, call: api::Call, result: Result<Answer, Error>) {
-        self.out.answer(call, result.unwrap_or_else(Answer::Failed));
+    fn respond(&mut self, call: api::Call, result: Result<GroupResponse, Error>) {
+        self.out
+            .respond(call, result.unwrap_or_else(GroupResponse::Failed));
     }
 
     /// Processes due assignments, timeouts and offset expiry.
     fn do_due(&mut self, now: Now) {
         while let Some((id, slot)) = self.timers.pop(now.mono_ms) {
-            let _ = self.with(now, &id, |group, context| group.ring(slot, context));
+            let _ = self.with(now, &id, |group, context| group.on_timer(slot, context));
         }
         while let Some((at, id)) = self.due.first() {
             if *at > now.mono_ms {
@@ -324,8 +325,8 @@ impl Groups {
     }
 
     /// Enables persisting classic generations. Otherwise members rejoin after a coordinator change.
-    pub fn keep_rounds(&mut self, keeps: bool) {
-        self.keeps_rounds = keeps;
+    pub fn persist_generations(&mut self, keeps: bool) {
+        self.persists_generations = keeps;
     }
 
     /// Whether members of both protocols may be in one group.
@@ -333,22 +334,24 @@ impl Groups {
         self.upgrades = allows;
     }
 
-    fn ask(
+    fn handle_classic(
         &mut self,
         now: Now,
         call: api::Call,
         id: &Arc<str>,
-        question: classic::api::Question,
+        request: classic::api::ClassicRequest,
     ) -> Result<(), Error> {
         check_group_id(id)?;
         let new = !self.groups.contains_key(id);
         if new {
-            match question {
-                classic::api::Question::Join(_) => self.create(now, id)?,
+            match request {
+                classic::api::ClassicRequest::Join(_) => self.create(now, id)?,
                 _ => return Err(Error::Fenced("the group no longer exists")),
             }
         }
-        let asked = self.with(now, id, |group, context| group.ask(call, question, context))?;
+        let asked = self.with(now, id, |group, context| {
+            group.handle_classic(call, request, context)
+        })?;
         if new && asked.is_err() {
             self.groups.remove(id);
         }
@@ -378,7 +381,7 @@ impl Groups {
     }
 }
 
-impl Machine for Groups {
+impl StateMachine for Groups {
     type Input = Input;
     type Effect = Effect;
 
@@ -398,15 +401,15 @@ impl Machine for Groups {
     }
 
     /// Restarts every member's session timeout.
-    fn forgive(&mut self, now: Now) {
+    fn reset_timeouts(&mut self, now: Now) {
         for group in self.groups.values_mut() {
-            group.forgive_round(now.mono_ms);
+            group.renew_classic_sessions(now.mono_ms);
         }
         let members = self.groups.values_mut();
         let members = members.flat_map(|group| group.members.values_mut());
-        for member in members.filter(|member| !member.ousted) {
-            member.heard_at_ms = now.mono_ms;
-            if let Some(under_way) = &mut member.under_way {
+        for member in members.filter(|member| !member.evicted) {
+            member.last_contact_ms = now.mono_ms;
+            if let Some(under_way) = &mut member.pending_assignment {
                 under_way.until_ms = now.mono_ms.saturating_add(member.rebalance_ms as u64);
             }
         }
@@ -421,11 +424,11 @@ impl Machine for Groups {
         machine::Output {
             records: records.zip(output.bonds()).collect(),
             effects: output.effects,
-            renews: output.renew,
+            needs_snapshot: output.renew,
         }
     }
 
-    fn image(&self, emit: &mut dyn FnMut(Vec<u8>)) {
+    fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
         emit(Record::ImageBegin.encode(false));
         self.each_record(|record| emit(record.encode(record.is_state())));
         emit(Record::ImageEnd.encode(false));

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::Groups;
-use super::api::{Answer, CommitItem, Now, Which};
+use super::api::{CommitItem, GroupResponse, Now, OffsetSelection};
 use super::group::Group;
 use super::membership::check_id;
 use crate::groups::error::Error;
@@ -19,13 +19,13 @@ type Result<T> = std::result::Result<T, Error>;
 /// More items than one call may have.
 pub(super) fn check_count(count: usize) -> Result<()> {
     if count > ITEMS_MAX {
-        let why = format!("a request can have at most {ITEMS_MAX} items");
-        return Err(Error::invalid("items", why));
+        let message = format!("a request can have at most {ITEMS_MAX} items");
+        return Err(Error::invalid("items", message));
     }
     Ok(())
 }
 
-fn check_place(tp: Tp, topics: &Topics) -> Result<()> {
+fn check_partition(tp: Tp, topics: &Topics) -> Result<()> {
     let Some(topic) = topics.get(tp.topic) else {
         return Err(Error::UnknownTopic(tp.topic));
     };
@@ -45,7 +45,7 @@ impl Groups {
         id: &Arc<str>,
         member: Option<(Arc<str>, i64)>,
         items: Vec<CommitItem>,
-    ) -> Result<Answer> {
+    ) -> Result<GroupResponse> {
         check_id("group_id", id)?;
         check_count(items.len())?;
         let new = !self.groups.contains_key(id);
@@ -60,7 +60,7 @@ impl Groups {
                     Ok(()) => Ok(item.tp),
                     Err(error) => Err((item.tp, error)),
                 };
-                return Ok(Answer::Items(items.iter().map(refuse).collect()));
+                return Ok(GroupResponse::Items(items.iter().map(refuse).collect()));
             }
             self.create(now, id)?;
         }
@@ -82,8 +82,8 @@ impl Groups {
                     .and_then(|()| group.check_holder(&item, slot, epoch))
                     .and_then(|()| group.check_forward(&item));
                 match checked {
-                    Ok(()) if item.takes_back => {
-                        if group.forget_offset(tp.topic, Some(tp.partition)) {
+                    Ok(()) if item.deletes => {
+                        if group.remove_offset(tp.topic, Some(tp.partition)) {
                             context.out.records.push(Record::OffsetGone {
                                 group: Arc::clone(&group.id),
                                 topic: tp.topic,
@@ -101,7 +101,7 @@ impl Groups {
                         };
                         // Skip a member's unchanged commit. Without members, the commit time
                         // matters for expiry.
-                        let same = slot.is_some() && group.says_the_same(tp, &committed);
+                        let same = slot.is_some() && group.is_unchanged(tp, &committed);
                         if !same {
                             context.out.records.push(Record::Offset {
                                 group: Arc::clone(&group.id),
@@ -115,18 +115,22 @@ impl Groups {
                     Err(error) => results.push(Err((tp, error))),
                 }
             }
-            Ok(Answer::Items(results))
+            Ok(GroupResponse::Items(results))
         })?
     }
 
-    pub(super) fn fetch(&self, id: &Arc<str>, which: &Which) -> Result<Answer> {
+    pub(super) fn fetch(
+        &self,
+        id: &Arc<str>,
+        selection: &OffsetSelection,
+    ) -> Result<GroupResponse> {
         let group = self.known(id)?;
-        Ok(Answer::Offsets(match which {
-            Which::All => group
+        Ok(GroupResponse::Offsets(match selection {
+            OffsetSelection::All => group
                 .all_offsets()
                 .map(|(tp, committed)| (tp, Some(committed.clone())))
                 .collect(),
-            Which::These(topics) => {
+            OffsetSelection::These(topics) => {
                 let mut found = Vec::new();
                 for (topic, partitions) in topics {
                     match partitions {
@@ -160,14 +164,14 @@ impl Groups {
         now: Now,
         id: &Arc<str>,
         offsets: Vec<(Tp, i64)>,
-    ) -> Result<Answer> {
+    ) -> Result<GroupResponse> {
         let items = offsets.into_iter().map(|(tp, offset)| CommitItem {
             tp,
             offset,
             leader_epoch: None,
             metadata: Box::default(),
             rewind: true,
-            takes_back: false,
+            deletes: false,
             allows_unassigned: false,
             refused: None,
         });
@@ -178,13 +182,13 @@ impl Groups {
         &mut self,
         now: Now,
         id: &Arc<str>,
-        which: &Which,
-    ) -> Result<Answer> {
+        selection: &OffsetSelection,
+    ) -> Result<GroupResponse> {
         self.with(now, id, |group, context| {
             let subscribed = group.subscribed(context.topics);
-            let topics: Vec<(TopicId, Option<Vec<u32>>)> = match which {
-                Which::All => group.offsets.keys().map(|topic| (*topic, None)).collect(),
-                Which::These(topics) => topics.clone(),
+            let topics: Vec<(TopicId, Option<Vec<u32>>)> = match selection {
+                OffsetSelection::All => group.offsets.keys().map(|topic| (*topic, None)).collect(),
+                OffsetSelection::These(topics) => topics.clone(),
             };
             let mut results = Vec::new();
             for (topic, partitions) in topics {
@@ -199,7 +203,7 @@ impl Groups {
                         results.push(Err((tp, Error::NotEmpty(members))));
                         continue;
                     }
-                    if group.forget_offset(topic, Some(partition)) {
+                    if group.remove_offset(topic, Some(partition)) {
                         context.out.records.push(Record::OffsetGone {
                             group: Arc::clone(&group.id),
                             topic,
@@ -209,17 +213,17 @@ impl Groups {
                     results.push(Ok(tp));
                 }
             }
-            Ok(Answer::Items(results))
+            Ok(GroupResponse::Items(results))
         })?
     }
 
-    pub(super) fn delete_group(&mut self, id: &Arc<str>) -> Result<Answer> {
+    pub(super) fn delete_group(&mut self, id: &Arc<str>) -> Result<GroupResponse> {
         let members = self.known(id)?.member_count();
         if members > 0 {
             return Err(Error::NotEmpty(members));
         }
-        self.forget(id);
-        Ok(Answer::Done)
+        self.remove_group(id);
+        Ok(GroupResponse::Done)
     }
 }
 
@@ -227,14 +231,14 @@ pub(super) fn check_item(item: &CommitItem, topics: &Topics) -> Result<()> {
     if let Some(error) = &item.refused {
         return Err(error.clone());
     }
-    check_place(item.tp, topics)?;
-    if item.offset < 0 && !item.takes_back {
-        let why = format!("the offset must not be negative, but is {}", item.offset);
-        return Err(Error::invalid("offset", why));
+    check_partition(item.tp, topics)?;
+    if item.offset < 0 && !item.deletes {
+        let message = format!("the offset must not be negative, but is {}", item.offset);
+        return Err(Error::invalid("offset", message));
     }
     if item.metadata.len() > METADATA_LEN_MAX {
-        let why = format!("metadata must have at most {METADATA_LEN_MAX} bytes");
-        return Err(Error::invalid("metadata", why));
+        let message = format!("metadata must have at most {METADATA_LEN_MAX} bytes");
+        return Err(Error::invalid("metadata", message));
     }
     Ok(())
 }
@@ -286,7 +290,7 @@ impl Group {
         }
     }
 
-    fn says_the_same(&self, tp: Tp, new: &Committed) -> bool {
+    fn is_unchanged(&self, tp: Tp, new: &Committed) -> bool {
         self.offset(tp).is_some_and(|old| {
             old.offset == new.offset
                 && old.leader_epoch == new.leader_epoch

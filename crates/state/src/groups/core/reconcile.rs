@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::Context;
 use super::api::{Message, Start};
-use super::group::{Group, Holder, Slot, UnderWay};
-use crate::groups::assign::{Demand, NONE, TopicOf, Wish, assign};
+use super::group::{Group, Holder, PendingAssignment, Slot};
+use crate::groups::assign::{AssignorInput, MemberSpec, NONE, TopicSpec, assign};
 use crate::groups::limits::{RETARGET_MS, RETARGET_PER_MS};
-use crate::groups::parts::{Parts, TopicId, Tp};
+use crate::groups::parts::{PartitionSet, TopicId, Tp};
 use crate::groups::record::Record;
 use crate::groups::subscription::Subscription;
 use crate::groups::topics::TopicView;
@@ -33,8 +33,8 @@ impl Group {
         let mut named: Vec<_> = named.collect();
         named.sort_unstable();
         let slots: Vec<Slot> = named.into_iter().map(|(_, slot)| slot).collect();
-        let (wanted, wishes) = self.wishes(&slots, context);
-        let (demand, total) = self.demand(&slots, &wanted, wishes);
+        let (wanted, specs) = self.member_specs(&slots, context);
+        let (demand, total) = self.demand(&slots, &wanted, specs);
         let owners = assign(self.assignor, &demand);
         let pace = (total + slots.len()) / RETARGET_PER_MS;
         self.retarget_after_ms = context.now.mono_ms + RETARGET_MS + pace as u64;
@@ -52,7 +52,11 @@ impl Group {
     }
 
     /// Returns all subscribed topics in order, and each member's subscription.
-    fn wishes<'a>(&self, slots: &[Slot], context: &Context<'a>) -> (Vec<&'a TopicView>, Vec<Wish>) {
+    fn member_specs<'a>(
+        &self,
+        slots: &[Slot],
+        context: &Context<'a>,
+    ) -> (Vec<&'a TopicView>, Vec<MemberSpec>) {
         let topics = context.topics;
         // Most members have the same subscription: it is resolved once.
         let mut resolved: HashMap<&Subscription, Vec<TopicId>> = HashMap::new();
@@ -73,30 +77,30 @@ impl Group {
                 (*subscription, ids.collect())
             })
             .collect();
-        let wishes = slots
+        let specs = slots
             .iter()
             .filter_map(|slot| self.members.get(slot))
-            .map(|member| Wish {
+            .map(|member| MemberSpec {
                 topics: numbered
                     .get(&*member.subscription)
                     .map_or_else(|| Rc::from([]), Rc::clone),
                 rack: topics.known_rack(&member.rack),
             })
             .collect();
-        (wanted, wishes)
+        (wanted, specs)
     }
 
     fn demand<'a>(
         &self,
         slots: &[Slot],
         wanted: &[&'a TopicView],
-        members: Vec<Wish>,
-    ) -> (Demand<'a>, usize) {
+        members: Vec<MemberSpec>,
+    ) -> (AssignorInput<'a>, usize) {
         let places: HashMap<Slot, u32> = slots.iter().copied().zip(0..).collect();
         let mut topics = Vec::with_capacity(wanted.len());
         let mut held = Vec::new();
         for topic in wanted {
-            topics.push(TopicOf {
+            topics.push(TopicSpec {
                 racks: &topic.racks,
                 base: held.len() as u32,
             });
@@ -108,7 +112,7 @@ impl Group {
             }
         }
         let total = held.len();
-        let demand = Demand {
+        let demand = AssignorInput {
             members,
             topics,
             held,
@@ -119,12 +123,12 @@ impl Group {
     fn set_target(
         &mut self,
         slots: &[Slot],
-        demand: &Demand<'_>,
+        demand: &AssignorInput<'_>,
         wanted: &[&TopicView],
         owners: &[u32],
     ) {
         for member in self.members.values_mut() {
-            member.target = Parts::default();
+            member.target = PartitionSet::default();
             member.targeted = true;
         }
         self.targets.clear();
@@ -149,20 +153,20 @@ impl Group {
             return;
         };
         let Some(link) = member.link else { return };
-        if member.under_way.is_some() || !member.targeted {
+        if member.pending_assignment.is_some() || !member.targeted {
             return;
         }
-        let mut told = member.held.and(&member.target);
-        let revokes = told.len() < member.held.len();
+        let mut assigned = member.held.and(&member.target);
+        let revokes = assigned.len() < member.held.len();
         let grants = member.target.filter(|tp| self.holder(tp).is_none());
-        if !member.untold && !revokes && grants.is_empty() {
+        if !member.resend_assignment && !revokes && grants.is_empty() {
             return;
         }
         let moves = revokes || !grants.is_empty();
         if moves {
             self.epoch += 1;
         }
-        told.add(&grants);
+        assigned.add(&grants);
         let group_epoch = self.epoch;
         let Some(member) = self.members.get_mut(&slot) else {
             return;
@@ -174,27 +178,27 @@ impl Group {
                 member: Arc::clone(&member.id),
                 epoch: group_epoch,
                 added: grants.clone(),
-                removed: Parts::default(),
+                removed: PartitionSet::default(),
             });
         }
         member.held.add(&grants);
-        member.untold = false;
+        member.resend_assignment = false;
         let idle = std::mem::take(&mut member.idle);
         let until_ms = context
             .now
             .mono_ms
             .saturating_add(member.rebalance_ms as u64);
         let epoch = member.epoch;
-        let is_confirmed = moves || !member.says_changes_only;
-        member.under_way = is_confirmed.then(|| UnderWay {
+        let is_confirmed = moves || !member.acks_changes_only;
+        member.pending_assignment = is_confirmed.then(|| PendingAssignment {
             epoch,
-            told: told.clone(),
+            sent: assigned.clone(),
             until_ms,
         });
         for tp in grants.iter() {
             self.set_holder(tp, Holder { slot, epoch });
         }
-        let new = if idle { &told } else { &grants };
+        let new = if idle { &assigned } else { &grants };
         // The member fetches offsets in open transactions after those end.
         let settled = new.iter().filter(|tp| !self.is_pending(*tp));
         let starts = settled.map(|tp| Start {
@@ -206,9 +210,9 @@ impl Group {
         let message = Message::Assignment {
             epoch,
             starts: starts.collect(),
-            parts: told,
+            parts: assigned,
         };
-        context.out.tell(link, message);
+        context.out.send(link, message);
         self.set_timer(slot, context);
     }
 
@@ -218,16 +222,16 @@ impl Group {
             return;
         };
         // Ignore acknowledgments of earlier assignments.
-        let Some(under_way) = member.under_way.take_if(|one| one.epoch == epoch) else {
+        let Some(under_way) = member.pending_assignment.take_if(|one| one.epoch == epoch) else {
             return;
         };
-        let released = member.held.minus(&under_way.told);
+        let released = member.held.minus(&under_way.sent);
         self.release(slot, &released, context);
         self.reconcile(slot, context);
     }
 
     /// Releases partitions and grants them to their target owners.
-    pub(super) fn release(&mut self, slot: Slot, parts: &Parts, context: &mut Context<'_>) {
+    pub(super) fn release(&mut self, slot: Slot, parts: &PartitionSet, context: &mut Context<'_>) {
         let Some(member) = self.members.get_mut(&slot) else {
             return;
         };
@@ -239,7 +243,7 @@ impl Group {
             group: Arc::clone(&self.id),
             member: Arc::clone(&member.id),
             epoch: member.epoch,
-            added: Parts::default(),
+            added: PartitionSet::default(),
             removed: parts.clone(),
         });
         let mut heirs = BTreeSet::new();
@@ -256,7 +260,7 @@ impl Group {
     /// Drops all state of a deleted topic, without revocation.
     pub(super) fn drop_topic(&mut self, topic: TopicId, context: &mut Context<'_>) {
         let group = Arc::clone(&self.id);
-        if self.forget_offset(topic, None) {
+        if self.remove_offset(topic, None) {
             context.out.records.push(Record::OffsetGone {
                 group: Arc::clone(&group),
                 topic,
@@ -274,15 +278,15 @@ impl Group {
                 continue;
             }
             member.held.remove_topic(topic);
-            member.untold = true;
-            if let Some(under_way) = &mut member.under_way {
-                under_way.told.remove_topic(topic);
+            member.resend_assignment = true;
+            if let Some(under_way) = &mut member.pending_assignment {
+                under_way.sent.remove_topic(topic);
             }
             context.out.records.push(Record::Grant {
                 group: Arc::clone(&group),
                 member: Arc::clone(&member.id),
                 epoch: member.epoch,
-                added: Parts::default(),
+                added: PartitionSet::default(),
                 removed,
             });
         }

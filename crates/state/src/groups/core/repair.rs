@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::api::{Answer, Now, Repair};
+use super::api::{GroupResponse, Now, Repair};
 use super::group::Group;
 use super::{Context, Groups};
 use crate::groups::error::Error;
@@ -20,22 +20,22 @@ pub(super) struct Damage {
     /// Partition ownership is unknown.
     pub(super) members: bool,
     /// Unreadable records, preserved verbatim, up to [`UNREAD_BYTES_MAX`].
-    kept: Vec<Box<[u8]>>,
-    kept_bytes: usize,
+    preserved: Vec<Box<[u8]>>,
+    preserved_bytes: usize,
     unread: usize,
 }
 
 impl Damage {
     /// Whether the group is blocked until repaired.
-    pub(super) fn holds_back(&self) -> bool {
+    pub(super) fn needs_repair(&self) -> bool {
         self.unread > 0
     }
 
     pub(super) fn add(&mut self, record: Box<[u8]>) {
         self.unread += 1;
-        if self.kept_bytes + record.len() <= UNREAD_BYTES_MAX {
-            self.kept_bytes += record.len();
-            self.kept.push(record);
+        if self.preserved_bytes + record.len() <= UNREAD_BYTES_MAX {
+            self.preserved_bytes += record.len();
+            self.preserved.push(record);
         }
     }
 }
@@ -44,14 +44,14 @@ impl Groups {
     /// Returns the error that makes a group unavailable, if any.
     pub(super) fn held_back(&self, id: &Arc<str>) -> Option<Error> {
         let group = self.groups.get(id)?;
-        let holds = group.damage.holds_back();
+        let holds = group.damage.needs_repair();
         holds.then(|| Error::Damaged(id.to_string()))
     }
 
     /// Groups that wait for a repair, in order.
     pub fn damaged(&self) -> Vec<Arc<str>> {
         let groups = self.groups.values();
-        let damaged = groups.filter(|group| group.damage.holds_back());
+        let damaged = groups.filter(|group| group.damage.needs_repair());
         let mut damaged: Vec<Arc<str>> = damaged.map(|group| Arc::clone(&group.id)).collect();
         damaged.sort_unstable();
         damaged
@@ -62,14 +62,14 @@ impl Groups {
         &mut self,
         now: Now,
         id: &Arc<str>,
-        only_look: bool,
-    ) -> Result<Answer, Error> {
+        dry_run: bool,
+    ) -> Result<GroupResponse, Error> {
         let group = self.known(id)?;
         let repair = Repair {
             unread: group.damage.unread,
             offsets: group.offset_count,
         };
-        if repair.unread > 0 && !only_look {
+        if repair.unread > 0 && !dry_run {
             self.with(now, id, |group, context| {
                 group.damage = Damage::default();
                 // Time spent blocked does not count toward offset expiry.
@@ -78,15 +78,15 @@ impl Groups {
             })?;
             self.out.renew = true;
         }
-        Ok(Answer::Repaired(repair))
+        Ok(GroupResponse::Repaired(repair))
     }
 }
 
 impl Group {
     /// Evicts all members if ownership is unknown. New assignments wait until the old sessions have
     /// expired.
-    pub(super) fn put_all_out_if_damaged(&mut self, context: &mut Context<'_>) {
-        let is_damaged = std::mem::take(&mut self.damage.members) || self.damage.holds_back();
+    pub(super) fn evict_all_if_damaged(&mut self, context: &mut Context<'_>) {
+        let is_damaged = std::mem::take(&mut self.damage.members) || self.damage.needs_repair();
         if !is_damaged || self.member_count() == 0 && self.empty_since_ms.is_some() {
             return;
         }
@@ -103,12 +103,12 @@ impl Group {
         self.empty_since_ms = Some(context.now.wall_ms);
         context.out.records.push(self.record());
         self.clear_members();
-        self.end_rounds(context);
+        self.end_generation(context);
     }
 
     /// The unreadable records, for the next snapshot.
     pub(super) fn unread(&self) -> impl Iterator<Item = Record> + '_ {
-        self.damage.kept.iter().map(|bytes| Record::Unread {
+        self.damage.preserved.iter().map(|bytes| Record::Unread {
             group: Arc::clone(&self.id),
             bytes: bytes.clone(),
         })

@@ -15,7 +15,7 @@ use super::classic::Classic;
 use super::group::{Group, Holder, Member};
 use super::{ById, Context, Groups};
 use crate::groups::limits::{EPOCH_MAX, Settings};
-use crate::groups::parts::Parts;
+use crate::groups::parts::PartitionSet;
 use crate::groups::record::Record;
 use crate::groups::topics::Topics;
 
@@ -52,39 +52,39 @@ impl Inconsistencies {
 pub struct Replay {
     state: Groups,
     /// The partially read snapshot.
-    image: Option<Groups>,
+    snapshot: Option<Groups>,
 }
 
 impl Replay {
     pub fn new(settings: Arc<Settings>) -> Replay {
         Replay {
             state: Groups::new(settings, Arc::default()),
-            image: None,
+            snapshot: None,
         }
     }
 
     /// Applies the next committed record.
-    pub fn apply(&mut self, record: Record, in_image: bool) {
-        match (&mut self.image, record) {
-            (image, Record::ImageBegin) => {
+    pub fn apply(&mut self, record: Record, in_snapshot: bool) {
+        match (&mut self.snapshot, record) {
+            (snapshot, Record::ImageBegin) => {
                 let settings = Arc::clone(&self.state.settings);
-                *image = Some(Groups::new(settings, Arc::default()));
+                *snapshot = Some(Groups::new(settings, Arc::default()));
             }
-            (image, Record::ImageEnd) => match image.take() {
+            (snapshot, Record::ImageEnd) => match snapshot.take() {
                 Some(whole) => self.state = whole,
                 None => {
                     let what = "a snapshot end without a start";
                     self.state.inconsistent.add(None, what);
                 }
             },
-            (Some(image), record) if in_image => image.apply(record),
-            (image, record) => {
-                if in_image && self.state.inconsistent.count == 0 {
+            (Some(snapshot), record) if in_snapshot => snapshot.apply(record),
+            (snapshot, record) => {
+                if in_snapshot && self.state.inconsistent.count == 0 {
                     // The latest record wins.
                     let what = "a snapshot record without a snapshot start";
                     self.state.inconsistent.add(None, what);
                 }
-                *image = None;
+                *snapshot = None;
                 self.state.apply(record);
             }
         }
@@ -94,8 +94,8 @@ impl Replay {
     pub fn skip(&mut self, what: &'static str) {
         self.state.inconsistent.add(None, what);
         // A snapshot replaces the state when it ends, and must not hide its own damage.
-        if let Some(image) = &mut self.image {
-            image.inconsistent.add(None, what);
+        if let Some(snapshot) = &mut self.snapshot {
+            snapshot.inconsistent.add(None, what);
         }
     }
 
@@ -226,13 +226,13 @@ impl Groups {
                 tp,
                 committed,
             } => {
-                known(groups, &group, inconsistent).pend(of, tp, committed);
+                known(groups, &group, inconsistent).add_pending(of, tp, committed);
                 self.producers.opened(of.producer, &group);
             }
             Record::TransactionEnded { of, commits, at_ms } => {
                 for id in self.producers.ended(of, at_ms) {
                     if let Some(group) = groups.get_mut(&id) {
-                        group.settle(of.producer, commits);
+                        group.resolve_pending(of.producer, commits);
                     }
                 }
             }
@@ -242,7 +242,7 @@ impl Groups {
                 partition,
             } => match groups.get_mut(&id) {
                 Some(group) => {
-                    group.forget_offset(topic, partition);
+                    group.remove_offset(topic, partition);
                 }
                 None => inconsistent.add(Some(&id), "offset deletion for an unknown group"),
             },
@@ -273,7 +273,7 @@ impl Groups {
         // Ended transactions must precede the offsets of open ones.
         self.producers.records().for_each(|record| emit(&record));
         for group in self.groups.values().filter(|group| group.is_written) {
-            group.image(&self.settings, &mut emit);
+            group.snapshot(&self.settings, &mut emit);
         }
     }
 }
@@ -288,8 +288,8 @@ impl Group {
         &mut self,
         member: &Arc<str>,
         epoch: i64,
-        added: &Parts,
-        removed: &Parts,
+        added: &PartitionSet,
+        removed: &PartitionSet,
     ) -> Option<&'static str> {
         self.see_epoch(epoch);
         let epoch = epoch.min(EPOCH_MAX);
@@ -318,7 +318,7 @@ impl Group {
     }
 
     fn activate(&mut self, context: &mut Context<'_>) {
-        self.put_all_out_if_damaged(context);
+        self.evict_all_if_damaged(context);
         if self.member_count() == 0 && self.empty_since_ms.is_none() {
             // The previous coordinator logged the last member's removal but not the empty state.
             self.empty_since_ms = Some(context.now.wall_ms);
@@ -327,19 +327,19 @@ impl Group {
         let slots: Vec<_> = self.members.keys().copied().collect();
         for slot in slots {
             if let Some(member) = self.members.get_mut(&slot) {
-                member.heard_at_ms = context.now.mono_ms;
+                member.last_contact_ms = context.now.mono_ms;
             }
             self.set_timer(slot, context);
         }
-        self.forgive_round(context.now.mono_ms);
-        self.set_round_timer(context);
+        self.renew_classic_sessions(context.now.mono_ms);
+        self.set_classic_timer(context);
         self.retarget(context);
     }
 
-    fn image(&self, settings: &Settings, emit: &mut impl FnMut(&Record)) {
+    fn snapshot(&self, settings: &Settings, emit: &mut impl FnMut(&Record)) {
         emit(&self.record());
         self.unread().for_each(|record| emit(&record));
-        if let Some(round) = self.logged_round(settings) {
+        if let Some(round) = self.logged_generation(settings) {
             emit(&round);
         }
         for member in self.members.values() {
@@ -347,7 +347,7 @@ impl Group {
                 group: Arc::clone(&self.id),
                 member: Box::new(member.record()),
             });
-            let mut by_epoch: BTreeMap<i64, Parts> = BTreeMap::new();
+            let mut by_epoch: BTreeMap<i64, PartitionSet> = BTreeMap::new();
             for tp in member.held.iter() {
                 if let Some(holder) = self.holder(tp) {
                     by_epoch.entry(holder.epoch).or_default().insert(tp);
@@ -359,7 +359,7 @@ impl Group {
                     member: Arc::clone(&member.id),
                     epoch,
                     added,
-                    removed: Parts::default(),
+                    removed: PartitionSet::default(),
                 });
             }
         }

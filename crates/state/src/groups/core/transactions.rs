@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Groups;
-use super::api::{Answer, CommitItem, Now};
+use super::api::{CommitItem, GroupResponse, Now};
 use super::group::Group;
 use super::offsets::{check_count, check_item};
 use crate::groups::error::Error;
@@ -20,7 +20,7 @@ const ENDED_MAX: usize = 100_000;
 const ENDED_FOR_MS: i64 = 86_400_000;
 
 /// A transaction's offsets, each with its arrival order.
-pub(super) type Pended = BTreeMap<Tp, (u64, Committed)>;
+pub(super) type PendingOffsets = BTreeMap<Tp, (u64, Committed)>;
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -81,7 +81,7 @@ impl Groups {
         member: Option<(Arc<str>, i64)>,
         of: InTransaction,
         items: Vec<CommitItem>,
-    ) -> Result<Answer> {
+    ) -> Result<GroupResponse> {
         check_count(items.len())?;
         if self.producers.is_over(of) {
             return Err(Error::TransactionOver);
@@ -119,19 +119,24 @@ impl Groups {
                     tp,
                     committed: committed.clone(),
                 });
-                group.pend(of, tp, committed);
+                group.add_pending(of, tp, committed);
                 Ok(tp)
             });
-            Ok(Answer::Items(results.collect()))
+            Ok(GroupResponse::Items(results.collect()))
         })??;
         self.producers.opened(of.producer, id);
         Ok(answer)
     }
 
     /// Ends a transaction. Idempotent.
-    pub(super) fn end_transaction(&mut self, now: Now, of: InTransaction, commits: bool) -> Answer {
+    pub(super) fn end_transaction(
+        &mut self,
+        now: Now,
+        of: InTransaction,
+        commits: bool,
+    ) -> GroupResponse {
         if self.producers.is_over(of) {
-            return Answer::Done;
+            return GroupResponse::Done;
         }
         self.out.records.push(Record::TransactionEnded {
             of,
@@ -139,23 +144,25 @@ impl Groups {
             at_ms: now.wall_ms,
         });
         for id in self.producers.ended(of, now.wall_ms) {
-            let _ = self.with(now, &id, |group, _| group.settle(of.producer, commits));
+            let _ = self.with(now, &id, |group, _| {
+                group.resolve_pending(of.producer, commits)
+            });
         }
-        Answer::Done
+        GroupResponse::Done
     }
 
     /// The partitions for which a group has offsets in open transactions.
-    pub(super) fn pending(&self, id: &Arc<str>) -> Answer {
+    pub(super) fn pending(&self, id: &Arc<str>) -> GroupResponse {
         let group = self.groups.get(id).into_iter();
         let pending = group.flat_map(|group| group.pending.values());
         let places = pending.flat_map(|(_, offsets)| offsets.keys());
-        Answer::Offsets(places.map(|tp| (*tp, None)).collect())
+        GroupResponse::Offsets(places.map(|tp| (*tp, None)).collect())
     }
 }
 
 impl Group {
     /// Keeps an offset until its transaction ends.
-    pub(super) fn pend(&mut self, of: InTransaction, tp: Tp, committed: Committed) {
+    pub(super) fn add_pending(&mut self, of: InTransaction, tp: Tp, committed: Committed) {
         let (number, offsets) = self.pending.entry(of.producer).or_default();
         if *number != of.number {
             (*number, *offsets) = (of.number, BTreeMap::new());
@@ -170,7 +177,7 @@ impl Group {
         pending.any(|(_, offsets)| offsets.contains_key(&tp))
     }
 
-    pub(super) fn settle(&mut self, producer: i64, commits: bool) {
+    pub(super) fn resolve_pending(&mut self, producer: i64, commits: bool) {
         let pending = self.pending.remove(&producer).filter(|_| commits);
         for (tp, (order, committed)) in pending.into_iter().flat_map(|one| one.1) {
             self.supersede(tp, order);

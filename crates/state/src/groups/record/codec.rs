@@ -6,16 +6,16 @@ use thiserror::Error;
 
 use super::{Committed, InTransaction, MemberRecord, Record, assignor_code};
 use crate::groups::assign::Assignor;
-use crate::groups::core::classic::api::{MemberRecord as ClassicMember, RoundRecord};
+use crate::groups::core::classic::api::{GenerationRecord, MemberRecord as ClassicMember};
 use crate::groups::limits::{PARTITIONS_MAX, is_id};
-use crate::groups::parts::{Parts, TopicId, Tp};
+use crate::groups::parts::{PartitionSet, TopicId, Tp};
 
 /// The encoding version of this binary.
 const VERSION: u8 = 1;
 /// A record kind that belongs to no group.
 const TRANSACTION_ENDED: u8 = 14;
 /// Kind flag for records in a snapshot.
-const IN_IMAGE: u8 = 0x80;
+const IN_SNAPSHOT: u8 = 0x80;
 
 /// A decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -34,16 +34,16 @@ type Result<T> = std::result::Result<T, Malformed>;
 
 impl Record {
     /// Encodes the record with its snapshot flag.
-    pub fn encode(&self, in_image: bool) -> Vec<u8> {
+    pub fn encode(&self, in_snapshot: bool) -> Vec<u8> {
         if let Record::Unread { bytes, .. } = self {
             let mut bytes = bytes.to_vec();
             if let Some(kind) = bytes.get_mut(1) {
-                *kind = *kind & !IN_IMAGE | if in_image { IN_IMAGE } else { 0 };
+                *kind = *kind & !IN_SNAPSHOT | if in_snapshot { IN_SNAPSHOT } else { 0 };
             }
             return bytes;
         }
         let mut out = Writer(vec![VERSION]);
-        let kind = self.kind() | if in_image { IN_IMAGE } else { 0 };
+        let kind = self.kind() | if in_snapshot { IN_SNAPSHOT } else { 0 };
         out.0.push(kind);
         match self {
             Record::Group {
@@ -141,7 +141,7 @@ impl Record {
             Record::Round { .. } => 12,
             Record::PendingOffset { .. } => 13,
             Record::TransactionEnded { .. } => TRANSACTION_ENDED,
-            Record::Unread { bytes, .. } => bytes.get(1).map_or(0, |kind| kind & !IN_IMAGE),
+            Record::Unread { bytes, .. } => bytes.get(1).map_or(0, |kind| kind & !IN_SNAPSHOT),
         }
     }
 
@@ -150,16 +150,16 @@ impl Record {
     /// # Errors
     /// `Malformed`.
     pub fn read(bytes: &[u8]) -> Result<(Record, bool)> {
-        Record::decode(bytes).or_else(|why| {
+        Record::decode(bytes).or_else(|error| {
             let [_, kind, rest @ ..] = bytes else {
-                return Err(why);
+                return Err(error);
             };
-            let of_none = [8, 9, 10, 11, TRANSACTION_ENDED].contains(&(kind & !IN_IMAGE));
+            let of_none = [8, 9, 10, 11, TRANSACTION_ENDED].contains(&(kind & !IN_SNAPSHOT));
             let group = Reader(rest).text().ok();
             let group = group.filter(|group| !of_none && is_id(group));
             let bytes = bytes.into();
             let unread = group.map(|group| Record::Unread { group, bytes });
-            Ok((unread.ok_or(why)?, kind & IN_IMAGE != 0))
+            Ok((unread.ok_or(error)?, kind & IN_SNAPSHOT != 0))
         })
     }
 
@@ -175,7 +175,7 @@ impl Record {
             return Err(Malformed::Version(*version));
         }
         let mut input = Reader(rest);
-        let record = match kind & !IN_IMAGE {
+        let record = match kind & !IN_SNAPSHOT {
             1 => Record::Group {
                 group: input.text()?,
                 epoch: input.signed()?,
@@ -240,7 +240,7 @@ impl Record {
             },
             unknown => return Err(Malformed::Kind(unknown)),
         };
-        Ok((record, kind & IN_IMAGE != 0))
+        Ok((record, kind & IN_SNAPSHOT != 0))
     }
 }
 
@@ -301,7 +301,7 @@ impl Writer {
     }
 
     /// Delta-encodes partition numbers, so consecutive ones take a byte each.
-    fn parts(&mut self, parts: &Parts) {
+    fn parts(&mut self, parts: &PartitionSet) {
         self.number(parts.topics().count() as u64);
         for (topic, numbers) in parts.topics() {
             self.topic(topic);
@@ -319,7 +319,7 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    fn round(&mut self, round: &RoundRecord) {
+    fn round(&mut self, round: &GenerationRecord) {
         self.signed(round.generation.into());
         self.text(&round.kind);
         self.text(&round.protocol);
@@ -439,8 +439,8 @@ impl<'a> Reader<'a> {
         known.ok_or(Malformed::Field("assignor"))
     }
 
-    fn parts(&mut self) -> Result<Parts> {
-        let mut parts = Parts::default();
+    fn parts(&mut self) -> Result<PartitionSet> {
+        let mut parts = PartitionSet::default();
         for _ in 0..self.number()? {
             let topic = self.topic()?;
             let mut at = 0_u64;
@@ -489,8 +489,8 @@ impl<'a> Reader<'a> {
         Ok(list)
     }
 
-    fn round(&mut self) -> Result<RoundRecord> {
-        Ok(RoundRecord {
+    fn round(&mut self) -> Result<GenerationRecord> {
+        Ok(GenerationRecord {
             generation: i32::try_from(self.signed()?)
                 .map_err(|_| Malformed::Field("generation"))?,
             kind: self.text()?,

@@ -12,8 +12,8 @@ mod tests;
 use std::sync::Arc;
 
 use super::assign::Assignor;
-use super::core::classic::api::RoundRecord;
-use super::parts::{Parts, TopicId, Tp};
+use super::core::classic::api::GenerationRecord;
+use super::parts::{PartitionSet, TopicId, Tp};
 
 /// A producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +74,8 @@ pub enum Record {
         group: Arc<str>,
         member: Arc<str>,
         epoch: i64,
-        added: Parts,
-        removed: Parts,
+        added: PartitionSet,
+        removed: PartitionSet,
     },
     /// An offset was committed.
     Offset {
@@ -105,7 +105,7 @@ pub enum Record {
     /// A classic group's generation and members.
     Round {
         group: Arc<str>,
-        round: Box<RoundRecord>,
+        round: Box<GenerationRecord>,
     },
     /// Deletes the group and all its state.
     GroupGone { group: Arc<str> },

@@ -46,7 +46,7 @@ fn samples() -> Vec<Record> {
             added: [tp(1, 0), tp(1, 899), tp(u128::MAX, 3)]
                 .into_iter()
                 .collect(),
-            removed: Parts::default(),
+            removed: PartitionSet::default(),
         },
         Record::Offset {
             group: group.clone(),
@@ -72,7 +72,7 @@ fn samples() -> Vec<Record> {
         Record::ImageEnd,
         Record::Round {
             group: group.clone(),
-            round: Box::new(RoundRecord {
+            round: Box::new(GenerationRecord {
                 generation: 9,
                 kind: "consumer".into(),
                 protocol: "range".into(),
@@ -159,7 +159,7 @@ const GOLDEN: &str = "\
     670108ffffffffffffffffff010109010a010b010c0762696c6c696e671208636f6e73756d65720572616e6765036d2d3101036d2d31000163093132372e302e302e310204010572616e67650200ff01066f726465727303616c6c01000000000000000000000000000000010102";
 
 #[test]
-fn cut_and_twisted_bytes_are_refused_or_read_but_never_more() {
+fn truncated_and_corrupt_records_never_panic() {
     for record in samples().into_iter().chain(in_transactions()) {
         let bytes = record.encode(false);
         for len in 0..bytes.len() {

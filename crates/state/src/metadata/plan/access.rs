@@ -27,11 +27,11 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
         let before = credentials.len();
         credentials.retain(|one| one.mechanism != *mechanism);
         if credentials.len() == before {
-            let why = match known {
+            let message = match known {
                 None => format!("there is no user `{}`", request.name),
                 Some(_) => format!("`{}` has no password for this mechanism", request.name),
             };
-            return Err(ApiError::invalid("name", why));
+            return Err(ApiError::invalid("name", message));
         }
     }
     for credential in &request.set {
@@ -58,8 +58,8 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
 pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, ApiError> {
     let count = request.add.len() + request.remove.len();
     if !(1..=ACLS_IN_CALL_MAX).contains(&count) {
-        let why = format!("a request must have 1 to {ACLS_IN_CALL_MAX} ACLs");
-        return Err(ApiError::invalid("add", why));
+        let message = format!("a request must have 1 to {ACLS_IN_CALL_MAX} ACLs");
+        return Err(ApiError::invalid("add", message));
     }
     for acl in request.add.iter().chain(&request.remove) {
         Acl::read(acl)?;
@@ -91,6 +91,6 @@ pub fn alter_quota(table: &Table, quota: Option<&Quota>) -> Result<Command, ApiE
 }
 
 fn too_many(what: &str, most: usize) -> ApiError {
-    let why = format!("a cluster can have at most {most} {what}");
-    ApiError::new(Reason::Overloaded, why)
+    let message = format!("a cluster can have at most {most} {what}");
+    ApiError::new(Reason::Overloaded, message)
 }

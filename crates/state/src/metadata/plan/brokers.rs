@@ -73,13 +73,13 @@ pub fn register_broker(
         )
         .with("broker_id", id));
     }
-    if table.generation().gave_up(registration.directory) {
-        return Err(given_up(id));
+    if table.generation().is_abandoned(registration.directory) {
+        return Err(directory_abandoned(id));
     }
     let mut others = table.brokers().iter().filter(|(other, _)| **other != id);
     if let Some((other, _)) = others.find(|(_, one)| one.directory == registration.directory) {
-        let why = format!("the data directory belongs to broker {other}, not to broker {id}");
-        return Err(ApiError::new(Reason::DuplicateBroker, why).with("broker_id", other));
+        let message = format!("the data directory belongs to broker {other}, not to broker {id}");
+        return Err(ApiError::new(Reason::DuplicateBroker, message).with("broker_id", other));
     }
     let level = table.feature_level();
     let (low, high) = registration.features;
@@ -172,8 +172,8 @@ pub fn begin_drain(
     // A single broker has no transfer target anyway.
     let is_alone = table.brokers().len() == 1;
     if leads > 0 && !is_alone && !others.any(|(_, broker)| broker.is_active()) {
-        let why = format!("no other broker is active to take over leadership from broker {id}");
-        return Err(ApiError::new(Reason::NotEnoughBrokers, why).with("broker_id", id));
+        let message = format!("no other broker is active to take over leadership from broker {id}");
+        return Err(ApiError::new(Reason::NotEnoughBrokers, message).with("broker_id", id));
     }
     let operation = operation_of(id, OperationKind::Drain, operation, leads, now_ms);
     Ok(set_state(
@@ -278,9 +278,9 @@ pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiErro
 }
 
 /// The error for a broker whose data directory was abandoned.
-pub fn given_up(broker: i32) -> ApiError {
-    let why = format!(
+pub fn directory_abandoned(broker: i32) -> ApiError {
+    let message = format!(
         "the data directory of broker {broker} was abandoned when the cluster was recovered by force"
     );
-    ApiError::new(Reason::DirectoryGivenUp, why).with("broker_id", broker)
+    ApiError::new(Reason::DirectoryGivenUp, message).with("broker_id", broker)
 }

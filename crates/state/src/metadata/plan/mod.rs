@@ -30,18 +30,20 @@ pub const COMPACTION_LEVEL: u32 = 5;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
 pub use brokers::{
-    KEPT_LEVEL, Registration, begin_decommission, begin_drain, given_up, known_broker,
+    KEPT_LEVEL, Registration, begin_decommission, begin_drain, directory_abandoned, known_broker,
     raise_feature_level, register_broker, remove_broker, undrain,
 };
-pub use operations::{cancel, known_operation, remaining, settle};
+pub use operations::{cancel, finish_completed, known_operation, remaining};
 pub use partitions::{
-    MovePartition, UNCHANGED, begin_balance, bury, finish_reassign, grow, move_partition,
-    new_leader, prefer, replace, turn_back,
+    MovePartition, UNCHANGED, begin_balance, finish_reassign, grow, move_partition, new_leader,
+    prefer, remove_tombstones, replace, roll_back,
 };
 
 #[cfg(test)]
-pub use recover::Taken;
-pub use recover::{Left, RecoverPartition, TERM_STRIDE, compare, next_term, take};
+pub use recover::SelectedSurvivor;
+pub use recover::{
+    RecoverPartition, SurvivingReplica, TERM_STRIDE, compare, next_term, select_survivor,
+};
 
 /// Longest request ID, in bytes.
 pub const REQUEST_ID_LEN_MAX: usize = 64;
@@ -252,17 +254,17 @@ fn assign(
     for (number, one) in (first..).zip(wanted) {
         let distinct: HashSet<&i32> = one.brokers.iter().collect();
         if factor == 0 || one.brokers.len() != factor || distinct.len() != factor {
-            let why = format!(
+            let message = format!(
                 "partition {number} needs {} different brokers",
                 factor.max(1)
             );
-            return Err(ApiError::invalid("assignments", why));
+            return Err(ApiError::invalid("assignments", message));
         }
         for id in &one.brokers {
             if !known_broker(table, *id)?.stays() {
-                let why =
+                let message =
                     format!("broker {id} is being decommissioned and cannot receive new replicas");
-                return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
+                return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
             }
         }
         let replicas = one.brokers.iter().zip(next_replica..);
@@ -445,11 +447,11 @@ pub fn add_partitions(
     if !assignments.is_empty() {
         let new = grown.partitions.len();
         if assignments.len() != new {
-            let why = format!(
+            let message = format!(
                 "there are {new} new partitions, but {} assignments",
                 assignments.len()
             );
-            return Err(ApiError::invalid("assignments", why));
+            return Err(ApiError::invalid("assignments", message));
         }
         let factor = topic.replicas_each().max(1);
         grown.partitions = assign(table, topic.partitions.len(), assignments, factor)?;

@@ -39,7 +39,7 @@ pub fn remaining(
         OperationKind::Decommission => table.replicas_on(broker),
         OperationKind::Balance => {
             let moves = moves::balance(table, live).len();
-            table.changes_of(operation.id) + moves + leaders::level_preferred(table).len()
+            table.changes_of(operation.id) + moves + leaders::balance_preferred(table).len()
         }
         OperationKind::Move | OperationKind::Unspecified => table.changes_of(operation.id),
     }
@@ -47,7 +47,7 @@ pub fn remaining(
 
 /// The commands that end completed operations. A decommission also waits until the broker has left
 /// the metadata `voters`; `remove_broker` removes it separately.
-pub fn settle(
+pub fn finish_completed(
     table: &Table,
     led: &HashMap<(Uuid, i32), i32>,
     live: &BTreeSet<i32>,
@@ -101,7 +101,7 @@ pub fn cancel(table: &Table, id: Uuid, now_ms: i64) -> Result<Command, ApiError>
     }
     let turned = match (operation.broker, operation.partition) {
         (Some(broker), _) => Some(super::undrain(table, broker, now_ms)?),
-        (_, Some((topic, partition))) => super::turn_back(table, topic, partition, now_ms),
+        (_, Some((topic, partition))) => super::roll_back(table, topic, partition, now_ms),
         _ => None,
     };
     Ok(turned.unwrap_or_else(|| finish(id, OperationResult::Cancelled, "", now_ms)))

@@ -89,16 +89,16 @@ fn command(
 /// `UNKNOWN_PARTITION`, `UNKNOWN_BROKER`, `REASSIGNMENT_IN_PROGRESS`, `INVALID_REPLICATION_FACTOR`;
 /// `BROKER_STATE` for an inactive new broker; `INVALID_ARGUMENT` for a duplicate broker, an
 /// unchanged assignment or a needlessly worse rack spread.
-pub fn move_partition(table: &Table, wish: &MovePartition<'_>) -> Result<Command, ApiError> {
-    let (topic, number) = (wish.topic, wish.partition);
+pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Command, ApiError> {
+    let (topic, number) = (request.topic, request.partition);
     let partition = known_partition(topic, number)?;
     if partition.reassign.is_some() {
         return Err(in_flight(topic, number));
     }
-    check_brokers(table, topic, partition, wish.brokers)?;
+    check_brokers(table, topic, partition, request.brokers)?;
     let mut next = table.next_replica_id();
-    let mut target = Vec::with_capacity(wish.brokers.len());
-    for &broker in wish.brokers {
+    let mut target = Vec::with_capacity(request.brokers.len());
+    for &broker in request.brokers {
         let mut kept = partition.hosted_on(broker);
         target.push(kept.next().copied().unwrap_or_else(|| {
             next += 1;
@@ -114,11 +114,11 @@ pub fn move_partition(table: &Table, wish: &MovePartition<'_>) -> Result<Command
         return Err(ApiError::invalid("brokers", why).with(UNCHANGED, true));
     }
     let began = Operation {
-        id: wish.operation,
+        id: request.operation,
         kind: OperationKind::Move,
         broker: None,
         partition: Some((topic.id, number)),
-        started_at_ms: wish.now_ms,
+        started_at_ms: request.now_ms,
         total: 1,
         ended: None,
     };
@@ -243,7 +243,7 @@ pub fn finish_reassign(
 }
 
 /// The command that rolls back a reassignment, if one is in progress and not yet rolled back.
-pub fn turn_back(table: &Table, topic: Uuid, partition: i32, now_ms: i64) -> Option<Command> {
+pub fn roll_back(table: &Table, topic: Uuid, partition: i32, now_ms: i64) -> Option<Command> {
     let known = table.topic(topic)?.partition(partition)?;
     let in_force = known.replicas[..] == *known.target();
     let replica_ids = change(table, topic, partition).filter(|_| !in_force)?;
@@ -256,7 +256,7 @@ pub fn turn_back(table: &Table, topic: Uuid, partition: i32, now_ms: i64) -> Opt
 }
 
 /// The command that removes the tombstones of deleted replicas, if any remain.
-pub fn bury(table: &Table, replicas: &[u64]) -> Option<Command> {
+pub fn remove_tombstones(table: &Table, replicas: &[u64]) -> Option<Command> {
     let dead = replicas.iter().copied();
     let replica_ids: Vec<u64> = dead
         .filter(|replica| table.tombstones().contains_key(replica))

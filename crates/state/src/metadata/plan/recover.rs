@@ -27,21 +27,21 @@ pub fn next_term(highest: u64) -> Option<u64> {
 
 /// A surviving replica, as reported by its broker.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Left {
+pub struct SurvivingReplica {
     pub broker: i32,
-    pub told: pb::Survivor,
+    pub report: pb::Survivor,
 }
 
-impl Left {
+impl SurvivingReplica {
     fn is_usable(&self) -> bool {
-        self.told.unproven.is_empty()
+        self.report.unproven.is_empty()
     }
 
     /// Raft's log order, with less corruption breaking ties.
     fn rank(&self) -> (u64, u64, i64) {
-        let told = &self.told;
-        let damaged = i64::from(told.damaged_ranges);
-        (told.last_term, told.last_index, -damaged)
+        let report = &self.report;
+        let damaged = i64::from(report.damaged_ranges);
+        (report.last_term, report.last_index, -damaged)
     }
 }
 
@@ -54,7 +54,7 @@ pub struct RecoverPartition<'a> {
     /// Use this broker's replica instead of the most up-to-date one.
     pub take: Option<i32>,
     /// All replicas that responded.
-    pub left: &'a [Left],
+    pub survivors: &'a [SurvivingReplica],
     /// The highest known term in which a replica claimed leadership.
     pub claimed_term: u64,
     pub now_ms: i64,
@@ -62,7 +62,7 @@ pub struct RecoverPartition<'a> {
 
 /// The replica selected for recovery.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Taken {
+pub struct SelectedSurvivor {
     pub broker: i32,
     pub survivor: u64,
     pub term: u64,
@@ -71,18 +71,22 @@ pub struct Taken {
     pub lost: Vec<i32>,
 }
 
-impl Taken {
+impl SelectedSurvivor {
     /// Builds the command against a table that may have changed since planning.
     ///
     /// # Errors
     /// `REASSIGNMENT_IN_PROGRESS` if the partition has changed.
-    pub fn command(&self, table: &Table, wish: &RecoverPartition<'_>) -> Result<Command, ApiError> {
-        let now = table.topic(wish.topic.id);
-        let now = now.and_then(|topic| topic.partition(wish.partition));
-        let before = known_partition(wish.topic, wish.partition)?;
+    pub fn command(
+        &self,
+        table: &Table,
+        request: &RecoverPartition<'_>,
+    ) -> Result<Command, ApiError> {
+        let now = table.topic(request.topic.id);
+        let now = now.and_then(|topic| topic.partition(request.partition));
+        let before = known_partition(request.topic, request.partition)?;
         let ids = |one: &Partition| one.all().map(|replica| replica.id).collect::<Vec<_>>();
         if now.is_none_or(|now| ids(now) != ids(before)) {
-            return Err(in_flight(wish.topic, wish.partition));
+            return Err(in_flight(request.topic, request.partition));
         }
         let recovery = Recovery {
             survivor: self.survivor,
@@ -91,11 +95,11 @@ impl Taken {
             revision: 0,
         };
         Ok(Command::RecoverPartition(pb::RecoverPartition {
-            topic_id: id_bytes(wish.topic.id),
-            partition: wish.partition,
+            topic_id: id_bytes(request.topic.id),
+            partition: request.partition,
             revision: self.revision,
             recovery: Some(recovery_to(&recovery)),
-            at_ms: wish.now_ms,
+            at_ms: request.now_ms,
         }))
     }
 }
@@ -107,17 +111,20 @@ impl Taken {
 /// `UNKNOWN_PARTITION`; `UNKNOWN_BROKER` or `BROKER_STATE` if a broker declared lost is unknown or
 /// responds; `INVALID_ARGUMENT` if an unresponsive broker is not declared lost; `MAJORITY_ALIVE`;
 /// `NO_SURVIVOR`.
-pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiError> {
-    let partition = known_partition(wish.topic, wish.partition)?;
-    let answers = |broker: i32| wish.left.iter().any(|left| left.broker == broker);
-    for &id in wish.lost {
+pub fn select_survivor(
+    table: &Table,
+    request: &RecoverPartition<'_>,
+) -> Result<SelectedSurvivor, ApiError> {
+    let partition = known_partition(request.topic, request.partition)?;
+    let answers = |broker: i32| request.survivors.iter().any(|left| left.broker == broker);
+    for &id in request.lost {
         known_broker(table, id)?;
         if answers(id) {
             let why = format!("broker {id} responds, so it is not lost");
             return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
         }
     }
-    let gone = |one: &&Replica| one.lost || wish.lost.contains(&one.broker);
+    let gone = |one: &&Replica| one.lost || request.lost.contains(&one.broker);
     let silent = partition
         .all()
         .filter(|one| !gone(one) && !answers(one.broker));
@@ -127,24 +134,26 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
         );
         return Err(ApiError::invalid("lost", why).with("broker_id", silent));
     }
-    if is_alive(partition, wish.left) {
+    if is_alive(partition, request.survivors) {
         let why = format!(
             "a majority of the replicas of partition {} of `{}` is alive",
-            wish.partition, wish.topic.name
+            request.partition, request.topic.name
         );
         return Err(ApiError::new(Reason::MajorityAlive, why));
     }
-    let usable = wish.left.iter().filter(|left| left.is_usable());
-    let usable = usable.filter(|left| wish.take.is_none_or(|broker| broker == left.broker));
+    let usable = request.survivors.iter().filter(|left| left.is_usable());
+    let usable = usable.filter(|left| request.take.is_none_or(|broker| broker == left.broker));
     let Some(best) = usable.max_by_key(|left| left.rank()) else {
-        let why = match wish.take {
+        let why = match request.take {
             Some(broker) => format!("broker {broker} has no replica to recover from"),
             None => "no replica is left to recover from".to_owned(),
         };
         return Err(ApiError::new(Reason::NoSurvivor, why));
     };
-    let terms = wish.left.iter().map(|left| left.told.term);
-    let highest = terms.chain([wish.claimed_term, best.told.last_term]).max();
+    let terms = request.survivors.iter().map(|left| left.report.term);
+    let highest = terms
+        .chain([request.claimed_term, best.report.last_term])
+        .max();
     let term = next_term(highest.unwrap_or(0)).ok_or_else(|| {
         ApiError::new(
             Reason::NoSurvivor,
@@ -152,9 +161,9 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
         )
     })?;
     let lost = partition.all().filter(gone).map(|one| one.broker);
-    Ok(Taken {
+    Ok(SelectedSurvivor {
         broker: best.broker,
-        survivor: best.told.replica_id,
+        survivor: best.report.replica_id,
         term,
         revision: partition.revision,
         lost: lost.collect::<BTreeSet<_>>().into_iter().collect(),
@@ -162,14 +171,14 @@ pub fn take(table: &Table, wish: &RecoverPartition<'_>) -> Result<Taken, ApiErro
 }
 
 /// Whether the partition has a leader or can elect one.
-fn is_alive(partition: &Partition, left: &[Left]) -> bool {
+fn is_alive(partition: &Partition, left: &[SurvivingReplica]) -> bool {
     let usable = |one: &&Replica| {
         let mut usable = left.iter().filter(|left| left.is_usable());
-        usable.any(|left| left.told.replica_id == one.id)
+        usable.any(|left| left.report.replica_id == one.id)
     };
     let alive =
         |replicas: &[Replica]| replicas.iter().filter(usable).count() >= majority(replicas.len());
-    left.iter().any(|left| left.told.leads)
+    left.iter().any(|left| left.report.leads)
         || alive(&partition.replicas) && alive(partition.target())
 }
 
@@ -178,15 +187,19 @@ fn is_alive(partition: &Partition, left: &[Left]) -> bool {
 ///
 /// # Errors
 /// `SURVIVORS_DIVERGE`.
-pub fn compare(taken: &Taken, left: &[Left], chains: &[u64]) -> Result<(), ApiError> {
+pub fn compare(
+    taken: &SelectedSurvivor,
+    left: &[SurvivingReplica],
+    chains: &[u64],
+) -> Result<(), ApiError> {
     let mine = left.iter().find(|left| left.broker == taken.broker);
-    let last = mine.map_or(0, |left| left.told.last_index);
+    let last = mine.map_or(0, |left| left.report.last_index);
     for (other, &chain) in left.iter().zip(chains) {
-        let told = &other.told;
-        let known = told.commit_chain != 0 && chain != 0;
-        let why = if told.commit_index > last {
+        let report = &other.report;
+        let known = report.commit_chain != 0 && chain != 0;
+        let why = if report.commit_index > last {
             "lacks entries that are known to be committed"
-        } else if known && told.commit_chain != chain {
+        } else if known && report.commit_chain != chain {
             "has another history"
         } else {
             continue;

@@ -42,10 +42,10 @@ pub struct KafkaAddresses {
 }
 
 impl From<pb::KafkaAddresses> for KafkaAddresses {
-    fn from(told: pb::KafkaAddresses) -> KafkaAddresses {
+    fn from(proto: pb::KafkaAddresses) -> KafkaAddresses {
         KafkaAddresses {
-            main: told.main,
-            external: told.external,
+            main: proto.main,
+            external: proto.external,
         }
     }
 }

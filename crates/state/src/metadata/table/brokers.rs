@@ -20,7 +20,7 @@ impl Table {
         if !broker.supports(self.feature_level()) {
             return Err(Rejected::FeatureLevel);
         }
-        if self.generation.gave_up(broker.directory) {
+        if self.generation.is_abandoned(broker.directory) {
             return Err(Rejected::DirectoryGivenUp);
         }
         let other_disk = known.is_some_and(|known| known.directory != broker.directory);
@@ -70,7 +70,7 @@ impl Table {
         if let Some(broker) = self.brokers.get_mut(&id) {
             broker.state = state_from(state);
         }
-        let superseded = Ended::plainly(OperationResult::Superseded, set.at_ms);
+        let superseded = Ended::without_message(OperationResult::Superseded, set.at_ms);
         self.operations
             .end(|one| one.broker == Some(id), &superseded);
         let began = operation.as_ref().map_or(Uuid::nil(), |one| one.id);
@@ -90,7 +90,7 @@ impl Table {
         }
         self.brokers.remove(&id);
         self.tombstones.retain(|_, broker| *broker != id);
-        let done = Ended::plainly(OperationResult::Done, remove.at_ms);
+        let done = Ended::without_message(OperationResult::Done, remove.at_ms);
         self.operations.end(|one| one.broker == Some(id), &done);
         let lost = Vec::new();
         Ok(Effect::Broker { id, lost })

@@ -30,7 +30,7 @@ impl Generation {
     }
 
     /// Whether the directory was abandoned.
-    pub fn gave_up(&self, directory: Uuid) -> bool {
+    pub fn is_abandoned(&self, directory: Uuid) -> bool {
         self.lost.contains_key(&directory)
     }
 
@@ -39,7 +39,7 @@ impl Generation {
         self.renamed.get(&directory).copied().unwrap_or(0)
     }
 
-    pub(super) fn from_image(image: &pb::MetadataImage) -> Result<Generation, Rejected> {
+    pub(super) fn from_snapshot(image: &pb::MetadataImage) -> Result<Generation, Rejected> {
         let mut renamed = BTreeMap::new();
         for one in &image.renamed_metadata {
             renamed.insert(directory(&one.directory_id)?, one.generation);

@@ -16,11 +16,11 @@ mod access;
 mod broker;
 mod brokers;
 mod generation;
-mod image;
 mod operation;
 mod recover;
 mod replicas;
 mod requests;
+mod snapshot;
 mod topic;
 mod topics;
 
@@ -383,7 +383,7 @@ impl Table {
                 nothing
             }
             Command::Image(image) => {
-                *self = Table::from_image(image)?;
+                *self = Table::from_snapshot(image)?;
                 (Effect::Replaced, Uuid::nil())
             }
         })

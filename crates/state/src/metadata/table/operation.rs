@@ -75,7 +75,7 @@ impl Operations {
     /// Adds a validated or restored operation.
     pub(super) fn push(&mut self, operation: Operation) {
         self.list.push(operation);
-        self.forget();
+        self.evict();
     }
 
     /// Ends the open operations that `which` picks.
@@ -87,12 +87,12 @@ impl Operations {
                 count += 1;
             }
         }
-        self.forget();
+        self.evict();
         count
     }
 
     /// Evicts the oldest ended operations above the limit.
-    fn forget(&mut self) {
+    fn evict(&mut self) {
         let closed = self.list.iter().filter(|one| one.ended.is_some()).count();
         let mut excess = closed.saturating_sub(OPERATIONS_ENDED_MAX);
         self.list.retain(|operation| {
@@ -105,7 +105,7 @@ impl Operations {
 
 impl Ended {
     /// An outcome without a message.
-    pub(super) fn plainly(result: OperationResult, at_ms: i64) -> Ended {
+    pub(super) fn without_message(result: OperationResult, at_ms: i64) -> Ended {
         Ended {
             result,
             at_ms,

@@ -48,7 +48,7 @@ impl Table {
             partition.recovery = Some(recovery);
         })?;
         if let Some(operation) = operation {
-            let ended = Ended::plainly(OperationResult::Superseded, recover.at_ms);
+            let ended = Ended::without_message(OperationResult::Superseded, recover.at_ms);
             self.end_move(operation, &ended);
         }
         let effect = Effect::Recovered {

@@ -73,7 +73,7 @@ impl Table {
         if let Some(mut operation) = operation {
             if at_once {
                 let at_ms = operation.started_at_ms;
-                operation.ended = Some(Ended::plainly(OperationResult::Done, at_ms));
+                operation.ended = Some(Ended::without_message(OperationResult::Done, at_ms));
             }
             self.operations.push(operation);
         }
@@ -113,7 +113,7 @@ impl Table {
             return Err(Rejected::ChangeNotInFlight);
         }
         let buried: Vec<Replica> = partition.removing().copied().collect();
-        self.bury(buried.iter());
+        self.add_tombstones(buried.iter());
         let mut operation = None;
         let topic = self.change_partition(id, number, |partition| {
             if let Some(change) = partition.reassign.take() {
@@ -125,7 +125,7 @@ impl Table {
             partition.recovery = None;
         })?;
         if let Some(operation) = operation {
-            let done = Ended::plainly(OperationResult::Done, finish.at_ms);
+            let done = Ended::without_message(OperationResult::Done, finish.at_ms);
             self.end_move(operation, &done);
         }
         Ok(Effect::Replicas {
@@ -160,7 +160,7 @@ impl Table {
             }
         })?;
         if let Some(operation) = operation {
-            let ended = Ended::plainly(OperationResult::Cancelled, cancel.at_ms);
+            let ended = Ended::without_message(OperationResult::Cancelled, cancel.at_ms);
             self.end_move(operation, &ended);
         }
         Ok(Effect::Replicas {

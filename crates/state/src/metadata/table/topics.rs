@@ -92,12 +92,12 @@ impl Table {
         self.collisions.remove(&name::collision_key(&topic.name));
         self.partitions -= topic.partitions.len();
         let replicas = topic.partitions.iter().flat_map(Partition::all);
-        self.bury(replicas);
+        self.add_tombstones(replicas);
         Ok(topic)
     }
 
     /// Creates tombstones for replicas. A lost replica has no data and needs no tombstone.
-    pub(super) fn bury<'a>(&mut self, replicas: impl Iterator<Item = &'a Replica>) {
+    pub(super) fn add_tombstones<'a>(&mut self, replicas: impl Iterator<Item = &'a Replica>) {
         let there = replicas.filter(|replica| !replica.lost);
         self.tombstones
             .extend(there.map(|replica| (replica.id, replica.broker)));

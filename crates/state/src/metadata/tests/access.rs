@@ -62,7 +62,7 @@ fn planned(table: &Table) -> [Command; 3] {
 }
 
 #[test]
-fn users_rules_and_limits_outlive_an_image() {
+fn users_acls_and_quotas_survive_a_snapshot() {
     let mut table = founded();
     for planned in planned(&table) {
         table.apply(NEXT, &command("", planned)).unwrap();
@@ -71,7 +71,7 @@ fn users_rules_and_limits_outlive_an_image() {
     assert_eq!((access.users.len(), access.acls.len()), (1, 2));
     let limits = access.quotas.values().next().unwrap();
     assert_eq!(limits.produce, Some(1000));
-    let image = Command::Image(table.image());
+    let image = Command::Image(table.snapshot());
     let mut again = Table::default();
     again.apply(NEXT, &command("", image)).unwrap();
     assert_eq!(again, table);
@@ -95,7 +95,7 @@ fn users_rules_and_limits_outlive_an_image() {
 }
 
 #[test]
-fn what_no_login_could_use_is_refused() {
+fn invalid_users_and_credentials_are_rejected() {
     let table = founded();
     let with = |name: &str, credential: ScramCredential| AlterUserRequest {
         name: name.to_owned(),
@@ -149,7 +149,7 @@ fn what_the_first_version_wrote_is_read() {
 }
 
 #[test]
-fn limits_can_be_changed_and_removed_where_there_may_be_no_more() {
+fn quotas_can_be_changed_and_removed_at_the_limit() {
     let quota = |user: usize, produce_bytes| Quota {
         user: Some(format!("user-{user}")),
         produce_bytes,

@@ -112,11 +112,11 @@ impl Cluster {
     }
 
     /// Asserts that a snapshot restores the same table.
-    pub(super) fn check_image(&self) {
+    pub(super) fn check_snapshot(&self) {
         let mut restored = Table::default();
         let image = pb::MetadataCommand {
             request_id: String::new(),
-            command: Some(Command::Image(self.table.image())),
+            command: Some(Command::Image(self.table.snapshot())),
         };
         assert_eq!(restored.apply(1, &image), Ok(Effect::Replaced));
         assert_eq!(restored, self.table);

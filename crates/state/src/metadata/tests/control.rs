@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::cluster::{Cluster, Liveness};
 use super::placement::{cluster, width};
-use crate::metadata::control::{Action, Soft, actions, transfers};
+use crate::metadata::control::{Action, SoftState, actions, transfers};
 use crate::metadata::moves;
 use crate::metadata::placement::Placement;
 use crate::metadata::plan;
@@ -19,7 +19,7 @@ const ROUNDS_MAX: usize = 500;
 fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32), i32>) {
     for _ in 0..ROUNDS_MAX {
         let everyone = |topic, number| c.brokers(topic, number);
-        let soft = Soft {
+        let soft = SoftState {
             view: liveness.view(),
             leaders,
             in_sync: &everyone,
@@ -59,7 +59,7 @@ fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32
                 *leader = brokers[0];
             }
         }
-        c.check_image();
+        c.check_snapshot();
     }
     panic!("the controller does not come to rest");
 }
@@ -145,7 +145,7 @@ fn a_cancelled_decommission_leaves_the_broker_active() {
 }
 
 #[test]
-fn too_few_brokers_can_not_be_left() {
+fn decommission_requires_enough_remaining_brokers() {
     let mut c = cluster(&[1, 1, 1]);
     c.topic("t", 1, 3);
     let leave = plan::begin_decommission(&c.table, 1, Uuid::nil(), 1);
@@ -165,7 +165,7 @@ fn a_decommission_does_not_end_while_its_broker_votes_on_metadata() {
     let all = c.all_live();
     let ends = |voters: &[i32]| {
         let voters = voters.iter().copied().collect();
-        plan::settle(&c.table, &HashMap::new(), &all.live, &voters, 2).len()
+        plan::finish_completed(&c.table, &HashMap::new(), &all.live, &voters, 2).len()
     };
     assert_eq!(ends(&[1, 2, 3]), 0);
     assert_eq!(ends(&[1, 3]), 1);

@@ -25,7 +25,7 @@ fn everyone(c: &Cluster) -> impl Fn(Uuid, i32) -> Vec<i32> + '_ {
 }
 
 #[test]
-fn a_draining_broker_hands_over_to_whoever_leads_least() {
+fn drain_transfers_leadership_to_the_least_loaded_broker() {
     let mut c = cluster(&[1, 1, 1]);
     c.topic("t", 30, 3);
     let mut leaders = preferred(&c);
@@ -52,7 +52,7 @@ fn a_draining_broker_hands_over_to_whoever_leads_least() {
 }
 
 #[test]
-fn nobody_gets_to_lead_who_is_not_in_sync_or_does_not_live() {
+fn only_live_in_sync_replicas_become_leader() {
     let mut c = cluster(&[1, 1, 1]);
     c.topic("t", 6, 3);
     let leaders = preferred(&c);
@@ -91,7 +91,7 @@ fn preferred_leaders_can_be_levelled_by_order_alone() {
     }
     let leads = |c: &Cluster, id| Placement::of(&c.table, |_, _| true).leaders(id);
     assert_eq!(leads(&c, 1), 16);
-    for (topic, number, replicas) in leaders::level_preferred(&c.table) {
+    for (topic, number, replicas) in leaders::balance_preferred(&c.table) {
         let brokers: Vec<i32> = replicas.iter().map(|one| one.broker).collect();
         let topic = c.table.topic(topic).unwrap().clone();
         let wish = plan::MovePartition {
@@ -109,7 +109,7 @@ fn preferred_leaders_can_be_levelled_by_order_alone() {
         let placement = Placement::of(&c.table, |_, _| true);
         assert!(width((1..=3).map(|id| placement.leaders_of(topic, id))) <= 1);
     }
-    assert_eq!(leaders::level_preferred(&c.table), []);
+    assert_eq!(leaders::balance_preferred(&c.table), []);
 }
 
 /// A broker that is drained for an upgrade returns shortly.

@@ -204,7 +204,7 @@ fn reservations_never_go_back() {
 }
 
 #[test]
-fn an_image_restores_the_table() {
+fn snapshot_restores_the_table() {
     let mut table = founded();
     let id = create(&mut table, "kept", 7).unwrap();
     let gone = create(&mut table, "gone", 2).unwrap();
@@ -225,7 +225,7 @@ fn an_image_restores_the_table() {
     }
 
     let mut restored = Table::default();
-    let image = Command::Image(table.image());
+    let image = Command::Image(table.snapshot());
     assert_eq!(
         restored.apply(NEXT, &command("", image)),
         Ok(Effect::Replaced)
@@ -233,13 +233,13 @@ fn an_image_restores_the_table() {
     assert_eq!(restored, table);
     assert_eq!(restored.applied_request("delete"), Some(gone));
 
-    let bury = plan::bury(&restored, &[7, 9, 100]).unwrap();
+    let bury = plan::remove_tombstones(&restored, &[7, 9, 100]).unwrap();
     restored.apply(NEXT, &command("", bury)).unwrap();
     assert_eq!(
         restored.tombstones().keys().copied().collect::<Vec<_>>(),
         [8]
     );
-    assert_eq!(plan::bury(&restored, &[7, 9, 100]), None);
+    assert_eq!(plan::remove_tombstones(&restored, &[7, 9, 100]), None);
     // The IDs of deleted replicas are not reused.
     assert_eq!(restored.next_replica_id(), 10);
 }
@@ -394,7 +394,7 @@ fn commands_that_do_not_fit_change_nothing() {
 
 /// An upgrade must not hide group metrics from an unauthenticated Prometheus.
 #[test]
-fn a_cluster_keeps_the_defaults_that_it_was_founded_with() {
+fn cluster_keeps_its_bootstrap_defaults() {
     for (defaults, opens) in [(0, true), (super::table::DEFAULTS, false)] {
         let mut table = Table::default();
         let found = pb::FoundCluster {
@@ -404,7 +404,7 @@ fn a_cluster_keeps_the_defaults_that_it_was_founded_with() {
         };
         let found = command("", Command::FoundCluster(found));
         table.apply(NEXT, &found).unwrap();
-        let image = command("", Command::Image(table.image()));
+        let image = command("", Command::Image(table.snapshot()));
         let mut again = Table::default();
         again.apply(NEXT, &image).unwrap();
         for table in [&table, &again] {

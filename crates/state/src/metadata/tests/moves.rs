@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::bounds;
 use super::cluster::Cluster;
 use super::placement::{cluster, spreads, width};
-use crate::metadata::moves::{self, MOVES_MAX, MOVES_PER_BROKER_MAX, Why};
+use crate::metadata::moves::{self, MOVES_MAX, MOVES_PER_BROKER_MAX, MoveReason};
 use crate::metadata::placement::{Placement, majority};
 use crate::metadata::plan;
 use crate::metadata::table::BrokerState;
@@ -43,12 +43,12 @@ proptest! {
         let moves = c.heal(&all);
         prop_assert_eq!(c.table.replicas_on(leaver), 0);
         prop_assert_eq!(moves.len(), had);
-        prop_assert!(moves.iter().all(|one| one.from == leaver && one.why == Why::Decommission));
+        prop_assert!(moves.iter().all(|one| one.from == leaver && one.reason == MoveReason::Decommission));
         check_racks(&c);
         prop_assert_eq!(moves::violations(&c.table), vec![]);
         let remove = plan::remove_broker(&c.table, leaver, 1).unwrap();
         c.apply(remove).unwrap();
-        c.check_image();
+        c.check_snapshot();
     }
 
     #[test]
@@ -128,7 +128,7 @@ proptest! {
         prop_assert_eq!(violations.len(), partitions as usize);
         prop_assert!(violations.iter().all(|one| one.rack == "r0" && one.majority));
         let moves = c.heal(&c.all_live());
-        prop_assert!(moves.iter().all(|one| one.why == Why::Spread));
+        prop_assert!(moves.iter().all(|one| one.reason == MoveReason::Spread));
         prop_assert_eq!(moves::violations(&c.table), vec![]);
         let needed = (more.len().min(2)) * partitions as usize;
         let few = if more.len() == 1 { partitions as usize } else { needed };
@@ -189,7 +189,7 @@ fn a_lost_disk_is_filled_again_where_it_was() {
 }
 
 #[test]
-fn what_has_no_majority_is_left_alone() {
+fn partitions_without_a_majority_are_not_moved() {
     let mut c = cluster(&[1, 1, 1, 1]);
     let t = c.topic("t", 1, 3);
     c.topic("single", 1, 1);
@@ -268,13 +268,13 @@ fn changes_of_a_cancelled_operation_are_turned_back() {
     let cancel = plan::cancel(&c.table, operation, 2).unwrap();
     c.apply(cancel).unwrap();
     assert_eq!(moves::stuck(&c.table, all.view()), [(t, 0)]);
-    let back = plan::turn_back(&c.table, t, 0, 3).unwrap();
+    let back = plan::roll_back(&c.table, t, 0, 3).unwrap();
     c.apply(back).unwrap();
     assert_eq!(moves::stuck(&c.table, all.view()), []);
 }
 
 #[test]
-fn changes_that_can_not_end_are_turned_back() {
+fn stuck_reassignments_are_rolled_back() {
     let mut c = cluster(&[2, 2, 2]);
     let t = c.topic("t", 1, 3);
     let from = c.brokers(t, 0)[0];
@@ -287,9 +287,9 @@ fn changes_that_can_not_end_are_turned_back() {
     assert_eq!(moves::healing(&c.table, all.view()), []);
     all.kill(plan[0].to);
     assert_eq!(moves::stuck(&c.table, all.view()), [(t, 0)]);
-    let back = plan::turn_back(&c.table, t, 0, 1).unwrap();
+    let back = plan::roll_back(&c.table, t, 0, 1).unwrap();
     c.apply(back).unwrap();
-    assert_eq!(plan::turn_back(&c.table, t, 0, 1), None);
+    assert_eq!(plan::roll_back(&c.table, t, 0, 1), None);
     assert_eq!(moves::stuck(&c.table, all.view()), []);
     c.finish(t, 0).unwrap();
     assert_eq!(c.brokers(t, 0)[0], from);

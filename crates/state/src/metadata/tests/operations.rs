@@ -52,7 +52,7 @@ fn one_operation_of_a_broker_is_open() {
         c.apply(set(1, BrokerState::Decommissioning, Some(leave))),
         Err(Rejected::OperationExists)
     );
-    c.check_image();
+    c.check_snapshot();
     let remove = pb::RemoveBroker {
         broker_id: 2,
         at_ms: 9,
@@ -85,7 +85,7 @@ fn a_move_ends_with_its_change() {
         .unwrap();
         assert_eq!(c.table.changes_of(Uuid::from_u128(id)), 1);
     }
-    c.check_image();
+    c.check_snapshot();
     c.finish(t, 0).unwrap();
     assert_eq!(result(&c, 1), Some(OperationResult::Done));
     let ids = c.partition(t, 1).target().iter().map(|r| r.id).collect();
@@ -97,7 +97,7 @@ fn a_move_ends_with_its_change() {
     }))
     .unwrap();
     assert_eq!(result(&c, 2), Some(OperationResult::Cancelled));
-    c.check_image();
+    c.check_snapshot();
 }
 
 #[test]
@@ -130,5 +130,5 @@ fn operations_are_bounded() {
     let first = c.table.operations().iter().next().unwrap();
     assert_eq!(first.id, Uuid::from_u128(50));
     assert!(first.ended.as_ref().unwrap().message.len() <= 500);
-    c.check_image();
+    c.check_snapshot();
 }

@@ -108,7 +108,7 @@ proptest! {
     }
 
     #[test]
-    fn the_same_wishes_give_the_same_places(
+    fn placement_is_deterministic(
         sizes in prop::collection::vec(1usize..4, 1..5),
         partitions in 1i32..30,
     ) {

@@ -9,14 +9,16 @@ use uuid::Uuid;
 use super::cluster::Cluster;
 use crate::metadata::growth;
 use crate::metadata::plan::TERM_STRIDE;
-use crate::metadata::plan::{self, Left, RecoverPartition, Registration, Taken};
+use crate::metadata::plan::{
+    self, RecoverPartition, Registration, SelectedSurvivor, SurvivingReplica,
+};
 use crate::metadata::table::{Effect, Rejected, Replica, Table, id_bytes};
 
 /// A surviving replica, with its last entry.
-fn left(broker: i32, replica: u64, (last_term, last_index): (u64, u64)) -> Left {
-    Left {
+fn left(broker: i32, replica: u64, (last_term, last_index): (u64, u64)) -> SurvivingReplica {
+    SurvivingReplica {
         broker,
-        told: pb::Survivor {
+        report: pb::Survivor {
             replica_id: replica,
             last_term,
             last_index,
@@ -32,27 +34,27 @@ fn take(
     table: &Table,
     topic: Uuid,
     lost: &[i32],
-    left: &[Left],
+    left: &[SurvivingReplica],
     asked: Option<i32>,
-) -> Result<(Taken, Command), Reason> {
+) -> Result<(SelectedSurvivor, Command), Reason> {
     let lost: BTreeSet<i32> = lost.iter().copied().collect();
     let wish = RecoverPartition {
         topic: table.topic(topic).unwrap(),
         partition: 0,
         lost: &lost,
         take: asked,
-        left,
+        survivors: left,
         claimed_term: 9,
         now_ms: 5,
     };
-    let taken = plan::take(table, &wish).map_err(|error| error.reason.unwrap())?;
+    let taken = plan::select_survivor(table, &wish).map_err(|error| error.reason.unwrap())?;
     let command = taken.command(table, &wish);
     let command = command.map_err(|error| error.reason.unwrap())?;
     Ok((taken, command))
 }
 
 #[test]
-fn what_one_replica_has_goes_on_and_is_healed_over_racks() {
+fn recovered_partition_regains_replicas_across_racks() {
     let mut c = Cluster::new(&["a", "b", "c", "d", "e"]);
     let topic = c.topic("t", 1, 3);
     let old: Vec<Replica> = c.partition(topic, 0).replicas.to_vec();
@@ -75,7 +77,7 @@ fn what_one_replica_has_goes_on_and_is_healed_over_racks() {
     assert!(c.table.tombstones().is_empty());
     // The command was planned against a different partition state.
     assert_eq!(c.apply(recover), Err(Rejected::PartitionChanged));
-    c.check_image();
+    c.check_snapshot();
     let mut liveness = c.all_live();
     for lost in [old[0].broker, old[2].broker] {
         liveness.kill(lost);
@@ -94,7 +96,7 @@ fn what_one_replica_has_goes_on_and_is_healed_over_racks() {
     assert!(partition.replicas.iter().all(|one| one.id > 3));
     assert!(c.table.tombstones().is_empty());
     assert_eq!(growth::growth(&c.table, &liveness.live), []);
-    c.check_image();
+    c.check_snapshot();
 }
 
 #[test]
@@ -112,7 +114,7 @@ fn fewer_brokers_than_replicas_wait_for_more() {
 }
 
 #[test]
-fn the_one_that_has_most_is_taken_unless_another_is_named() {
+fn most_up_to_date_survivor_is_selected_by_default() {
     let mut c = Cluster::new(&["a", "b", "c", "d", "e"]);
     let topic = c.topic("t", 1, 5);
     let id = |c: &Cluster, broker: i32| {
@@ -121,15 +123,16 @@ fn the_one_that_has_most_is_taken_unless_another_is_named() {
     };
     let one = |broker: i32, last: (u64, u64)| left(broker, id(&c, broker), last);
     let lost = [3, 4, 5];
-    let best =
-        |left: &[Left]| take(&c.table, topic, &lost, left, None).map(|(taken, _)| taken.broker);
+    let best = |left: &[SurvivingReplica]| {
+        take(&c.table, topic, &lost, left, None).map(|(taken, _)| taken.broker)
+    };
     assert_eq!(best(&[one(1, (4, 90)), one(2, (5, 10))]), Ok(2));
     assert_eq!(best(&[one(1, (5, 11)), one(2, (5, 10))]), Ok(1));
     let mut damaged = one(1, (5, 10));
-    damaged.told.damaged_ranges = 1;
+    damaged.report.damaged_ranges = 1;
     assert_eq!(best(&[damaged, one(2, (5, 10))]), Ok(2));
     let mut unproven = one(1, (9, 90));
-    unproven.told.unproven = "damage".into();
+    unproven.report.unproven = "damage".into();
     assert_eq!(best(&[unproven.clone(), one(2, (5, 10))]), Ok(2));
     let named = take(
         &c.table,
@@ -150,14 +153,15 @@ fn the_one_that_has_most_is_taken_unless_another_is_named() {
 }
 
 #[test]
-fn what_is_alive_or_may_come_back_is_not_given_up() {
+fn live_or_undeclared_replicas_are_not_abandoned() {
     let mut c = Cluster::new(&["a", "b", "c", "d"]);
     let topic = c.topic("t", 1, 3);
     let old: Vec<Replica> = c.partition(topic, 0).replicas.to_vec();
     let [first, second, third] = [0, 1, 2].map(|at| old[at].broker);
     let one = |at: usize| left(old[at].broker, old[at].id, (4, 20));
-    let refused =
-        |lost: &[i32], left: &[Left]| take(&c.table, topic, lost, left, None).unwrap_err();
+    let refused = |lost: &[i32], left: &[SurvivingReplica]| {
+        take(&c.table, topic, lost, left, None).unwrap_err()
+    };
     // Unresponsive but not declared lost.
     assert_eq!(refused(&[second], &[one(0)]), Reason::InvalidArgument);
     // Declared lost but responsive.
@@ -168,7 +172,7 @@ fn what_is_alive_or_may_come_back_is_not_given_up() {
     assert_eq!(refused(&[second, 77], &[one(0)]), Reason::UnknownBroker);
     assert_eq!(refused(&[third], &[one(0), one(1)]), Reason::MajorityAlive);
     let mut leads = one(0);
-    leads.told.leads = true;
+    leads.report.leads = true;
     assert_eq!(refused(&[second, third], &[leads]), Reason::MajorityAlive);
     assert_eq!(refused(&[first, second, third], &[]), Reason::NoSurvivor);
     // A disk that is known to be lost need not be named.
@@ -207,12 +211,12 @@ fn a_change_that_needs_both_majorities_is_stuck_without_either() {
     };
     assert_eq!(retired.len(), 6);
     assert!(c.partition(topic, 0).reassign.is_none());
-    c.check_image();
+    c.check_snapshot();
 }
 
 #[test]
-fn other_histories_and_more_commits_are_told_before_anything_is_done() {
-    let taken = Taken {
+fn diverging_survivors_are_reported_before_recovery() {
+    let taken = SelectedSurvivor {
         broker: 1,
         survivor: 1,
         term: 1,
@@ -220,7 +224,7 @@ fn other_histories_and_more_commits_are_told_before_anything_is_done() {
         lost: vec![3],
     };
     let both = [left(1, 1, (5, 20)), left(2, 2, (5, 15))];
-    let compare = |left: &[Left], chains: &[u64]| {
+    let compare = |left: &[SurvivingReplica], chains: &[u64]| {
         plan::compare(&taken, left, chains).map_err(|error| error.reason.unwrap())
     };
     assert_eq!(compare(&both, &[77, 77]), Ok(()));
@@ -248,7 +252,7 @@ fn begin(c: &Cluster, generation: u32, head: i32, lost: &[i32]) -> Command {
 }
 
 #[test]
-fn a_directory_that_was_given_up_takes_part_never_again() {
+fn abandoned_directory_never_rejoins() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let topic = c.topic("t", 2, 3);
     let given_up = c.table.brokers()[&2].directory;
@@ -262,12 +266,12 @@ fn a_directory_that_was_given_up_takes_part_never_again() {
     assert!(matches!(effect, Effect::Broker { id: 1, lost } if lost.len() == 1));
     assert_eq!(c.apply(command), Err(Rejected::OtherGeneration));
     let generation = c.table.generation();
-    assert!(generation.gave_up(given_up) && !generation.gave_up(head));
+    assert!(generation.is_abandoned(given_up) && !generation.is_abandoned(head));
     assert_eq!((generation.number(), generation.of(head)), (1, 1));
     for replica in c.partition(topic, 0).replicas.iter() {
         assert_eq!(replica.lost, replica.broker != 1);
     }
-    c.check_image();
+    c.check_snapshot();
     // The abandoned directory cannot register again, but the broker can with another disk.
     let broker = c.table.brokers()[&2].clone();
     let mut registration = Registration {
@@ -287,5 +291,5 @@ fn a_directory_that_was_given_up_takes_part_never_again() {
     registration.directory = Uuid::from_u128(1234);
     let register = plan::register_broker(&c.table, &registration, false).unwrap();
     c.apply(register).unwrap();
-    c.check_image();
+    c.check_snapshot();
 }

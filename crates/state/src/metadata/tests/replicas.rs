@@ -32,14 +32,14 @@ fn cancel(topic: Uuid, partition: i32, ids: &[u64]) -> Command {
 }
 
 #[test]
-fn a_late_word_of_an_earlier_change_buries_nothing() {
+fn stale_finish_command_creates_no_tombstones() {
     let mut c = Cluster::new(&["a", "b", "c", "a"]);
     let t = c.topic("t", 1, 3);
     c.apply(reassign(t, 0, &[(4, 4), (2, 2), (3, 3)])).unwrap();
     let moved = c.partition(t, 0).revision;
     c.finish(t, 0).unwrap();
     c.apply(reassign(t, 0, &[(5, 1), (2, 2), (3, 3)])).unwrap();
-    let back = crate::metadata::plan::turn_back(&c.table, t, 0, 1).unwrap();
+    let back = crate::metadata::plan::roll_back(&c.table, t, 0, 1).unwrap();
     c.apply(back).unwrap();
     // The group may depend on replica 5 by now. A stale leader reports again that the members are
     // 4, 2 and 3.
@@ -74,7 +74,7 @@ fn a_replica_moves() {
     assert_eq!(p.removing().map(|r| r.id).collect::<Vec<_>>(), [1]);
     assert_eq!(p.hosted_on(4).count(), 1);
     assert_eq!(c.brokers(t, 0), [1, 2, 3]);
-    c.check_image();
+    c.check_snapshot();
     assert_eq!(
         c.apply(reassign(t, 0, &[(5, 4), (2, 2), (3, 3)])),
         Err(Rejected::ChangeInFlight)
@@ -86,7 +86,7 @@ fn a_replica_moves() {
     assert_eq!(c.partition(t, 0).revision, c.index);
     assert_eq!(c.table.tombstones().get(&1), Some(&1));
     assert_eq!(c.finish(t, 0), Err(Rejected::ChangeNotInFlight));
-    c.check_image();
+    c.check_snapshot();
 
     let bury = pb::BuryReplicas {
         replica_ids: vec![1],
@@ -96,7 +96,7 @@ fn a_replica_moves() {
 }
 
 #[test]
-fn a_move_given_up_buries_its_replica_only_when_the_group_has_left_it() {
+fn cancelled_move_keeps_its_replica_until_rollback_finishes() {
     let mut c = Cluster::new(&["a", "b", "c", "a"]);
     let t = c.topic("t", 1, 3);
     c.apply(reassign(t, 0, &[(4, 4), (2, 2), (3, 3)])).unwrap();
@@ -110,7 +110,7 @@ fn a_move_given_up_buries_its_replica_only_when_the_group_has_left_it() {
     assert_eq!(p.revision, c.index);
     assert_eq!(p.hosted_on(4).count(), 1);
     assert_eq!(p.removing().map(|r| r.id).collect::<Vec<_>>(), [4]);
-    c.check_image();
+    c.check_snapshot();
     c.finish(t, 0).unwrap();
     assert_eq!(c.brokers(t, 0), [1, 2, 3]);
     assert_eq!(c.table.tombstones().get(&4), Some(&4));
@@ -200,7 +200,7 @@ fn a_broker_that_lost_its_disk_has_lost_its_replicas() {
     }
     // The lost disk's tombstones are removed.
     assert!(c.table.tombstones().values().all(|broker| *broker != 2));
-    c.check_image();
+    c.check_snapshot();
 
     let old = c.partition(t, 0).replicas.clone();
     let target = old.iter().map(|r| match r.broker {
@@ -272,5 +272,5 @@ fn the_feature_level_rises_when_all_can_follow() {
     assert_eq!(c.apply(level(1)), Err(Rejected::FeatureLevel));
     // A broker that does not support the level can no longer register.
     assert_eq!(c.apply(old(3)), Err(Rejected::FeatureLevel));
-    c.check_image();
+    c.check_snapshot();
 }

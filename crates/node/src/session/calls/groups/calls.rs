@@ -19,7 +19,7 @@ use super::{convert, lag};
 use crate::coordinators::Handle;
 use crate::core::Core;
 use crate::session::{Operation, Resource, Session};
-use timberline_state::groups::core::api::{Answer, Description, Input};
+use timberline_state::groups::core::api::{Description, GroupResponse, Input};
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::Tp;
 use timberline_state::groups::record::Committed;
@@ -37,9 +37,9 @@ pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
 }
 
 /// Converts a failure to an error. Any other unexpected response is a bug.
-pub(super) fn unexpected(answer: Answer) -> ApiError {
+pub(super) fn unexpected(answer: GroupResponse) -> ApiError {
     match answer {
-        Answer::Failed(error) => convert::error(&error),
+        GroupResponse::Failed(error) => convert::error(&error),
         _ => ApiError::new(Reason::Internal, "unexpected response from the coordinator"),
     }
 }
@@ -64,7 +64,7 @@ pub(super) async fn pending_offsets(
 async fn pending(handle: &Handle, group: &Arc<str>) -> Result<BTreeSet<Tp>, ApiError> {
     let group = Arc::clone(group);
     match handle.call(|call| Input::Pending { call, group }).await? {
-        Answer::Offsets(parts) => Ok(parts.into_iter().map(|(tp, _)| tp).collect()),
+        GroupResponse::Offsets(parts) => Ok(parts.into_iter().map(|(tp, _)| tp).collect()),
         other => Err(unexpected(other)),
     }
 }
@@ -84,7 +84,7 @@ pub(super) async fn fetch_offsets(
     };
     let answer = handle.call(|call| Input::Fetch { call, group, which });
     let offsets = match answer.await? {
-        Answer::Offsets(offsets) => offsets,
+        GroupResponse::Offsets(offsets) => offsets,
         other => return Err(unexpected(other)),
     };
     if offsets.iter().any(|(tp, _)| pending.contains(tp)) {
@@ -169,7 +169,7 @@ pub(super) async fn reset_offsets(
         offsets,
     });
     let answered = match answer.await? {
-        Answer::Items(answered) => answered,
+        GroupResponse::Items(answered) => answered,
         other => return Err(unexpected(other)),
     };
     let pending = results.iter_mut().filter(|one| good(one).is_some());
@@ -229,8 +229,8 @@ pub(super) async fn list_here(
         let term = term.map_or(0, |(_, handle)| handle.term);
         match answer {
             // Leadership is unconfirmed, so leave these groups to the new coordinator.
-            Ok(Answer::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
-            Ok(Answer::Groups(groups)) => {
+            Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
+            Ok(GroupResponse::Groups(groups)) => {
                 response.coordinators.push(number);
                 let groups = groups.iter().map(|one| convert::summary(core, one));
                 let groups = groups.filter(|one| session.sees_group(&one.group_id));
@@ -246,7 +246,7 @@ pub(super) async fn list_here(
 async fn describe(handle: &Handle, group: &str) -> Result<Description, ApiError> {
     let group = Arc::from(group);
     match handle.call(|call| Input::Describe { call, group }).await? {
-        Answer::Description(description) => Ok(*description),
+        GroupResponse::Description(description) => Ok(*description),
         other => Err(unexpected(other)),
     }
 }
@@ -319,7 +319,7 @@ pub(super) async fn delete_group(
         .call(|call| Input::DeleteGroup { call, group })
         .await?
     {
-        Answer::Done => Ok(DeleteGroupResponse {}),
+        GroupResponse::Done => Ok(DeleteGroupResponse {}),
         other => Err(unexpected(other)),
     }
 }
@@ -333,10 +333,10 @@ pub(super) async fn repair_group(
     let answer = handle.call(|call| Input::Repair {
         call,
         group,
-        only_look: request.validate_only,
+        dry_run: request.validate_only,
     });
     match answer.await? {
-        Answer::Repaired(repair) => Ok(RepairGroupResponse {
+        GroupResponse::Repaired(repair) => Ok(RepairGroupResponse {
             unread_records: repair.unread as i32,
             offsets: repair.offsets as i32,
         }),
@@ -358,7 +358,7 @@ pub(super) async fn delete_offsets(
     let group = Arc::from(request.group_id.as_str());
     let answer = handle.call(|call| Input::DeleteOffsets { call, group, which });
     match answer.await? {
-        Answer::Items(answered) => {
+        GroupResponse::Items(answered) => {
             let results = answered.into_iter().map(|one| {
                 let result = convert::item_result(one);
                 DeleteOffsetsResult {

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{self, CommitRequest, CommitResponse, CommitResult};
-use timberline_state::groups::core::api::{Answer, CommitItem, Input};
+use timberline_state::groups::core::api::{CommitItem, GroupResponse, Input};
 use timberline_state::groups::core::transactions::InTransaction;
 use timberline_state::groups::core::{Groups, check_group_id};
 use timberline_state::groups::parts::Tp;
@@ -79,7 +79,7 @@ impl Committing {
         let mut results = self.results;
         if let Some(queued) = self.queued {
             let answered = match queued.answer().await? {
-                Answer::Items(answered) => answered,
+                GroupResponse::Items(answered) => answered,
                 other => return Err(unexpected(other)),
             };
             for (at, result) in self.places.into_iter().zip(answered) {
@@ -157,7 +157,7 @@ async fn queue(
                     metadata: item.metadata.as_str().into(),
                     rewind: item.rewind,
                     // Kafka clients commit a negative offset to clear their position.
-                    takes_back: item.offset < 0 && item.rewind && item.anywhere,
+                    deletes: item.offset < 0 && item.rewind && item.anywhere,
                     allows_unassigned: session.caller.is_kafka(),
                     refused: None,
                 });

@@ -12,11 +12,11 @@ use uuid::Uuid;
 use crate::core::Core;
 use timberline_state::groups::assign::Assignor;
 use timberline_state::groups::core::api::{
-    GroupPhase, Join, MemberView, Message, Start, Summary, Which,
+    GroupPhase, Join, MemberView, Message, OffsetSelection, Start, Summary,
 };
 use timberline_state::groups::error::Error;
 use timberline_state::groups::limits::{ITEMS_MAX, PARTITIONS_MAX};
-use timberline_state::groups::parts::{Parts, TopicId, Tp};
+use timberline_state::groups::parts::{PartitionSet, TopicId, Tp};
 use timberline_state::groups::subscription::Subscription;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{id_bytes, topic_id};
@@ -157,12 +157,12 @@ pub(in crate::session) fn join(hello: JoinHello, address: String) -> Result<Join
     })
 }
 
-pub(in crate::session) fn parts(topics: &[TopicPartitions]) -> Result<Parts, ApiError> {
+pub(in crate::session) fn parts(topics: &[TopicPartitions]) -> Result<PartitionSet, ApiError> {
     let count: usize = topics.iter().map(|topic| topic.partitions.len()).sum();
     if count > ITEMS_MAX {
         return Err(ApiError::invalid("owned", "too many partitions"));
     }
-    let mut parts = Parts::default();
+    let mut parts = PartitionSet::default();
     for of_topic in topics {
         let topic = topic_id(&of_topic.topic_id)
             .ok_or_else(|| ApiError::invalid("owned.topic_id", "a topic ID must have 16 bytes"))?;
@@ -175,7 +175,10 @@ pub(in crate::session) fn parts(topics: &[TopicPartitions]) -> Result<Parts, Api
     Ok(parts)
 }
 
-pub(in crate::session) fn topic_partitions(core: &Core, parts: &Parts) -> Vec<TopicPartitions> {
+pub(in crate::session) fn topic_partitions(
+    core: &Core,
+    parts: &PartitionSet,
+) -> Vec<TopicPartitions> {
     let topics = parts.topics().map(|(topic, numbers)| TopicPartitions {
         topic_id: bytes(topic),
         topic: topic_name(core, topic),
@@ -243,9 +246,9 @@ pub(in crate::session) fn failure(error: &ApiError) -> join_response::Kind {
 pub(in crate::session) fn which(
     core: &Core,
     topics: &[FetchOffsetsTopic],
-) -> Result<Which, ApiError> {
+) -> Result<OffsetSelection, ApiError> {
     if topics.is_empty() {
-        return Ok(Which::All);
+        return Ok(OffsetSelection::All);
     }
     let count: usize = topics.iter().map(|one| one.partitions.len().max(1)).sum();
     if count > ITEMS_MAX {
@@ -259,7 +262,7 @@ pub(in crate::session) fn which(
         let numbers: Vec<u32> = numbers.collect::<Result<_, _>>()?;
         which.push((topic, (!numbers.is_empty()).then_some(numbers)));
     }
-    Ok(Which::These(which))
+    Ok(OffsetSelection::These(which))
 }
 
 pub(in crate::session) fn item_result(result: Result<Tp, (Tp, Error)>) -> CommitResult {

@@ -95,7 +95,7 @@ impl Session {
     pub fn are_all_coordinators_here(&self, answered: &[i32]) -> bool {
         let topic = self.core().directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
-        let mut led = hosted.iter().filter(|partition| partition.lead().here);
+        let mut led = hosted.iter().filter(|partition| partition.lead().is_local);
         led.all(|partition| answered.contains(&partition.number))
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::groups::parts::Parts;
+use crate::groups::parts::PartitionSet;
 
 /// A member's identity in a request.
 #[derive(Clone, Debug, Default)]
-pub struct Named {
+pub struct MemberIdentity {
     /// Empty for a new member.
     pub id: Arc<str>,
     pub instance: Option<Arc<str>>,
@@ -22,7 +22,7 @@ pub type Protocol = (Arc<str>, Bytes);
 /// A `JoinGroup` request.
 #[derive(Clone, Debug)]
 pub struct Join {
-    pub member: Named,
+    pub member: MemberIdentity,
     /// The ID to give a new member.
     pub new_id: Arc<str>,
     pub client_id: Arc<str>,
@@ -37,7 +37,7 @@ pub struct Join {
     pub topics: Vec<Arc<str>>,
     /// A new member first receives its ID and must rejoin with it, so abandoned joins leave no
     /// member.
-    pub comes_twice: bool,
+    pub requires_member_id: bool,
     /// A leader that rejoins unchanged may skip assignment.
     pub may_skip: bool,
 }
@@ -53,22 +53,22 @@ pub struct Share {
 
 /// A classic-protocol request.
 #[derive(Clone, Debug)]
-pub enum Question {
+pub enum ClassicRequest {
     Join(Box<Join>),
     /// Requests the member's assignment. The leader supplies all assignments.
     Sync {
-        member: Named,
+        member: MemberIdentity,
         /// The expected protocol type and name, if given.
         expects: (Option<Arc<str>>, Option<Arc<str>>),
         shares: Vec<Share>,
     },
-    Heartbeat(Named),
-    Leave(Vec<Named>),
+    Heartbeat(MemberIdentity),
+    Leave(Vec<MemberIdentity>),
 }
 
 /// A member as reported to the leader.
 #[derive(Clone, Debug)]
-pub struct Fellow {
+pub struct JoinedMember {
     pub id: Arc<str>,
     pub instance: Option<Arc<str>>,
     /// Metadata for the selected protocol.
@@ -90,7 +90,7 @@ pub enum Reply {
         protocol: Arc<str>,
         leader: Arc<str>,
         /// The member list, sent only to the leader.
-        fellows: Vec<Fellow>,
+        fellows: Vec<JoinedMember>,
         /// The leader should skip assignment.
         skips: bool,
     },
@@ -116,12 +116,12 @@ pub struct MemberRecord {
     pub protocols: Vec<Protocol>,
     pub topics: Vec<Arc<str>>,
     pub assignment: Bytes,
-    pub held: Parts,
+    pub held: PartitionSet,
 }
 
 /// A persisted generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RoundRecord {
+pub struct GenerationRecord {
     pub generation: i32,
     pub kind: Arc<str>,
     pub protocol: Arc<str>,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::api::{Join, Named, Reply};
+use super::api::{Join, MemberIdentity, Reply};
 use super::{Classic, Member, Phase};
 use crate::groups::core::Context;
-use crate::groups::core::api::{Answer, Call};
+use crate::groups::core::api::{Call, GroupResponse};
 use crate::groups::core::group::Group;
 use crate::groups::core::membership::{check_id, check_range, check_text, full_of_members};
 use crate::groups::error::Error;
@@ -38,7 +38,7 @@ impl Group {
         if !join.member.id.is_empty() {
             classic.check_instance(&join.member)?;
             if classic.members.contains_key(&join.member.id) {
-                return self.come_again(call, join, context);
+                return self.classic_rejoin(call, join, context);
             }
             if classic.promised.remove(&join.member.id).is_none() {
                 return Err(Error::Fenced("its session expired, or it left"));
@@ -51,15 +51,15 @@ impl Group {
             return self.take_over(call, &old, join, context);
         }
         let id = Arc::clone(&join.new_id);
-        if join.comes_twice && join.member.instance.is_none() {
+        if join.requires_member_id && join.member.instance.is_none() {
             let limit = context.settings.members_max;
             if classic.members.len() + classic.promised.len() >= limit {
                 return Err(full_of_members(context.settings));
             }
             let until = context.now.mono_ms.saturating_add(join.session_ms as u64);
             classic.promised.insert(Arc::clone(&id), until);
-            let promised = Answer::Classic(Reply::Promised(id));
-            context.out.answer(call, promised);
+            let promised = GroupResponse::Classic(Reply::Promised(id));
+            context.out.respond(call, promised);
             return Ok(());
         }
         self.admit(call, id, join, context)
@@ -86,12 +86,12 @@ impl Group {
         }
         let member = Member::new(call, join, context.now.mono_ms);
         self.classic.members.insert(id, member);
-        self.gather(context);
+        self.prepare_rebalance(context);
         Ok(())
     }
 
     /// Handles a known member that rejoins, changes its metadata or retries.
-    fn come_again(
+    fn classic_rejoin(
         &mut self,
         call: Call,
         join: Join,
@@ -106,8 +106,8 @@ impl Group {
         };
         let same = member.protocols == join.protocols;
         if let Some((before, _)) = member.joining.take() {
-            let asked_again = Answer::Failed(Error::Rebalancing);
-            context.out.answer(before, asked_again);
+            let asked_again = GroupResponse::Failed(Error::Rebalancing);
+            context.out.respond(before, asked_again);
         }
         member.update(&join, context.now.mono_ms);
         let told = match phase {
@@ -118,11 +118,11 @@ impl Group {
         };
         if told {
             let joined = self.classic.joined(&id, false);
-            context.out.answer(call, Answer::Classic(joined));
+            context.out.respond(call, GroupResponse::Classic(joined));
             return Ok(());
         }
         member.joining = Some((call, join.may_skip));
-        self.gather(context);
+        self.prepare_rebalance(context);
         Ok(())
     }
 
@@ -142,8 +142,8 @@ impl Group {
             return Err(Error::InstanceFenced);
         };
         for call in member.waiting() {
-            let fenced = Answer::Failed(Error::InstanceFenced);
-            context.out.answer(call, fenced);
+            let fenced = GroupResponse::Failed(Error::InstanceFenced);
+            context.out.respond(call, fenced);
         }
         (member.joining, member.syncing) = (None, None);
         // Ignore the owned partitions and generation in the metadata.
@@ -168,11 +168,11 @@ impl Group {
         }
         match stays {
             true => {
-                self.keep_round(context);
+                self.persist_generation(context);
                 let joined = self.classic.joined(&id, led);
-                context.out.answer(call, Answer::Classic(joined));
+                context.out.respond(call, GroupResponse::Classic(joined));
             }
-            false => self.gather(context),
+            false => self.prepare_rebalance(context),
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Group {
     /// Removes a member and fails its pending requests.
     pub(super) fn classic_leave(
         &mut self,
-        named: &Named,
+        named: &MemberIdentity,
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         let classic = &mut self.classic;
@@ -200,8 +200,8 @@ impl Group {
         let gone = classic.remove(&id);
         let gone = gone.ok_or(Error::Fenced("its session expired, or it left"))?;
         for call in gone.waiting() {
-            let fenced = Answer::Failed(Error::Fenced("it left"));
-            context.out.answer(call, fenced);
+            let fenced = GroupResponse::Failed(Error::Fenced("it left"));
+            context.out.respond(call, fenced);
         }
         Ok(())
     }
@@ -245,8 +245,8 @@ impl Member {
             protocols: Vec::new(),
             topics: Vec::new(),
             assignment: bytes::Bytes::new(),
-            held: crate::groups::parts::Parts::default(),
-            heard_at_ms: 0,
+            held: crate::groups::parts::PartitionSet::default(),
+            last_contact_ms: 0,
             joining: Some((call, join.may_skip)),
             syncing: None,
             has_synced: false,
@@ -263,7 +263,7 @@ impl Member {
         self.topics.clone_from(&join.topics);
         self.client_id = Arc::clone(&join.client_id);
         self.address = Arc::clone(&join.address);
-        self.heard_at_ms = now_ms;
+        self.last_contact_ms = now_ms;
     }
 
     pub(super) fn knows(&self, protocol: &str) -> bool {

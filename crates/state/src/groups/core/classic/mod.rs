@@ -16,7 +16,7 @@
 
 pub mod api;
 mod join;
-mod round;
+mod rebalance;
 mod upgrade;
 
 pub use upgrade::REPLACEABLE;
@@ -26,19 +26,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::api::{MemberRecord, Named, Protocol, Question, Reply, RoundRecord};
+use self::api::{ClassicRequest, GenerationRecord, MemberIdentity, MemberRecord, Protocol, Reply};
 use super::Context;
-use super::api::{Answer, Call, MemberView};
+use super::api::{Call, GroupResponse, MemberView};
 use super::group::{Group, Slot, within};
 use crate::groups::bugs::Bug;
 use crate::groups::error::Error;
-use crate::groups::limits::{REBALANCE_MS, SESSION_MS, Settings, TIMER_MS_MAX, planted};
-use crate::groups::parts::Parts;
+use crate::groups::limits::{REBALANCE_MS, SESSION_MS, Settings, TIMER_MS_MAX, injected};
+use crate::groups::parts::PartitionSet;
 use crate::groups::record::Record;
 use crate::groups::subscription::Subscription;
 
 /// The slot reserved for the classic group's timer.
-pub(super) const ROUND: Slot = Slot::MAX - 1;
+pub(super) const CLASSIC_TIMER_SLOT: Slot = Slot::MAX - 1;
 
 /// The phase of a rebalance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,9 +70,9 @@ pub(super) struct Member {
     protocols: Vec<Protocol>,
     pub(super) topics: Vec<Arc<str>>,
     pub(super) assignment: Bytes,
-    pub(super) held: Parts,
+    pub(super) held: PartitionSet,
     // The remaining fields are not persisted.
-    heard_at_ms: u64,
+    last_contact_ms: u64,
     /// The pending join request, and whether assignment may be skipped.
     joining: Option<(Call, bool)>,
     /// The pending sync request.
@@ -89,7 +89,7 @@ enum Logged {
     /// The current generation.
     This,
     /// The previous generation, during a rebalance.
-    Before(Box<RoundRecord>),
+    Before(Box<GenerationRecord>),
 }
 
 /// A group's state for the classic protocol.
@@ -105,7 +105,7 @@ pub(super) struct Classic {
     /// Issued but unused member IDs and their deadlines. They count toward the member limit.
     promised: HashMap<Arc<str>, u64>,
     /// When the timer fires.
-    rings_at_ms: Option<u64>,
+    timer_at_ms: Option<u64>,
     logged: Logged,
 }
 
@@ -141,49 +141,53 @@ impl Group {
     ///
     /// # Errors
     /// The reason the request is rejected.
-    pub(super) fn ask(
+    pub(super) fn handle_classic(
         &mut self,
         call: Call,
-        question: Question,
+        request: ClassicRequest,
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         if !self.members.is_empty() {
             if !context.upgrades {
                 return Err(Error::OtherProtocol);
             }
-            let reply = match question {
-                Question::Leave(members) => Reply::Left(self.put_out_named(&members, context)),
+            let reply = match request {
+                ClassicRequest::Leave(members) => Reply::Left(self.evict_named(&members, context)),
                 _ => Reply::Assigned,
             };
-            context.out.answer(call, Answer::Classic(reply));
+            context.out.respond(call, GroupResponse::Classic(reply));
             return Ok(());
         }
-        let asked = match question {
-            Question::Join(join) => self.classic_join(call, *join, context),
-            Question::Sync {
+        let asked = match request {
+            ClassicRequest::Join(join) => self.classic_join(call, *join, context),
+            ClassicRequest::Sync {
                 member,
                 expects,
                 shares,
             } => self.classic_sync(call, &member, &expects, shares, context),
-            Question::Heartbeat(member) => {
+            ClassicRequest::Heartbeat(member) => {
                 let beat = self.classic.heartbeat(&member, context.now.mono_ms);
-                beat.map(|()| context.out.answer(call, Answer::Classic(Reply::Fine)))
+                beat.map(|()| {
+                    context
+                        .out
+                        .respond(call, GroupResponse::Classic(Reply::Fine))
+                })
             }
-            Question::Leave(members) => {
+            ClassicRequest::Leave(members) => {
                 let before = self.classic.members.len();
                 let left = members.iter();
                 let left = left.map(|member| self.classic_leave(member, context));
                 let left = Reply::Left(left.collect());
-                context.out.answer(call, Answer::Classic(left));
+                context.out.respond(call, GroupResponse::Classic(left));
                 match self.classic.members.len() < before {
-                    true => self.next_round(context),
+                    true => self.rebalance_after_leave(context),
                     // The join phase may now be complete.
                     false => self.complete_if_due(context),
                 }
                 Ok(())
             }
         };
-        self.set_round_timer(context);
+        self.set_classic_timer(context);
         asked
     }
 
@@ -193,7 +197,7 @@ impl Group {
     /// `Fenced`, `Generation`, `Rebalancing`.
     pub(super) fn classic_committer(&self, id: &Arc<str>, generation: i64) -> Result<(), Error> {
         let generation = i32::try_from(generation).unwrap_or(-1);
-        let member = Named {
+        let member = MemberIdentity {
             id: Arc::clone(id),
             instance: None,
             generation,
@@ -206,14 +210,14 @@ impl Group {
     }
 
     /// Handles the classic group's timer.
-    pub(super) fn ring_round(&mut self, context: &mut Context<'_>) {
+    pub(super) fn on_classic_timer(&mut self, context: &mut Context<'_>) {
         let now = context.now.mono_ms;
         let classic = &mut self.classic;
-        if classic.rings_at_ms.is_some_and(|at| at > now) {
+        if classic.timer_at_ms.is_some_and(|at| at > now) {
             // This timer entry is stale.
             return;
         }
-        classic.rings_at_ms = None;
+        classic.timer_at_ms = None;
         classic.promised.retain(|_, until| *until > now);
         let gone: Vec<Arc<str>> = classic
             .members
@@ -226,36 +230,36 @@ impl Group {
             for id in &gone {
                 self.classic.remove(id);
             }
-            self.next_round(context);
+            self.rebalance_after_leave(context);
         }
         self.complete_if_due(context);
-        self.set_round_timer(context);
+        self.set_classic_timer(context);
     }
 
-    pub(super) fn set_round_timer(&mut self, context: &mut Context<'_>) {
+    pub(super) fn set_classic_timer(&mut self, context: &mut Context<'_>) {
         let Some(due) = self.classic.deadline_ms() else {
             return;
         };
         let due = due.min(context.now.mono_ms.saturating_add(TIMER_MS_MAX));
         // A timer that fires early reschedules itself.
-        if self.classic.rings_at_ms.is_none_or(|at| at > due) {
-            self.classic.rings_at_ms = Some(due);
-            context.timers.push(due, &self.id, ROUND);
+        if self.classic.timer_at_ms.is_none_or(|at| at > due) {
+            self.classic.timer_at_ms = Some(due);
+            context.timers.push(due, &self.id, CLASSIC_TIMER_SLOT);
         }
     }
 
     /// Restarts all session timeouts after a coordinator change or stall.
-    pub(super) fn forgive_round(&mut self, now_ms: u64) {
+    pub(super) fn renew_classic_sessions(&mut self, now_ms: u64) {
         for member in self.classic.members.values_mut() {
-            member.heard_at_ms = now_ms;
+            member.last_contact_ms = now_ms;
         }
     }
 
     /// Persists the generation.
-    fn keep_round(&mut self, context: &mut Context<'_>) {
+    fn persist_generation(&mut self, context: &mut Context<'_>) {
         let is_stale = !matches!(self.classic.logged, Logged::Nothing);
-        let is_stale = is_stale && !planted(context.settings, Bug::KeepStaleRound);
-        if context.keeps_rounds || is_stale {
+        let is_stale = is_stale && !injected(context.settings, Bug::KeepStaleRound);
+        if context.persists_generations || is_stale {
             self.classic.logged = Logged::This;
             context.out.records.push(Record::Round {
                 group: Arc::clone(&self.id),
@@ -265,10 +269,10 @@ impl Group {
     }
 
     /// The last persisted generation, for snapshots.
-    pub(super) fn logged_round(&self, settings: &Settings) -> Option<Record> {
+    pub(super) fn logged_generation(&self, settings: &Settings) -> Option<Record> {
         let round = match &self.classic.logged {
             Logged::Nothing => return None,
-            Logged::Before(round) if !planted(settings, Bug::ImageOfOpenRound) => round.clone(),
+            Logged::Before(round) if !injected(settings, Bug::ImageOfOpenRound) => round.clone(),
             Logged::Before(_) | Logged::This => Box::new(self.classic.record()),
         };
         let group = Arc::clone(&self.id);
@@ -276,12 +280,12 @@ impl Group {
     }
 
     /// Ends the generation so that members must rejoin.
-    pub(super) fn end_rounds(&mut self, context: &mut Context<'_>) {
+    pub(super) fn end_generation(&mut self, context: &mut Context<'_>) {
         self.classic.open();
         self.classic.disband();
         self.classic.generation = self.classic.generation.checked_add(1).unwrap_or(1);
         if !matches!(self.classic.logged, Logged::Nothing) {
-            self.keep_round(context);
+            self.persist_generation(context);
         }
     }
 }
@@ -314,7 +318,7 @@ impl Classic {
     }
 
     /// Returns the member if it belongs to the current generation.
-    fn member(&self, named: &Named) -> Result<&Member, Error> {
+    fn member(&self, named: &MemberIdentity) -> Result<&Member, Error> {
         self.check_instance(named)?;
         let member = self.members.get(&named.id);
         let member = member.ok_or(Error::Fenced("its session expired, or it left"))?;
@@ -325,7 +329,7 @@ impl Classic {
     }
 
     /// An instance ID belongs to one member at a time: the member that joined last.
-    fn check_instance(&self, named: &Named) -> Result<(), Error> {
+    fn check_instance(&self, named: &MemberIdentity) -> Result<(), Error> {
         let known = named.instance.as_ref();
         match known.and_then(|instance| self.instances.get(instance)) {
             Some(id) if *id != named.id => Err(Error::InstanceFenced),
@@ -333,10 +337,10 @@ impl Classic {
         }
     }
 
-    fn heartbeat(&mut self, named: &Named, now_ms: u64) -> Result<(), Error> {
+    fn heartbeat(&mut self, named: &MemberIdentity, now_ms: u64) -> Result<(), Error> {
         self.member(named)?;
         if let Some(member) = self.members.get_mut(&named.id) {
-            member.heard_at_ms = now_ms;
+            member.last_contact_ms = now_ms;
         }
         match self.phase {
             Phase::Gathering { .. } => Err(Error::Rebalancing),
@@ -362,7 +366,9 @@ impl Classic {
         if member.joining.is_some() || member.syncing.is_some() {
             return None;
         }
-        let session = member.heard_at_ms.saturating_add(member.session_ms as u64);
+        let session = member
+            .last_contact_ms
+            .saturating_add(member.session_ms as u64);
         Some(match self.phase {
             Phase::Sharing { until_ms } if !member.has_synced => session.min(until_ms),
             _ => session,
@@ -402,7 +408,7 @@ impl Classic {
         })
     }
 
-    fn record(&self) -> RoundRecord {
+    fn record(&self) -> GenerationRecord {
         let members = self.members.iter().map(|(id, member)| MemberRecord {
             id: Arc::clone(id),
             instance: member.instance.clone(),
@@ -415,7 +421,7 @@ impl Classic {
             assignment: member.assignment.clone(),
             held: member.held.clone(),
         });
-        RoundRecord {
+        GenerationRecord {
             generation: self.generation,
             kind: Arc::clone(&self.kind),
             protocol: Arc::clone(&self.protocol),
@@ -425,7 +431,7 @@ impl Classic {
     }
 
     /// Restores a persisted generation.
-    pub(super) fn of(round: RoundRecord) -> Classic {
+    pub(super) fn of(round: GenerationRecord) -> Classic {
         let mut classic = Classic {
             phase: match round.members.is_empty() {
                 true => Phase::Empty,
@@ -453,7 +459,7 @@ impl Classic {
                 topics: member.topics,
                 assignment: member.assignment,
                 held: member.held,
-                heard_at_ms: 0,
+                last_contact_ms: 0,
                 joining: None,
                 syncing: None,
                 has_synced: true,

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use super::Classic;
-use super::api::Named;
+use super::api::MemberIdentity;
 use crate::groups::core::Context;
-use crate::groups::core::api::{Answer, Join};
+use crate::groups::core::api::{GroupResponse, Join};
 use crate::groups::core::group::{Group, Holder, Member};
 use crate::groups::core::membership::full_of_members;
 use crate::groups::error::Error;
 use crate::groups::limits::REBALANCE_MS;
-use crate::groups::parts::Parts;
+use crate::groups::parts::PartitionSet;
 use crate::groups::record::{MemberRecord, Record};
 
 /// Client assignors that the broker can replace. Others, such as that of Kafka Streams, carry
@@ -62,14 +62,14 @@ impl Group {
             ..Classic::default()
         };
         let classic = std::mem::replace(&mut self.classic, next);
-        self.keep_round(context);
+        self.persist_generation(context);
         self.epoch = self.epoch.max(generation.into());
         self.empty_since_ms = None;
         context.out.records.push(self.record());
         for (id, old) in classic.members {
             for call in old.waiting() {
-                let again = Answer::Failed(Error::Rebalancing);
-                context.out.answer(call, again);
+                let again = GroupResponse::Failed(Error::Rebalancing);
+                context.out.respond(call, again);
             }
             if old.joining.is_some() && old.assignment.is_empty() {
                 // The member never completed a generation and may not know its ID, so it joins as
@@ -90,7 +90,7 @@ impl Group {
             };
             let mut member = Member::of(record);
             member.address = old.address;
-            member.heard_at_ms = context.now.mono_ms;
+            member.last_contact_ms = context.now.mono_ms;
             // The leader may have assigned a partition twice.
             member.held = old.held.filter(|tp| self.holder(tp).is_none());
             let (group, epoch) = (Arc::clone(&self.id), member.epoch);
@@ -103,7 +103,7 @@ impl Group {
                 member: Arc::clone(&member.id),
                 epoch,
                 added: member.held.clone(),
-                removed: Parts::default(),
+                removed: PartitionSet::default(),
             });
             let held = member.held.clone();
             let slot = self.insert_member(member);
@@ -116,9 +116,9 @@ impl Group {
     }
 
     /// Removes broker-assigned members, at their own or an administrator's request.
-    pub(super) fn put_out_named(
+    pub(super) fn evict_named(
         &mut self,
-        members: &[Named],
+        members: &[MemberIdentity],
         context: &mut Context<'_>,
     ) -> Vec<Result<(), Error>> {
         let mut results = Vec::with_capacity(members.len());
@@ -130,7 +130,7 @@ impl Group {
             };
             results.push(match slot.copied() {
                 Some(slot) => {
-                    self.put_out(slot, Error::Fenced("it left"), context);
+                    self.evict(slot, Error::Fenced("it left"), context);
                     Ok(())
                 }
                 None => Err(Error::Fenced("its session expired, or it left")),

@@ -6,23 +6,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::world::*;
-use crate::groups::core::api::{Answer, Call, Input};
+use crate::groups::core::api::{Call, GroupResponse, Input};
 use crate::groups::core::classic::api::*;
 use crate::groups::error::Error;
-use crate::groups::limits::ROUND_BYTES_MAX;
+use crate::groups::limits::GENERATION_BYTES_MAX;
 
 const SESSION_MS: u64 = 10_000;
 
 fn world() -> World {
     let mut world = World::new(topics(1, &[("t", 1, 6)]));
-    world.core.keep_rounds(true);
+    world.core.persist_generations(true);
     world.core.allow_upgrades(true);
     world
 }
 
 fn come(id: &str, new_id: &str, instance: Option<&str>) -> Join {
     Join {
-        member: Named {
+        member: MemberIdentity {
             id: id.into(),
             instance: instance.map(Arc::from),
             generation: -1,
@@ -35,14 +35,14 @@ fn come(id: &str, new_id: &str, instance: Option<&str>) -> Join {
         kind: "consumer".into(),
         protocols: vec![("range".into(), Bytes::from_static(b"t"))],
         topics: vec!["t".into()],
-        comes_twice: instance.is_none(),
+        requires_member_id: instance.is_none(),
         may_skip: true,
     }
 }
 
 impl World {
     /// Sends a request without waiting for the response.
-    fn question(&mut self, question: Question) -> Call {
+    fn question(&mut self, question: ClassicRequest) -> Call {
         let call = self.fresh();
         self.step(Input::Classic {
             call,
@@ -53,15 +53,15 @@ impl World {
     }
 
     fn reply(&mut self, call: Call) -> Option<Result<Reply, Error>> {
-        match self.answers.remove(&call)? {
-            Answer::Classic(reply) => Some(Ok(reply)),
-            Answer::Failed(error) => Some(Err(error)),
+        match self.responses.remove(&call)? {
+            GroupResponse::Classic(reply) => Some(Ok(reply)),
+            GroupResponse::Failed(error) => Some(Err(error)),
             other => panic!("{other:?}"),
         }
     }
 
     fn come(&mut self, join: Join) -> Call {
-        self.question(Question::Join(Box::new(join)))
+        self.question(ClassicRequest::Join(Box::new(join)))
     }
 
     /// Takes a new member up to its pending join request.
@@ -77,21 +77,21 @@ impl World {
             assignment: Bytes::from(format!("{numbers:?}")),
             held: vec![("t".into(), numbers.to_vec())],
         };
-        self.question(Question::Sync {
+        self.question(ClassicRequest::Sync {
             member: named(id, generation),
             expects: (Some("consumer".into()), None),
             shares: shares.iter().map(share).collect(),
         })
     }
 
-    fn heartbeat(&mut self, id: &str, generation: i32) -> Result<(), Error> {
-        let call = self.question(Question::Heartbeat(named(id, generation)));
+    fn classic_heartbeat(&mut self, id: &str, generation: i32) -> Result<(), Error> {
+        let call = self.question(ClassicRequest::Heartbeat(named(id, generation)));
         self.reply(call).unwrap().map(drop)
     }
 }
 
-fn named(id: &str, generation: i32) -> Named {
-    Named {
+fn named(id: &str, generation: i32) -> MemberIdentity {
+    MemberIdentity {
         id: id.into(),
         instance: None,
         generation,
@@ -132,16 +132,19 @@ pub(super) fn pair(world: &mut World) {
 }
 
 #[test]
-fn members_gather_share_out_and_gather_again() {
+fn members_join_sync_and_rebalance() {
     let mut world = world();
     pair(&mut world);
-    assert_eq!(world.heartbeat("a", 1), Ok(()));
-    assert_eq!(world.heartbeat("a", 0), Err(Error::Generation(1)));
-    assert!(matches!(world.heartbeat("x", 1), Err(Error::Fenced(_))));
+    assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
+    assert_eq!(world.classic_heartbeat("a", 0), Err(Error::Generation(1)));
+    assert!(matches!(
+        world.classic_heartbeat("x", 1),
+        Err(Error::Fenced(_))
+    ));
     let c = world.new_member("c");
     world.pass(600);
     assert!(world.reply(c).is_none(), "the others have to come first");
-    assert_eq!(world.heartbeat("a", 1), Err(Error::Rebalancing));
+    assert_eq!(world.classic_heartbeat("a", 1), Err(Error::Rebalancing));
     let a = world.come(come("a", "", None));
     let b = world.come(come("b", "", None));
     assert_eq!(joined(world.reply(b)), (2, "a".to_owned(), 0, false));
@@ -149,7 +152,7 @@ fn members_gather_share_out_and_gather_again() {
     assert_eq!(joined(world.reply(c)).0, 2);
     // The group leader leaves before assigning partitions, so another member assigns them.
     let waiting = world.sync("b", 2, &[]);
-    world.question(Question::Leave(vec![named("a", 2)]));
+    world.question(ClassicRequest::Leave(vec![named("a", 2)]));
     assert!(matches!(
         world.reply(waiting),
         Some(Err(Error::Rebalancing))
@@ -162,18 +165,18 @@ fn members_gather_share_out_and_gather_again() {
 
 /// An administrator removes members, whatever they are doing.
 #[test]
-fn who_is_removed_while_it_waits_is_told() {
+fn removing_a_member_fails_its_pending_request() {
     let mut world = world();
     pair(&mut world);
     let waits = world.come(come("a", "", None));
     assert!(world.reply(waits).is_none());
-    let left = world.question(Question::Leave(vec![named("a", -1)]));
+    let left = world.question(ClassicRequest::Leave(vec![named("a", -1)]));
     assert!(matches!(world.reply(left), Some(Ok(Reply::Left(all))) if all == [Ok(())]));
     assert!(matches!(world.reply(waits), Some(Err(Error::Fenced(_)))));
 }
 
 #[test]
-fn who_was_not_there_disturbs_nobody_by_leaving() {
+fn leave_of_a_non_member_causes_no_rebalance() {
     let mut world = world();
     pair(&mut world);
     let promised = world.come(come("", "c", None));
@@ -181,7 +184,7 @@ fn who_was_not_there_disturbs_nobody_by_leaving() {
         world.reply(promised),
         Some(Ok(Reply::Promised(_)))
     ));
-    let left = world.question(Question::Leave(vec![named("x", -1), named("c", -1)]));
+    let left = world.question(ClassicRequest::Leave(vec![named("x", -1), named("c", -1)]));
     let Some(Ok(Reply::Left(results))) = world.reply(left) else {
         panic!("no answer")
     };
@@ -189,18 +192,18 @@ fn who_was_not_there_disturbs_nobody_by_leaving() {
         matches!(results[..], [Err(Error::Fenced(_)), Ok(())]),
         "{results:?}"
     );
-    assert_eq!(world.heartbeat("a", 1), Ok(()));
+    assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
 }
 
 /// A record that cannot be written would stop the coordinator and all of its groups.
 #[test]
-fn a_round_that_is_too_large_is_refused_to_its_leader() {
+fn oversized_assignment_is_rejected() {
     let mut world = world();
     let a = world.new_member("a");
     world.pass(600);
     assert_eq!(joined(world.reply(a)).0, 1);
     let mut share = |bytes: usize| {
-        let call = world.question(Question::Sync {
+        let call = world.question(ClassicRequest::Sync {
             member: named("a", 1),
             expects: (None, None),
             shares: vec![Share {
@@ -211,14 +214,14 @@ fn a_round_that_is_too_large_is_refused_to_its_leader() {
         });
         world.reply(call)
     };
-    let refused = share(ROUND_BYTES_MAX);
+    let refused = share(GENERATION_BYTES_MAX);
     assert!(
         matches!(refused, Some(Err(Error::Full { .. }))),
         "{refused:?}"
     );
     assert_eq!(
-        assignment(share(ROUND_BYTES_MAX - 1)).len(),
-        ROUND_BYTES_MAX - 1
+        assignment(share(GENERATION_BYTES_MAX - 1)).len(),
+        GENERATION_BYTES_MAX - 1
     );
 }
 
@@ -249,7 +252,7 @@ fn offsets_are_committed_by_members_of_the_round() {
 }
 
 #[test]
-fn members_stay_with_what_they_hold_when_one_comes_that_is_assigned_to() {
+fn protocol_upgrade_preserves_assignments() {
     let mut world = world();
     pair(&mut world);
     let waits = world.come(come("a", "", None));
@@ -259,20 +262,20 @@ fn members_stay_with_what_they_hold_when_one_comes_that_is_assigned_to() {
     assert_eq!(world.reply(waits).unwrap().unwrap_err(), Error::Rebalancing);
     for image in [false, true] {
         world.core.allow_upgrades(true);
-        let beat = world.question(Question::Heartbeat(named("a", 1)));
+        let beat = world.question(ClassicRequest::Heartbeat(named("a", 1)));
         assert!(matches!(world.reply(beat), Some(Ok(Reply::Assigned))));
         // The member can commit its progress until a client reconnects with its ID.
         let commit = world.commit_as("g", Some(("a", 1)), vec![item(tp(1, 0), 5)]);
         assert_eq!(commit, Ok(vec![None]));
         if image {
-            world.image(None);
+            world.write_snapshot(None);
         }
         world.fail_over();
     }
 }
 
 #[test]
-fn members_whose_assignor_tells_them_more_are_left_alone() {
+fn groups_with_custom_assignors_are_not_upgraded() {
     for brokers_know_it in [true, false] {
         let mut world = world();
         world.core.allow_upgrades(brokers_know_it);
@@ -288,42 +291,42 @@ fn members_whose_assignor_tells_them_more_are_left_alone() {
 }
 
 #[test]
-fn who_leaves_before_it_has_come_again_frees_what_it_held() {
+fn leaving_before_rejoining_frees_partitions() {
     let mut world = world();
     pair(&mut world);
     let link = world.join(join("g", "new", "t"));
-    let left = world.question(Question::Leave(vec![named("a", 1), named("b", 1)]));
+    let left = world.question(ClassicRequest::Leave(vec![named("a", 1), named("b", 1)]));
     assert!(matches!(world.reply(left), Some(Ok(Reply::Left(all))) if all == [Ok(()), Ok(())]));
     let held = world.settle(&[link]);
     assert_eq!(held[&link].1.len(), 6);
 }
 
 #[test]
-fn a_round_goes_on_at_the_next_coordinator() {
+fn generation_survives_coordinator_failover() {
     let mut world = world();
     pair(&mut world);
     for image in [false, true] {
         if image {
-            world.image(None);
+            world.write_snapshot(None);
         }
         world.fail_over();
-        world.core.keep_rounds(true);
+        world.core.persist_generations(true);
         world.core.allow_upgrades(true);
-        assert_eq!(world.heartbeat("a", 1), Ok(()));
+        assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
         let b = world.sync("b", 1, &[]);
         assert_eq!(assignment(world.reply(b)), "[3, 4, 5]");
     }
     // A member that does not reconnect is evicted when its session expires.
     world.pass(SESSION_MS - 100);
-    assert_eq!(world.heartbeat("a", 1), Ok(()));
+    assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
     world.pass(200);
-    assert_eq!(world.heartbeat("a", 1), Err(Error::Rebalancing));
+    assert_eq!(world.classic_heartbeat("a", 1), Err(Error::Rebalancing));
     let a = world.come(come("a", "", None));
     assert_eq!(joined(world.reply(a)), (2, "a".to_owned(), 1, false));
 }
 
 #[test]
-fn a_static_member_that_starts_again_disturbs_nobody() {
+fn static_member_restart_causes_no_rebalance() {
     let mut world = world();
     let a = world.come(come("", "a-1", Some("one")));
     let b = world.come(come("", "b-1", Some("two")));
@@ -341,14 +344,14 @@ fn a_static_member_that_starts_again_disturbs_nobody() {
         let again = world.come(again);
         let (generation, .., skipped) = joined(world.reply(again));
         assert_eq!((generation, skipped), (1, skips), "{after}");
-        assert!(world.heartbeat(before, 1).is_err());
-        assert_eq!(world.heartbeat(after, 1), Ok(()));
+        assert!(world.classic_heartbeat(before, 1).is_err());
+        assert_eq!(world.classic_heartbeat(after, 1), Ok(()));
     }
-    let old = Named {
+    let old = MemberIdentity {
         instance: Some("two".into()),
         ..named("b-1", 1)
     };
-    let old = world.question(Question::Heartbeat(old));
+    let old = world.question(ClassicRequest::Heartbeat(old));
     assert!(matches!(world.reply(old), Some(Err(Error::InstanceFenced))));
 }
 
@@ -368,7 +371,7 @@ fn members_that_share_no_protocol_are_refused() {
         let refused = world.come(join);
         assert!(matches!(world.reply(refused), Some(Err(_))));
     }
-    assert_eq!(world.heartbeat("a", 1), Ok(()));
+    assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
 }
 
 /// A client that follows the protocol.
@@ -376,7 +379,7 @@ fn members_that_share_no_protocol_are_refused() {
 struct Client {
     id: String,
     generation: i32,
-    asked: Option<Call>,
+    pending_call: Option<Call>,
     /// The partitions that the client consumes while it is in a generation.
     reads: Option<BTreeSet<u32>>,
     dead: bool,
@@ -397,8 +400,8 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
     let Some(client) = clients.get_mut(&at).filter(|client| !client.dead) else {
         return;
     };
-    let Some(call) = client.asked else {
-        client.asked = Some(match (client.id.is_empty(), &client.reads) {
+    let Some(call) = client.pending_call else {
+        client.pending_call = Some(match (client.id.is_empty(), &client.reads) {
             (true, _) => {
                 let id = format!("{at}-{}", world.now.mono_ms);
                 world.come(come("", &id, None))
@@ -407,14 +410,17 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
                 let id = client.id.clone();
                 world.come(come(&id, "", None))
             }
-            _ => world.question(Question::Heartbeat(named(&client.id, client.generation))),
+            _ => world.question(ClassicRequest::Heartbeat(named(
+                &client.id,
+                client.generation,
+            ))),
         });
         return;
     };
     let Some(reply) = world.reply(call) else {
         return;
     };
-    client.asked = None;
+    client.pending_call = None;
     match reply {
         Ok(Reply::Promised(id)) => client.id = id.to_string(),
         Ok(Reply::Joined {
@@ -431,7 +437,7 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
             let shares: Vec<_> = shares.collect();
             let shares: Vec<_> = shares.iter().map(|(id, all)| (&**id, &**all)).collect();
             let id = client.id.clone();
-            client.asked = Some(world.sync(&id, generation, &shares));
+            client.pending_call = Some(world.sync(&id, generation, &shares));
         }
         Ok(Reply::Synced { assignment, .. }) => {
             let text = String::from_utf8(assignment.to_vec()).unwrap();
@@ -460,11 +466,11 @@ fn random_histories_come_to_rest_with_everything_read_once() {
                 }
                 2 => {
                     world.fail_over();
-                    world.core.keep_rounds(true);
+                    world.core.persist_generations(true);
                     world.core.allow_upgrades(true);
                     for client in clients.values_mut() {
                         // The connection broke, so the client retries.
-                        client.asked = None;
+                        client.pending_call = None;
                     }
                 }
                 _ => world.pass(draws.below(700)),

@@ -6,7 +6,7 @@ use super::world::*;
 use crate::groups::assign::Assignor;
 use crate::groups::core::api::*;
 use crate::groups::error::Error;
-use crate::groups::parts::Parts;
+use crate::groups::parts::PartitionSet;
 use crate::groups::subscription::Subscription;
 
 fn world() -> World {
@@ -21,7 +21,7 @@ fn ended(messages: &[Message]) -> Option<&Error> {
 }
 
 #[test]
-fn what_does_not_move_never_stops_and_what_moves_is_released_first() {
+fn only_moved_partitions_pause_and_are_revoked_first() {
     let mut world = world();
     let a = world.join(join("g", "a", "t"));
     let held = world.settle(&[a]);
@@ -34,17 +34,17 @@ fn what_does_not_move_never_stops_and_what_moves_is_released_first() {
     };
     assert_eq!(parts.len(), 3);
     // Until `a` releases its partitions, `b` gets none, even after more heartbeats.
-    world.beat(a, Some(held[&a].0));
+    world.heartbeat(a, Some(held[&a].0));
     world.pass(1000);
     for message in world.take(b) {
         if let Message::Assignment { epoch, parts, .. } = message {
             assert!(parts.is_empty());
-            world.beat(b, Some(epoch));
+            world.heartbeat(b, Some(epoch));
         }
     }
     world.pass(1000);
     assert_eq!(world.take(b), [Message::Beat]);
-    world.beat(a, Some(*epoch));
+    world.heartbeat(a, Some(*epoch));
     let held = world.settle(&[a, b]);
     assert_eq!(held[&b].1.len(), 3);
     assert!(held[&b].1.and(parts).is_empty());
@@ -63,15 +63,15 @@ fn what_does_not_move_never_stops_and_what_moves_is_released_first() {
 }
 
 #[test]
-fn nothing_is_said_before_it_is_committed_and_nothing_after_a_lost_lead() {
+fn responses_require_commit_and_leadership() {
     let mut world = world();
     let link = world.fresh();
     let mine = Box::new(join("g", "a", "t"));
     world.input(Input::Join { link, join: mine });
-    assert!(world.told.is_empty());
+    assert!(world.delivered.is_empty());
     world.fail_over();
     world.commit();
-    assert!(world.told.is_empty());
+    assert!(world.delivered.is_empty());
     // The new coordinator does not know the member.
     let mut returning = join("g", "x", "t");
     returning.returning = Some(("a".into(), 1));
@@ -89,7 +89,7 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
     let first = before.1.iter().next().unwrap();
     let commit = world.commit_as("g", Some(("a", before.0)), vec![item(first, 7)]);
     assert_eq!(commit, Ok(vec![None]));
-    world.image(None);
+    world.write_snapshot(None);
     world.fail_over();
     let mut back = join("g", "x", "t");
     back.returning = Some(("a".into(), before.0));
@@ -107,15 +107,15 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
     assert_eq!((*epoch, parts, starts.len()), (before.0, &before.1, 0));
     assert_eq!(world.fetch("g").unwrap()[&first], 7);
     // The absent member is evicted when its session expires, and `a` gets the rest.
-    world.beat(link, Some(*epoch));
+    world.heartbeat(link, Some(*epoch));
     world.pass(9_000);
-    world.beat(link, Some(*epoch));
+    world.heartbeat(link, Some(*epoch));
     world.pass(2_000);
     assert_eq!(world.settle(&[link])[&link].1.len(), 6);
 }
 
 #[test]
-fn who_did_not_hear_that_it_joined_joins_again_as_the_same_member() {
+fn retried_join_keeps_the_member_id() {
     let mut world = world();
     world.join(join("g", "a", "t"));
     // The response is lost twice: first with the stream, then with the coordinator.
@@ -129,7 +129,7 @@ fn who_did_not_hear_that_it_joined_joins_again_as_the_same_member() {
 }
 
 #[test]
-fn a_commit_is_taken_from_who_holds_the_partition_at_its_epoch() {
+fn commit_requires_ownership_at_the_given_epoch() {
     let mut world = world();
     let a = world.join(join("g", "a", "t"));
     let (epoch, _) = world.settle(&[a])[&a].clone();
@@ -191,7 +191,7 @@ fn a_commit_is_taken_from_who_holds_the_partition_at_its_epoch() {
 }
 
 #[test]
-fn a_static_member_takes_the_place_of_the_one_before() {
+fn a_static_member_replaces_its_predecessor() {
     let mut world = world();
     let fixed = |id: &str| {
         let mut join = join("g", id, "t");
@@ -226,7 +226,7 @@ fn a_static_member_takes_the_place_of_the_one_before() {
 }
 
 #[test]
-fn who_is_silent_slow_or_stuck_is_put_out() {
+fn unresponsive_slow_or_stuck_members_are_evicted() {
     let mut world = world();
     let a = world.join(join("g", "a", "t"));
     world.settle(&[a]);
@@ -236,7 +236,7 @@ fn who_is_silent_slow_or_stuck_is_put_out() {
         Some(&Error::Fenced("its session expired"))
     );
     // The member receives no further messages.
-    world.beat(a, None);
+    world.heartbeat(a, None);
     assert!(world.take(a).is_empty());
 
     let mut slow = join("g", "b", "t");
@@ -267,7 +267,7 @@ fn who_is_silent_slow_or_stuck_is_put_out() {
 }
 
 #[test]
-fn bad_joins_are_refused_and_leave_nothing_behind() {
+fn invalid_joins_are_rejected_and_leave_no_state() {
     let mut world = world();
     let refuse = |world: &mut World, change: &dyn Fn(&mut Join)| {
         let mut wrong = join("g", "wrong", "t");
@@ -321,7 +321,10 @@ fn bad_joins_are_refused_and_leave_nothing_behind() {
         call,
         group: "g".into(),
     });
-    assert!(matches!(unknown, Answer::Failed(Error::UnknownGroup(_))));
+    assert!(matches!(
+        unknown,
+        GroupResponse::Failed(Error::UnknownGroup(_))
+    ));
 
     let a = world.join(join("g", "a", "t"));
     world.settle(&[a]);
@@ -381,17 +384,17 @@ fn offsets_are_moved_deleted_and_expire() {
         group: "g".into(),
         offsets: vec![(tp(1, 0), 3)],
     });
-    assert!(matches!(answer, Answer::Items(items) if items[0].is_ok()));
+    assert!(matches!(answer, GroupResponse::Items(items) if items[0].is_ok()));
     assert_eq!(world.fetch("g").unwrap()[&tp(1, 0)], 3);
     let a = world.join(join("g", "a", "t"));
     world.settle(&[a]);
-    let which = || Which::These(vec![(tp(1, 0).topic, None), (tp(2, 0).topic, None)]);
+    let which = || OffsetSelection::These(vec![(tp(1, 0).topic, None), (tp(2, 0).topic, None)]);
     let answer = world.call(|call| Input::DeleteOffsets {
         call,
         group: "g".into(),
         which: which(),
     });
-    let Answer::Items(results) = answer else {
+    let GroupResponse::Items(results) = answer else {
         panic!("{answer:?}");
     };
     assert!(results[0].is_err() && results[1].is_ok());
@@ -399,7 +402,7 @@ fn offsets_are_moved_deleted_and_expire() {
         call,
         group: "g".into(),
     });
-    assert!(matches!(refused, Answer::Failed(Error::NotEmpty(1))));
+    assert!(matches!(refused, GroupResponse::Failed(Error::NotEmpty(1))));
     world.step(Input::Leave {
         link: a,
         will_return: false,
@@ -414,7 +417,7 @@ fn offsets_are_moved_deleted_and_expire() {
 }
 
 #[test]
-fn groups_that_have_expired_leave_no_room_behind() {
+fn expired_groups_release_memory() {
     let mut world = world();
     for number in 0..200 {
         let group = format!("once-{number}");
@@ -427,7 +430,7 @@ fn groups_that_have_expired_leave_no_room_behind() {
 }
 
 #[test]
-fn a_clock_that_was_wrong_expires_nobody_and_keeps_nothing_for_ever() {
+fn a_wrong_clock_neither_causes_nor_prevents_expiry() {
     const DAY: u64 = 86_400_000;
     let mut world = world();
     let year = 365 * DAY as i64;
@@ -454,14 +457,14 @@ fn a_clock_that_was_wrong_expires_nobody_and_keeps_nothing_for_ever() {
 }
 
 #[test]
-fn an_image_that_was_cut_off_is_nothing() {
+fn partial_snapshot_is_ignored() {
     let mut world = world();
     let a = world.join(join("g", "a", "t"));
     let (epoch, parts) = world.settle(&[a])[&a].clone();
     let items = parts.iter().map(|tp| item(tp, 5)).collect();
     world.commit_as("g", Some(("a", epoch)), items).unwrap();
     for keep in 0..12 {
-        world.image(Some(keep));
+        world.write_snapshot(Some(keep));
         let offset = 6 + keep as i64;
         world
             .commit_as("g", Some(("a", epoch)), vec![item(tp(1, 0), offset)])
@@ -484,11 +487,11 @@ fn a_read_waits_for_a_commit_of_its_own() {
     world.input(Input::Fetch {
         call,
         group: "g".into(),
-        which: Which::All,
+        which: OffsetSelection::All,
     });
-    assert!(world.answers.is_empty());
+    assert!(world.responses.is_empty());
     world.commit();
-    assert!(world.answers.contains_key(&call));
+    assert!(world.responses.contains_key(&call));
     assert_eq!(world.log.len(), before + 1);
 }
 
@@ -513,14 +516,14 @@ fn the_assignor_that_most_members_want_is_taken() {
             prefix: String::new(),
         });
         assert!(
-            matches!(&answer, Answer::Groups(groups) if groups[0].assignor == taken),
+            matches!(&answer, GroupResponse::Groups(groups) if groups[0].assignor == taken),
             "{id}: {answer:?}"
         );
     }
 }
 
 #[test]
-fn states_say_what_is_going_on() {
+fn group_state_reflects_current_activity() {
     let mut world = world();
     let state = |world: &mut World| {
         let answer = world.call(|call| Input::List {
@@ -528,7 +531,7 @@ fn states_say_what_is_going_on() {
             prefix: String::new(),
         });
         match answer {
-            Answer::Groups(groups) => groups[0].state,
+            GroupResponse::Groups(groups) => groups[0].state,
             other => panic!("{other:?}"),
         }
     };
@@ -539,12 +542,12 @@ fn states_say_what_is_going_on() {
     world.step(Input::Broken { link: a });
     world.pass(20_000);
     assert_eq!(state(&mut world), GroupPhase::Empty);
-    assert!(Parts::default().is_empty());
+    assert!(PartitionSet::default().is_empty());
 }
 
 /// The coordinator crashed after writing a partition's revocation, but before notifying the member.
 #[test]
-fn who_did_not_hear_of_its_last_assignment_keeps_all_others() {
+fn member_that_missed_a_revocation_keeps_its_other_partitions() {
     let mut world = World::new(topics(1, &[("t", 1, 3)]));
     let one = world.join(join("g", "m1", "t"));
     let (epoch, parts) = world.settle(&[one])[&one].clone();

@@ -8,10 +8,10 @@ use super::simulation::Rng;
 use super::world::*;
 use crate::groups::core::Replay;
 use crate::groups::core::api::*;
-use crate::groups::core::classic::api::RoundRecord;
+use crate::groups::core::classic::api::GenerationRecord;
 use crate::groups::error::Error;
 use crate::groups::limits::{REBALANCE_MS, SESSION_MS};
-use crate::groups::parts::{Parts, Tp};
+use crate::groups::parts::{PartitionSet, Tp};
 use crate::groups::record::{Committed, MemberRecord, Record};
 
 fn group(group: &str, empty_since_ms: Option<i64>) -> Record {
@@ -47,7 +47,7 @@ fn grant(group: &str, member: &str, of: &[Tp]) -> Record {
         member: member.into(),
         epoch: 2,
         added: of.iter().copied().collect(),
-        removed: Parts::default(),
+        removed: PartitionSet::default(),
     }
 }
 
@@ -86,11 +86,11 @@ fn round(group: &str, members: usize) -> Record {
         protocols: vec![("range".into(), bytes::Bytes::new())],
         topics: vec!["t".into()],
         assignment: bytes::Bytes::new(),
-        held: Parts::default(),
+        held: PartitionSet::default(),
     };
     Record::Round {
         group: group.into(),
-        round: Box::new(RoundRecord {
+        round: Box::new(GenerationRecord {
             generation: 1,
             kind: "consumer".into(),
             protocol: "range".into(),
@@ -103,7 +103,7 @@ fn round(group: &str, members: usize) -> Record {
 /// Records as released versions wrote them: a classic group whose first generation was incomplete
 /// when the broker began to assign, and offsets of a group whose only member had not joined yet.
 #[test]
-fn what_is_written_of_a_group_before_the_group_is_read() {
+fn records_before_the_group_record_are_applied() {
     let mut world = world(&[
         round("a", 0),
         group("a", None),
@@ -120,7 +120,7 @@ fn what_is_written_of_a_group_before_the_group_is_read() {
 }
 
 #[test]
-fn members_of_whom_nobody_knows_what_they_hold_come_again_and_offsets_stay() {
+fn inconsistent_ownership_evicts_members_and_keeps_offsets() {
     for contradiction in [
         vec![grant("a", "x", &[tp(1, 3)])],
         vec![member("a", "n"), grant("a", "n", &[tp(1, 0), tp(1, 1)])],
@@ -141,14 +141,14 @@ fn members_of_whom_nobody_knows_what_they_hold_come_again_and_offsets_stay() {
         let link = world.join(join("a", "new", "t"));
         for _ in 0..9 {
             world.pass(1_000);
-            world.beat(link, None);
+            world.heartbeat(link, None);
         }
         let told = world.take(link);
         assert!(!format!("{told:?}").contains("Assignment"), "{told:?}");
         assert_eq!(world.settle(&[link])[&link].1.len(), 4);
         assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
         // The records that the coordinator wrote are consistent on their own.
-        world.image(None);
+        world.write_snapshot(None);
         world.fail_over();
     }
 }
@@ -173,10 +173,10 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
         let answer = world.call(|call| Input::Repair {
             call,
             group: "a".into(),
-            only_look,
+            dry_run: only_look,
         });
         match answer {
-            Answer::Repaired(repair) => repair,
+            GroupResponse::Repaired(repair) => repair,
             other => panic!("{other:?}"),
         }
     };
@@ -200,7 +200,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
             offsets: 1,
         };
         assert_eq!(repair(&mut world, true), expected);
-        world.image(None);
+        world.write_snapshot(None);
     }
     assert_eq!(repair(&mut world, false).unread, 1);
     assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
@@ -211,7 +211,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
             offsets: 1
         }
     );
-    world.image(None);
+    world.write_snapshot(None);
     world.fail_over();
     assert!(world.core.damaged().is_empty());
     assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
@@ -220,7 +220,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
 /// The persisted state of all groups except one.
 fn others(world: &World, replay: Replay) -> BTreeMap<String, Record> {
     let groups = replay.finish(world.now, Arc::clone(&world.topics));
-    let mut all = kept(&groups);
+    let mut all = persisted_state(&groups);
     all.retain(|what, _| !what.starts_with('a'));
     all
 }
@@ -245,7 +245,7 @@ fn history(rng: &mut Rng) -> World {
                 for link in &links {
                     for message in world.take(*link) {
                         if let Message::Assignment { epoch, .. } = message {
-                            world.beat(*link, Some(epoch));
+                            world.heartbeat(*link, Some(epoch));
                         }
                     }
                 }
@@ -257,7 +257,7 @@ fn history(rng: &mut Rng) -> World {
 }
 
 #[test]
-fn whatever_becomes_of_one_groups_records_no_other_notices() {
+fn corruption_of_one_group_does_not_affect_others() {
     let is_of_a = |bytes: &Vec<u8>| bytes.get(2..4) == Some(b"\x01a");
     let mut held_back = 0;
     for seed in 1..600 {
@@ -298,7 +298,7 @@ fn whatever_becomes_of_one_groups_records_no_other_notices() {
             world.call(|call| Input::Repair {
                 call,
                 group: id,
-                only_look: false,
+                dry_run: false,
             });
         }
         // Wait for the maximum session timeout.
@@ -308,12 +308,12 @@ fn whatever_becomes_of_one_groups_records_no_other_notices() {
         for _ in 0..3 {
             world.settle(&[link]);
             world.pass(*SESSION_MS.end() as u64 - 1);
-            world.beat(link, None);
+            world.heartbeat(link, None);
         }
         world.settle(&[link]);
         let state = world.core.list("a")[0].state;
         assert_eq!(state, GroupPhase::Stable, "seed {seed}");
-        world.image(None);
+        world.write_snapshot(None);
         world.fail_over();
     }
     assert!(held_back > 20, "{held_back}");

@@ -14,18 +14,20 @@ use super::simulation::Rng;
 use super::world::*;
 use crate::groups::bugs::Bug;
 use crate::groups::core::api::*;
-use crate::groups::core::classic::api::{Join as Come, Named, Question, Reply, Share};
+use crate::groups::core::classic::api::{
+    ClassicRequest, Join as Come, MemberIdentity, Reply, Share,
+};
 use crate::groups::limits::Settings;
 use crate::groups::parts::{TopicId, Tp};
 use crate::groups::subscription::Subscription;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 
 const CALLS: usize = 500;
 /// The number of classic member IDs retained for later requests.
 const KNOWN: usize = 6;
 const DAY_MS: u64 = 86_400_000;
 /// Seeds within which an injected bug must be detected.
-const PLANTED_SEEDS: u64 = 200;
+const INJECTED_BUG_SEEDS: u64 = 200;
 
 /// A classic group member's view of its membership.
 #[derive(Clone, Default)]
@@ -46,7 +48,7 @@ struct Mix {
     classic: VecDeque<Known>,
     /// While set, only classic members join.
     is_classic: bool,
-    asked: BTreeMap<Call, Arc<str>>,
+    pending_calls: BTreeMap<Call, Arc<str>>,
     revision: u64,
     met: BTreeMap<&'static str, usize>,
 }
@@ -58,7 +60,7 @@ impl Mix {
             ..Settings::default()
         };
         let mut world = World::with(topics(1, &[("t", 1, 3), ("u", 2, 2)]), settings);
-        world.core.keep_rounds(true);
+        world.core.persist_generations(true);
         world.core.allow_upgrades(true);
         Mix {
             rng: Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
@@ -67,7 +69,7 @@ impl Mix {
             epochs: BTreeMap::new(),
             classic: VecDeque::new(),
             is_classic: false,
-            asked: BTreeMap::new(),
+            pending_calls: BTreeMap::new(),
             revision: 1,
             met: BTreeMap::new(),
         }
@@ -119,12 +121,12 @@ impl Mix {
 
     fn ask(&mut self, group: &Arc<str>, input: impl FnOnce(Call, Arc<str>) -> Input) {
         let call = self.world.fresh();
-        self.asked.insert(call, Arc::clone(group));
+        self.pending_calls.insert(call, Arc::clone(group));
         let input = input(call, Arc::clone(group));
         self.world.input(input);
     }
 
-    fn question(&mut self, group: &Arc<str>, question: Question) {
+    fn question(&mut self, group: &Arc<str>, question: ClassicRequest) {
         self.ask(group, |call, group| Input::Classic {
             call,
             group,
@@ -172,7 +174,7 @@ impl Mix {
             false => self.id(&group),
         };
         let join = Come {
-            member: Named {
+            member: MemberIdentity {
                 id: known,
                 instance: instance.clone(),
                 generation: -1,
@@ -185,14 +187,14 @@ impl Mix {
             kind: "consumer".into(),
             protocols: vec![("range".into(), self.one_of(&["t", "u"]).unwrap().into())],
             topics: vec![self.one_of(&["t", "u"]).unwrap().into()],
-            comes_twice: !self.rng.one_in(4),
+            requires_member_id: !self.rng.one_in(4),
             may_skip: self.rng.one_in(2),
         };
-        self.question(&group, Question::Join(Box::new(join)));
+        self.question(&group, ClassicRequest::Join(Box::new(join)));
     }
 
     /// A member identity, either received from the coordinator or invented.
-    fn named(&mut self, group: &Arc<str>) -> (Named, Known) {
+    fn named(&mut self, group: &Arc<str>) -> (MemberIdentity, Known) {
         let id = self.id(group);
         let mut told = self.classic.iter().rev();
         let known = told.find(|one| one.group == *group && one.id == id);
@@ -200,7 +202,7 @@ impl Mix {
         if self.rng.one_in(8) {
             known.generation = self.rng.below(6) as i32;
         }
-        let named = Named {
+        let named = MemberIdentity {
             id,
             instance: self.rng.one_in(8).then(|| "i0".into()),
             generation: known.generation,
@@ -217,7 +219,7 @@ impl Mix {
             held: vec![("t".into(), vec![self.rng.below(3) as u32])],
         });
         let shares = shares.collect();
-        let question = Question::Sync {
+        let question = ClassicRequest::Sync {
             member,
             expects: (None, None),
             shares,
@@ -252,8 +254,8 @@ impl Mix {
     fn manage(&mut self) {
         let group = self.group();
         let which = match self.rng.one_in(2) {
-            true => Which::All,
-            false => Which::These(vec![(self.tp().topic, None)]),
+            true => OffsetSelection::All,
+            false => OffsetSelection::These(vec![(self.tp().topic, None)]),
         };
         let offsets = vec![(self.tp(), self.rng.below(9) as i64)];
         let what = self.rng.below(6);
@@ -265,7 +267,7 @@ impl Mix {
             4 => Input::Repair {
                 call,
                 group,
-                only_look: false,
+                dry_run: false,
             },
             _ => Input::Reset {
                 call,
@@ -323,17 +325,17 @@ impl Mix {
             84..=87 => {
                 let group = self.group();
                 let (member, _) = self.named(&group);
-                self.question(&group, Question::Heartbeat(member));
+                self.question(&group, ClassicRequest::Heartbeat(member));
             }
             88..=90 => {
                 let group = self.group();
                 let (member, _) = self.named(&group);
-                self.question(&group, Question::Leave(vec![member]));
+                self.question(&group, ClassicRequest::Leave(vec![member]));
             }
             91..=92 => self.change_topics(),
             93..=94 => {
                 let keep = self.rng.one_in(2).then(|| self.rng.below(9) as usize);
-                self.world.image(keep);
+                self.world.write_snapshot(keep);
                 if keep.is_some() {
                     self.fail_over();
                 }
@@ -342,7 +344,7 @@ impl Mix {
             98 => self.world.pass(self.rng.below(8) * DAY_MS),
             _ => {
                 let (keeps, allows) = (self.rng.one_in(2), self.rng.one_in(2));
-                self.world.core.keep_rounds(keeps);
+                self.world.core.persist_generations(keeps);
                 self.world.core.allow_upgrades(allows);
             }
         }
@@ -351,16 +353,16 @@ impl Mix {
     fn fail_over(&mut self) {
         let rng = &mut self.rng;
         self.world.die(|of| rng.below(of as u64 + 1) as usize);
-        self.world.core.keep_rounds(true);
+        self.world.core.persist_generations(true);
         self.world.core.allow_upgrades(true);
         // Requests sent before the failover get no response.
-        self.asked.clear();
-        self.world.answers.clear();
+        self.pending_calls.clear();
+        self.world.responses.clear();
         self.links.clear();
         self.meet("failover");
     }
 
-    fn hear(&mut self) {
+    fn receive_responses(&mut self) {
         for link in self.links.clone() {
             for message in self.world.take(link) {
                 match message {
@@ -373,10 +375,13 @@ impl Mix {
                 }
             }
         }
-        for (call, answer) in std::mem::take(&mut self.world.answers) {
-            let group = self.asked.remove(&call).expect("asked once, answered once");
+        for (call, answer) in std::mem::take(&mut self.world.responses) {
+            let group = self
+                .pending_calls
+                .remove(&call)
+                .expect("asked once, answered once");
             let (what, told) = match answer {
-                Answer::Classic(Reply::Promised(id)) => {
+                GroupResponse::Classic(Reply::Promised(id)) => {
                     let (group, generation) = (Arc::clone(&group), -1);
                     let known = Known {
                         group,
@@ -386,7 +391,7 @@ impl Mix {
                     };
                     ("promise", Some(known))
                 }
-                Answer::Classic(Reply::Joined {
+                GroupResponse::Classic(Reply::Joined {
                     member,
                     generation,
                     fellows,
@@ -401,9 +406,9 @@ impl Mix {
                     };
                     ("round", Some(known))
                 }
-                Answer::Classic(Reply::Synced { .. }) => ("share", None),
-                Answer::Classic(Reply::Assigned) => ("upgraded", None),
-                Answer::Items(items) if items.iter().any(Result::is_ok) => ("offset", None),
+                GroupResponse::Classic(Reply::Synced { .. }) => ("share", None),
+                GroupResponse::Classic(Reply::Assigned) => ("upgraded", None),
+                GroupResponse::Items(items) if items.iter().any(Result::is_ok) => ("offset", None),
                 _ => ("other", None),
             };
             self.meet(what);
@@ -429,7 +434,7 @@ impl Mix {
             self.world.check_log();
             if self.rng.one_in(2) {
                 self.world.commit();
-                self.hear();
+                self.receive_responses();
             }
         }
         self.rest();
@@ -441,8 +446,12 @@ impl Mix {
         for _ in 0..200 {
             self.world.pass(500);
         }
-        self.hear();
-        assert!(self.asked.is_empty(), "{:?} have no answer", self.asked);
+        self.receive_responses();
+        assert!(
+            self.pending_calls.is_empty(),
+            "{:?} have no answer",
+            self.pending_calls
+        );
         self.world.check_log();
         for _ in 0..3 {
             self.world.pass(8 * DAY_MS);
@@ -453,7 +462,10 @@ impl Mix {
         assert_eq!(core.timers.next_ms(), None);
         self.world.fail_over();
         assert_eq!(self.world.core.count(), 0);
-        assert!(kept(&self.world.core).len() <= 1, "more than the revision");
+        assert!(
+            persisted_state(&self.world.core).len() <= 1,
+            "more than the revision"
+        );
     }
 }
 
@@ -469,7 +481,7 @@ fn fails(seed: u64, bug: Option<Bug>) -> bool {
 }
 
 #[test]
-fn a_log_of_random_calls_is_one_that_makes_sense() {
+fn random_requests_produce_a_consistent_log() {
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in 0..seeds(150) {
         let seen = catch_unwind(|| Mix::new(seed, None).run());
@@ -499,7 +511,7 @@ fn changes_are_whole(bug: Option<Bug>) {
             ..Settings::default()
         };
         let mut world = World::with(topics(1, &[("t", 1, 6)]), settings);
-        world.core.keep_rounds(true);
+        world.core.persist_generations(true);
         world.core.allow_upgrades(true);
         super::classic::pair(&mut world);
         let fixed = |id: &str| {
@@ -512,9 +524,9 @@ fn changes_are_whole(bug: Option<Bug>) {
             let join = Box::new(fixed(id));
             world.input(Input::Join { link, join });
             world.die(|of| keep.min(of));
-            world.core.keep_rounds(true);
+            world.core.persist_generations(true);
             world.core.allow_upgrades(true);
-            let Answer::Description(group) = world.call(|call| Input::Describe {
+            let GroupResponse::Description(group) = world.call(|call| Input::Describe {
                 call,
                 group: "g".into(),
             }) else {
@@ -536,7 +548,7 @@ fn a_change_is_made_as_a_whole_or_not_at_all() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     // Panics are expected, but only on this thread.
     let here = std::thread::current().id();
     let told = std::panic::take_hook();
@@ -552,7 +564,7 @@ fn planted_mistakes_are_found() {
             Bug::CutChanges => catch_unwind(|| changes_are_whole(Some(**bug))).is_err(),
             _ => fails(*seed, Some(**bug)),
         };
-        let found = (0..PLANTED_SEEDS).find(fails);
+        let found = (0..INJECTED_BUG_SEEDS).find(fails);
         eprintln!("  {bug:?}: seed {found:?}");
         found.is_none()
     };

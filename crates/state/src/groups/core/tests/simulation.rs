@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::world::*;
 use crate::groups::core::api::*;
-use crate::groups::parts::{Parts, Tp};
+use crate::groups::parts::{PartitionSet, Tp};
 use crate::groups::subscription::Subscription;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 
 pub(super) struct Rng(pub(super) u64);
 
@@ -29,7 +29,7 @@ impl Rng {
 }
 
 const SESSION_MS: u64 = 5_000;
-const BEAT_MS: u64 = 1_000;
+const HEARTBEAT_MS: u64 = 1_000;
 
 #[derive(Default)]
 struct Client {
@@ -42,11 +42,11 @@ struct Client {
     reads: BTreeSet<Tp>,
     positions: BTreeMap<Tp, i64>,
     /// An assignment received but not yet applied.
-    told: Option<(i64, Parts, Vec<Start>)>,
+    received: Option<(i64, PartitionSet, Vec<Start>)>,
     /// An epoch was applied on this link.
     applied: bool,
-    says_changes_only: bool,
-    beat_at: u64,
+    reports_changes_only: bool,
+    heartbeat_at: u64,
     /// The send times of heartbeats that have no response yet.
     unanswered: VecDeque<u64>,
     /// The client may consume until this time.
@@ -69,9 +69,9 @@ impl Client {
 
     fn disconnect(&mut self) {
         self.link = None;
-        self.told = None;
+        self.received = None;
         self.applied = false;
-        self.says_changes_only = false;
+        self.reports_changes_only = false;
         self.unanswered.clear();
     }
 }
@@ -121,13 +121,13 @@ impl Sim {
         if let Some(member) = client.member.clone()
             && is_short
             && client.epoch > 0
-            && client.told.is_none()
+            && client.received.is_none()
         {
             // The client keeps its previous state and reports only changes.
             client.disconnect();
-            client.says_changes_only = true;
+            client.reports_changes_only = true;
             client.link = Some(link);
-            client.beat_at = now + BEAT_MS;
+            client.heartbeat_at = now + HEARTBEAT_MS;
             client.unanswered.push_back(now);
             let resume = Box::new(Resume {
                 group: "g".into(),
@@ -154,7 +154,7 @@ impl Sim {
         client.disconnect();
         client.replaced &= client.member.is_some();
         client.link = Some(link);
-        client.beat_at = now + BEAT_MS;
+        client.heartbeat_at = now + HEARTBEAT_MS;
         client.unanswered.push_back(now);
         if join.returning.is_none() && join.instance.is_some() {
             for other in &mut self.clients {
@@ -202,9 +202,9 @@ impl Sim {
                     parts,
                     starts,
                 } => {
-                    let is_one = client.told.is_none() || client.says_changes_only;
+                    let is_one = client.received.is_none() || client.reports_changes_only;
                     assert!(is_one, "two assignments at a time");
-                    client.told = Some((epoch, parts, starts));
+                    client.received = Some((epoch, parts, starts));
                 }
                 Message::Left => ended = true,
                 Message::End(error) => {
@@ -225,8 +225,8 @@ impl Sim {
         self.apply(at, calm);
         let now = self.now();
         let client = &mut self.clients[at];
-        if client.beat_at <= now && client.member.is_some() {
-            client.beat_at = now + BEAT_MS;
+        if client.heartbeat_at <= now && client.member.is_some() {
+            client.heartbeat_at = now + HEARTBEAT_MS;
             client.unanswered.push_back(now);
             let applied = client.applied.then_some(client.epoch);
             self.world.input(Input::Heartbeat {
@@ -244,25 +244,25 @@ impl Sim {
     fn apply(&mut self, at: usize, calm: bool) {
         let wait = !calm && !self.rng.one_in(3);
         let client = &mut self.clients[at];
-        let Some((epoch, parts, starts)) = client.told.take() else {
+        let Some((epoch, parts, starts)) = client.received.take() else {
             return;
         };
         if wait {
-            client.told = Some((epoch, parts, starts));
+            client.received = Some((epoch, parts, starts));
             return;
         }
         client.reads.retain(|tp| parts.contains(*tp));
         client.epoch = epoch;
         client.applied = true;
         // Acknowledge immediately instead of at the next heartbeat.
-        client.beat_at = 0;
+        client.heartbeat_at = 0;
         for start in &starts {
             assert!(parts.contains(start.tp));
             client.reads.insert(start.tp);
             let offset = start.committed.map_or(0, |(offset, _)| offset);
             client.positions.insert(start.tp, offset);
         }
-        if client.says_changes_only {
+        if client.reports_changes_only {
             // The client applies the whole assignment and fetches the start offsets.
             for tp in parts
                 .iter()
@@ -274,7 +274,7 @@ impl Sim {
                 client.positions.insert(tp, committed.unwrap_or(0));
             }
         }
-        let reads: Parts = client.reads.iter().copied().collect();
+        let reads: PartitionSet = client.reads.iter().copied().collect();
         assert_eq!(reads, parts, "{} at {epoch}", client.name);
         for start in starts {
             let offset = start.committed.map_or(0, |(offset, _)| offset);
@@ -316,10 +316,10 @@ impl Sim {
         });
     }
 
-    fn answers(&mut self) {
-        for (call, answer) in std::mem::take(&mut self.world.answers) {
+    fn handle_responses(&mut self) {
+        for (call, answer) in std::mem::take(&mut self.world.responses) {
             let Some((_, items)) = self.commits.remove(&call) else {
-                if let Answer::Offsets(offsets) = answer {
+                if let GroupResponse::Offsets(offsets) = answer {
                     let offsets: BTreeMap<Tp, i64> = offsets
                         .into_iter()
                         .filter_map(|(tp, one)| Some((tp, one?.offset)))
@@ -331,7 +331,7 @@ impl Sim {
                 }
                 continue;
             };
-            if let Answer::Items(results) = answer {
+            if let GroupResponse::Items(results) = answer {
                 for (result, (tp, offset)) in results.into_iter().zip(items) {
                     match result {
                         Ok(_) => {
@@ -406,9 +406,9 @@ impl Sim {
             (11, _) if self.rng.one_in(2) => self.fail_over(),
             (15, _) => {
                 self.world.commit();
-                self.answers();
+                self.handle_responses();
                 let keep = self.rng.one_in(2).then(|| self.rng.below(20) as usize);
-                self.world.image(keep);
+                self.world.write_snapshot(keep);
                 if keep.is_some() {
                     // The snapshot was interrupted because its leader failed.
                     self.fail_over();
@@ -427,7 +427,7 @@ impl Sim {
                 self.world.input(Input::Fetch {
                     call,
                     group: "g".into(),
-                    which: Which::All,
+                    which: OffsetSelection::All,
                 });
             }
             _ => {}
@@ -461,7 +461,7 @@ impl Sim {
             }
             if self.rng.one_in(3) {
                 self.world.commit();
-                self.answers();
+                self.handle_responses();
             }
             self.pass();
             self.check();
@@ -482,7 +482,7 @@ impl Sim {
                 self.act(at, true);
             }
             self.world.commit();
-            self.answers();
+            self.handle_responses();
             self.pass();
             self.check();
         }
@@ -502,7 +502,7 @@ impl Sim {
             call,
             group: "g".into(),
         });
-        let Answer::Description(described) = answer else {
+        let GroupResponse::Description(described) = answer else {
             panic!("{answer:?}");
         };
         assert_eq!(described.summary.state, GroupPhase::Stable);

@@ -1,7 +1,7 @@
 //! Transactional offset commits.
 
 use super::world::{World, item, join, topics, tp};
-use crate::groups::core::api::{Answer, CommitItem, Input};
+use crate::groups::core::api::{CommitItem, GroupResponse, Input};
 use crate::groups::core::transactions::InTransaction;
 use crate::groups::error::Error;
 
@@ -19,17 +19,17 @@ fn pend(
         items,
     });
     match answer {
-        Answer::Items(items) => items
+        GroupResponse::Items(items) => items
             .into_iter()
             .try_for_each(|one| one.map(drop).map_err(|(_, error)| error)),
-        Answer::Failed(error) => Err(error),
+        GroupResponse::Failed(error) => Err(error),
         other => panic!("{other:?}"),
     }
 }
 
 fn end(world: &mut World, of: InTransaction, commits: bool) {
     let answer = world.call(|call| Input::EndTransaction { call, of, commits });
-    assert!(matches!(answer, Answer::Done));
+    assert!(matches!(answer, GroupResponse::Done));
 }
 
 fn pending(world: &mut World) -> usize {
@@ -38,7 +38,7 @@ fn pending(world: &mut World) -> usize {
         group: "g".into(),
     });
     match answer {
-        Answer::Offsets(places) => places.len(),
+        GroupResponse::Offsets(places) => places.len(),
         other => panic!("{other:?}"),
     }
 }
@@ -64,7 +64,7 @@ fn offsets_settle_whatever_became_of_their_members() {
         .unwrap();
         assert_eq!(pending(&mut world), 6);
         // The state is included in snapshots and restored by the next coordinator.
-        world.image(None);
+        world.write_snapshot(None);
         world.fail_over();
         assert_eq!(pending(&mut world), 6);
         end(&mut world, of, commits);
@@ -104,7 +104,7 @@ fn of_two_transactions_the_later_written_offset_wins_whichever_ends_first() {
         let (first, second) = (transaction(9, 1), transaction(7, 1));
         pend(&mut world, None, first, vec![item(tp(1, 0), 10)]).unwrap();
         pend(&mut world, None, second, vec![item(tp(1, 0), 20)]).unwrap();
-        world.image(None);
+        world.write_snapshot(None);
         world.fail_over();
         let ends = match first_ends_first {
             true => [first, second],
@@ -119,7 +119,7 @@ fn of_two_transactions_the_later_written_offset_wins_whichever_ends_first() {
 }
 
 #[test]
-fn who_is_no_member_commits_nothing() {
+fn non_members_cannot_commit() {
     let mut world = World::new(topics(1, &[("t", 1, 6)]));
     let a = world.join(join("g", "a", "t"));
     let (epoch, _) = world.settle(&[a])[&a].clone();

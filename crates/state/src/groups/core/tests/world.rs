@@ -9,11 +9,11 @@ use crate::groups::core::api::*;
 use crate::groups::core::{Groups, Replay};
 use crate::groups::error::Error;
 use crate::groups::limits::Settings;
-use crate::groups::parts::{Parts, TopicId, Tp};
+use crate::groups::parts::{PartitionSet, TopicId, Tp};
 use crate::groups::record::Record;
 use crate::groups::subscription::Subscription;
 use crate::groups::topics::{TopicView, Topics};
-use crate::machine::{Machine, Output};
+use crate::machine::{Output, StateMachine};
 
 /// The output of one step.
 pub(super) struct Appended {
@@ -34,8 +34,8 @@ pub(super) struct World {
     /// Replays every appended record.
     reader: Replay,
     /// Messages sent and not yet consumed.
-    pub(super) told: BTreeMap<Link, Vec<Message>>,
-    pub(super) answers: BTreeMap<Call, Answer>,
+    pub(super) delivered: BTreeMap<Link, Vec<Message>>,
+    pub(super) responses: BTreeMap<Call, GroupResponse>,
     next: u64,
 }
 
@@ -75,13 +75,13 @@ pub(super) fn join(group: &str, id: &str, to: &str) -> Join {
         client_id: "c".into(),
         address: "".into(),
         rack: "".into(),
-        owned: Parts::default(),
+        owned: PartitionSet::default(),
     }
 }
 
 pub(super) fn item(tp: Tp, offset: i64) -> CommitItem {
     CommitItem {
-        takes_back: false,
+        deletes: false,
         allows_unassigned: false,
         tp,
         offset,
@@ -114,8 +114,8 @@ impl World {
             topics,
             log: Vec::new(),
             pending: Vec::new(),
-            told: BTreeMap::new(),
-            answers: BTreeMap::new(),
+            delivered: BTreeMap::new(),
+            responses: BTreeMap::new(),
             next: 0,
         }
     }
@@ -148,7 +148,10 @@ impl World {
     pub(super) fn check_log(&self) {
         let (inconsistent, count) = self.reader.inconsistencies();
         assert_eq!(count, 0, "{inconsistent:?}");
-        let (known, read) = (kept(&self.core), kept(self.reader.state()));
+        let (known, read) = (
+            persisted_state(&self.core),
+            persisted_state(self.reader.state()),
+        );
         for (what, record) in &known {
             assert_eq!(Some(record), read.get(what), "{what} is not in the log");
         }
@@ -164,10 +167,10 @@ impl World {
             for effect in effects {
                 match effect {
                     Effect::Tell { link, message } => {
-                        self.told.entry(link).or_default().push(message);
+                        self.delivered.entry(link).or_default().push(message);
                     }
                     Effect::Answer { call, answer } => {
-                        let before = self.answers.insert(call, answer);
+                        let before = self.responses.insert(call, answer);
                         assert!(before.is_none(), "a call is answered twice");
                     }
                 }
@@ -194,7 +197,7 @@ impl World {
     }
 
     pub(super) fn take(&mut self, link: Link) -> Vec<Message> {
-        self.told.remove(&link).unwrap_or_default()
+        self.delivered.remove(&link).unwrap_or_default()
     }
 
     pub(super) fn join(&mut self, join: Join) -> Link {
@@ -204,7 +207,7 @@ impl World {
         link
     }
 
-    pub(super) fn beat(&mut self, link: Link, applied: Option<i64>) {
+    pub(super) fn heartbeat(&mut self, link: Link, applied: Option<i64>) {
         self.step(Input::Heartbeat {
             link,
             applied,
@@ -214,16 +217,16 @@ impl World {
 
     /// Has all members apply their assignments until the group is stable. Returns each member's
     /// assignment.
-    pub(super) fn settle(&mut self, links: &[Link]) -> BTreeMap<Link, (i64, Parts)> {
+    pub(super) fn settle(&mut self, links: &[Link]) -> BTreeMap<Link, (i64, PartitionSet)> {
         let mut held = BTreeMap::new();
         for _ in 0..40 {
             self.pass(50);
             for link in links {
-                self.beat(*link, None);
+                self.heartbeat(*link, None);
                 for message in self.take(*link) {
                     if let Message::Assignment { epoch, parts, .. } = message {
                         held.insert(*link, (epoch, parts));
-                        self.beat(*link, Some(epoch));
+                        self.heartbeat(*link, Some(epoch));
                     }
                 }
             }
@@ -231,10 +234,10 @@ impl World {
         held
     }
 
-    pub(super) fn call(&mut self, input: impl FnOnce(Call) -> Input) -> Answer {
+    pub(super) fn call(&mut self, input: impl FnOnce(Call) -> Input) -> GroupResponse {
         let call = self.fresh();
         self.step(input(call));
-        self.answers.remove(&call).expect("an answer")
+        self.responses.remove(&call).expect("an answer")
     }
 
     pub(super) fn commit_as(
@@ -250,11 +253,11 @@ impl World {
             items,
         });
         match answer {
-            Answer::Items(items) => Ok(items
+            GroupResponse::Items(items) => Ok(items
                 .into_iter()
                 .map(|one| one.err().map(|(_, error)| error))
                 .collect()),
-            Answer::Failed(error) => Err(error),
+            GroupResponse::Failed(error) => Err(error),
             other => panic!("{other:?}"),
         }
     }
@@ -263,14 +266,14 @@ impl World {
         let answer = self.call(|call| Input::Fetch {
             call,
             group: group.into(),
-            which: Which::All,
+            which: OffsetSelection::All,
         });
         match answer {
-            Answer::Offsets(all) => Ok(all
+            GroupResponse::Offsets(all) => Ok(all
                 .into_iter()
                 .filter_map(|(tp, one)| Some((tp, one?.offset)))
                 .collect()),
-            Answer::Failed(error) => Err(error),
+            GroupResponse::Failed(error) => Err(error),
             other => panic!("{other:?}"),
         }
     }
@@ -292,7 +295,7 @@ impl World {
     /// Another coordinator takes over: it knows what is committed, and nothing else.
     pub(super) fn fail_over(&mut self) {
         self.pending.clear();
-        self.told.clear();
+        self.delivered.clear();
         let replay = self.replay();
         let (inconsistent, count) = replay.inconsistencies();
         assert_eq!(count, 0, "{inconsistent:?}");
@@ -308,7 +311,7 @@ impl World {
     }
 
     /// Writes a snapshot and trims the log, or writes only its first `keep` records.
-    pub(super) fn image(&mut self, keep: Option<usize>) {
+    pub(super) fn write_snapshot(&mut self, keep: Option<usize>) {
         // The snapshot follows all records that it covers.
         self.commit();
         let mut image = vec![Record::ImageBegin.encode(false)];
@@ -332,7 +335,7 @@ fn read(replay: &mut Replay, bytes: &[u8]) {
 }
 
 /// The snapshot's records, by subject.
-pub(super) fn kept(groups: &Groups) -> BTreeMap<String, Record> {
+pub(super) fn persisted_state(groups: &Groups) -> BTreeMap<String, Record> {
     let mut all = BTreeMap::new();
     groups.each_record(|record| {
         let what = match record {

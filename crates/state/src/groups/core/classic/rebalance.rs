@@ -4,21 +4,21 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::api::{Fellow, Named, Reply, Share};
+use super::api::{JoinedMember, MemberIdentity, Reply, Share};
 use super::{Classic, Phase};
 use crate::groups::core::Context;
-use crate::groups::core::api::{Answer, Call};
+use crate::groups::core::api::{Call, GroupResponse};
 use crate::groups::core::group::Group;
 use crate::groups::error::Error;
-use crate::groups::limits::ROUND_BYTES_MAX;
-use crate::groups::parts::{Parts, Tp};
+use crate::groups::limits::GENERATION_BYTES_MAX;
+use crate::groups::parts::{PartitionSet, Tp};
 use crate::groups::topics::Topics;
 
 impl Group {
     /// Starts or extends the join phase.
-    pub(super) fn gather(&mut self, context: &mut Context<'_>) {
+    pub(super) fn prepare_rebalance(&mut self, context: &mut Context<'_>) {
         let now = context.now.mono_ms;
-        let wait = context.settings.first_round_ms as u64;
+        let wait = context.settings.initial_rebalance_delay_ms as u64;
         let longest = self.classic.longest_rebalance_ms();
         self.classic.phase = match self.classic.phase {
             Phase::Empty => Phase::Gathering {
@@ -49,11 +49,11 @@ impl Group {
     }
 
     /// Rebalances after a member left.
-    pub(super) fn next_round(&mut self, context: &mut Context<'_>) {
+    pub(super) fn rebalance_after_leave(&mut self, context: &mut Context<'_>) {
         match self.classic.phase {
             Phase::Empty => {}
             Phase::Gathering { .. } => self.complete_if_due(context),
-            Phase::Sharing { .. } | Phase::Stable => self.gather(context),
+            Phase::Sharing { .. } | Phase::Stable => self.prepare_rebalance(context),
         }
     }
 
@@ -89,7 +89,7 @@ impl Group {
             classic.leader = Arc::default();
             self.empty_since_ms = Some(context.now.wall_ms);
             context.out.records.push(self.record());
-            return self.keep_round(context);
+            return self.persist_generation(context);
         }
         if !classic.members.values().any(|one| one.joining.is_some()) {
             // Only absent static members remain, so wait for one to return.
@@ -107,13 +107,13 @@ impl Group {
         for (id, member) in &mut classic.members {
             member.has_synced = false;
             if let Some((call, _)) = member.joining.take() {
-                member.heard_at_ms = now;
+                member.last_contact_ms = now;
                 told.push((call, Arc::clone(id)));
             }
         }
         for (call, id) in told {
             let joined = self.classic.joined(&id, false);
-            context.out.answer(call, Answer::Classic(joined));
+            context.out.respond(call, GroupResponse::Classic(joined));
         }
         self.rebalances += 1;
         if self.empty_since_ms.take().is_some() || self.epoch == 0 {
@@ -125,7 +125,7 @@ impl Group {
     pub(super) fn classic_sync(
         &mut self,
         call: Call,
-        named: &Named,
+        named: &MemberIdentity,
         (kind, protocol): &(Option<Arc<str>>, Option<Arc<str>>),
         shares: Vec<Share>,
         context: &mut Context<'_>,
@@ -144,13 +144,13 @@ impl Group {
         let Some(member) = classic.members.get_mut(&named.id) else {
             return Err(Error::Fenced("it left"));
         };
-        member.heard_at_ms = now;
+        member.last_contact_ms = now;
         match phase {
             Phase::Empty | Phase::Gathering { .. } => return Err(Error::Rebalancing),
             Phase::Stable => {
                 member.has_synced = true;
                 let synced = classic.synced(&named.id);
-                context.out.answer(call, Answer::Classic(synced));
+                context.out.respond(call, GroupResponse::Classic(synced));
                 return Ok(());
             }
             Phase::Sharing { .. } => {}
@@ -165,24 +165,24 @@ impl Group {
         if let Some(before) = member.syncing.replace(call) {
             context
                 .out
-                .answer(before, Answer::Failed(Error::Rebalancing));
+                .respond(before, GroupResponse::Failed(Error::Rebalancing));
         }
         if !leads {
             return Ok(());
         }
-        classic.share_out(shares, context.topics);
+        classic.store_assignments(shares, context.topics);
         classic.phase = Phase::Stable;
-        self.keep_round(context);
+        self.persist_generation(context);
         let classic = &mut self.classic;
         let waiting = classic.members.iter_mut().filter_map(|(id, member)| {
             let call = member.syncing.take()?;
-            member.heard_at_ms = now;
+            member.last_contact_ms = now;
             Some((call, Arc::clone(id)))
         });
         let waiting: Vec<_> = waiting.collect();
         for (call, id) in waiting {
             let synced = classic.synced(&id);
-            context.out.answer(call, Answer::Classic(synced));
+            context.out.respond(call, GroupResponse::Classic(synced));
         }
         Ok(())
     }
@@ -201,8 +201,8 @@ impl Classic {
     fn interrupt(&mut self, context: &mut Context<'_>) {
         for member in self.members.values_mut() {
             if let Some(call) = member.syncing.take() {
-                let again = Answer::Failed(Error::Rebalancing);
-                context.out.answer(call, again);
+                let again = GroupResponse::Failed(Error::Rebalancing);
+                context.out.respond(call, again);
             }
         }
     }
@@ -244,19 +244,19 @@ impl Classic {
         let members = self.members.values().filter(|_| shares.is_empty());
         let has: usize = members.map(|member| member.assignment.len()).sum();
         let given: usize = shares.iter().map(|share| share.assignment.len()).sum();
-        match said + has + given <= ROUND_BYTES_MAX {
+        match said + has + given <= GENERATION_BYTES_MAX {
             true => Ok(()),
             false => Err(Error::Full {
                 what: "the size in bytes of the group's member metadata and assignments",
-                limit: ROUND_BYTES_MAX,
+                limit: GENERATION_BYTES_MAX,
             }),
         }
     }
 
-    fn share_out(&mut self, shares: Vec<Share>, topics: &Topics) {
+    fn store_assignments(&mut self, shares: Vec<Share>, topics: &Topics) {
         for member in self.members.values_mut() {
             member.assignment = bytes::Bytes::new();
-            member.held = Parts::default();
+            member.held = PartitionSet::default();
         }
         for share in shares {
             let Some(member) = self.members.get_mut(&share.member) else {
@@ -280,7 +280,7 @@ impl Classic {
     pub(super) fn joined(&self, id: &Arc<str>, skips: bool) -> Reply {
         let leads = self.leader == *id;
         let fellows = self.members.iter().filter(|_| leads);
-        let fellows = fellows.map(|(id, member)| Fellow {
+        let fellows = fellows.map(|(id, member)| JoinedMember {
             id: Arc::clone(id),
             instance: member.instance.clone(),
             metadata: member.metadata(&self.protocol),

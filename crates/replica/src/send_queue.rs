@@ -14,7 +14,7 @@ pub(crate) type Pair = (ReplicaId, NodeId);
 
 /// Waiting senders, by destination broker.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(BTreeMap<i32, Queue>);
+pub(crate) struct SendQueues(BTreeMap<i32, Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -25,13 +25,13 @@ struct Queue {
     /// Counts entries of `waiting`.
     entered: u64,
     /// Senders that are waiting or have sent more than `level`.
-    known: HashMap<Pair, Had, BuildHasherDefault<DefaultHasher>>,
+    known: HashMap<Pair, Usage, BuildHasherDefault<DefaultHasher>>,
     /// Senders with new entries since the last poll.
     fresh: Vec<Pair>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Had {
+struct Usage {
     bytes: u64,
     waits: bool,
 }
@@ -40,20 +40,20 @@ impl Queue {
     fn enter(&mut self, pair: Pair, bytes: u64, goes_on: bool) {
         self.entered += 1;
         self.waiting.insert((bytes, goes_on, self.entered), pair);
-        self.known.insert(pair, Had { bytes, waits: true });
+        self.known.insert(pair, Usage { bytes, waits: true });
     }
 }
 
-impl Turns {
+impl SendQueues {
     /// Enqueues a sender, unless it is already waiting.
     pub(crate) fn wait(&mut self, broker: i32, pair: Pair) {
         let queue = self.0.entry(broker).or_default();
         if queue.fresh.last() != Some(&pair) {
             queue.fresh.push(pair);
         }
-        let had = queue.known.get(&pair).copied();
-        if !had.is_some_and(|had| had.waits) {
-            let bytes = had.map_or(0, |had| had.bytes).max(queue.level);
+        let usage = queue.known.get(&pair).copied();
+        if !usage.is_some_and(|usage| usage.waits) {
+            let bytes = usage.map_or(0, |usage| usage.bytes).max(queue.level);
             queue.enter(pair, bytes, false);
         }
     }
@@ -64,7 +64,7 @@ impl Turns {
         queue.map_or_else(Vec::new, |queue| std::mem::take(&mut queue.fresh))
     }
 
-    /// Returns the next sender. Call [`Turns::had`] afterward.
+    /// Returns the next sender. Call [`SendQueues::record_sent`] afterward.
     pub(crate) fn next(&mut self, broker: i32) -> Option<Pair> {
         let queue = self.0.get_mut(&broker)?;
         let ((bytes, ..), pair) = queue.waiting.pop_first()?;
@@ -73,19 +73,22 @@ impl Turns {
     }
 
     /// Records the bytes sent and requeues the sender, unless `sent` is `None`.
-    pub(crate) fn had(&mut self, broker: i32, pair: Pair, sent: Option<usize>) {
+    pub(crate) fn record_sent(&mut self, broker: i32, pair: Pair, sent: Option<usize>) {
         let Some(queue) = self.0.get_mut(&broker) else {
             return;
         };
-        let before = queue.known.get(&pair).map_or(queue.level, |had| had.bytes);
+        let before = queue
+            .known
+            .get(&pair)
+            .map_or(queue.level, |usage| usage.bytes);
         match sent {
             Some(bytes) => queue.enter(pair, before + bytes as u64, true),
             None if before > queue.level => {
-                let had = Had {
+                let usage = Usage {
                     bytes: before,
                     waits: false,
                 };
-                queue.known.insert(pair, had);
+                queue.known.insert(pair, usage);
             }
             None => {
                 queue.known.remove(&pair);
@@ -115,21 +118,25 @@ mod tests {
     }
 
     /// Sends the given message sizes to broker 1 and returns the sender order.
-    fn serve(turns: &mut Turns, messages: &mut BTreeMap<u64, Vec<usize>>, most: usize) -> Vec<u64> {
+    fn serve(
+        turns: &mut SendQueues,
+        messages: &mut BTreeMap<u64, Vec<usize>>,
+        most: usize,
+    ) -> Vec<u64> {
         let mut order = Vec::new();
         while order.len() < most
             && let Some(next) = turns.next(1)
         {
             let sent = messages.get_mut(&next.0.0).and_then(Vec::pop);
             order.extend(sent.map(|_| next.0.0));
-            turns.had(1, next, sent);
+            turns.record_sent(1, next, sent);
         }
         order
     }
 
     #[test]
-    fn turns_go_round_and_who_comes_is_next() {
-        let mut turns = Turns::default();
+    fn senders_rotate_and_new_arrivals_go_first() {
+        let mut turns = SendQueues::default();
         let mut messages = BTreeMap::from([(1, vec![10; 4]), (2, vec![10; 4])]);
         turns.wait(1, pair(1));
         turns.wait(1, pair(2));
@@ -142,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn each_gets_as_many_bytes_and_what_is_small_hardly_waits() {
-        let mut turns = Turns::default();
+    fn bandwidth_is_shared_fairly_and_small_writes_go_first() {
+        let mut turns = SendQueues::default();
         let mut messages = BTreeMap::from([(1, vec![100; 50]), (2, vec![25; 200]), (3, vec![])]);
         turns.wait(1, pair(1));
         turns.wait(1, pair(2));

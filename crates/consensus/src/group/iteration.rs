@@ -11,20 +11,20 @@ use crate::membership::ConfigEntry;
 use crate::raft_storage::conf_state;
 
 /// Entry capacity the library retains between iterations. Catching up may need thousands.
-const ENTRIES_KEPT: usize = 32;
+const RETAINED_ENTRY_CAPACITY: usize = 32;
 
 impl<S: LogStore> Group<S> {
     /// Writes ready hard state and entries to the log, and adds messages and reads to `out`.
     /// Returns whether the commit index advanced.
-    pub fn turn(&mut self, now_ms: i64, out: &mut Output) -> bool {
+    pub fn run_iteration(&mut self, now_ms: i64, out: &mut Output) -> bool {
         let before = self.committed;
         self.contained("working", |group| {
             loop {
-                group.settle(out);
+                group.release_durable(out);
                 if !group.raw.has_ready() {
                     break;
                 }
-                group.work(now_ms, out)?;
+                group.process_ready(now_ms, out)?;
             }
             if group.is_leader() && group.has_bug(Bug::CommitOldTerm) {
                 let majority = group.raw.raft.mut_prs().maximal_committed_index().0;
@@ -34,7 +34,7 @@ impl<S: LogStore> Group<S> {
             if !group.is_leader() {
                 group.flows.clear();
             }
-            group.tell(out);
+            group.notify_commit(out);
             let wanted = group.raw.raft.raft_log.store.boundary_wanted.take();
             if wanted.is_some() {
                 group.bound_if_stuck();
@@ -42,15 +42,15 @@ impl<S: LogStore> Group<S> {
             out.close_after = out.close_after.max(wanted);
             group.incoming.clear();
             let unstable = &mut group.raw.raft.raft_log.unstable;
-            unstable.entries.shrink_to(ENTRIES_KEPT);
-            group.retime();
+            unstable.entries.shrink_to(RETAINED_ENTRY_CAPACITY);
+            group.update_election_timeout();
             Ok(())
         });
         self.committed > before
     }
 
     /// Releases messages whose state is now durable.
-    fn settle(&mut self, out: &mut Output) {
+    fn release_durable(&mut self, out: &mut Output) {
         if self.stages.is_empty() && self.term_waits.is_empty() {
             return;
         }
@@ -92,7 +92,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    fn work(&mut self, now_ms: i64, out: &mut Output) -> Result<(), String> {
+    fn process_ready(&mut self, now_ms: i64, out: &mut Output) -> Result<(), String> {
         let mut ready = self.raw.ready();
         let number = ready.number();
         if let Some(hard) = ready.hs()
@@ -168,7 +168,7 @@ impl<S: LogStore> Group<S> {
     /// Writes one entry, unless the log has it: a leader's proposals are written first.
     fn write(&mut self, entry: &Entry, now_ms: i64) -> Result<(), String> {
         let (index, term) = (entry.index, entry.term);
-        if self.settle_deferred(index, term, now_ms)? {
+        if self.resolve_deferred(index, term, now_ms)? {
             return Ok(());
         }
         let last = self.log().last_index();
@@ -205,7 +205,7 @@ impl<S: LogStore> Group<S> {
     /// the directory.
     pub(super) fn note_space<T>(&mut self, written: Result<T, Error>) -> Result<T, Error> {
         let may_pass = |error: &Error| error.is_shortage() || matches!(error, Error::Io { .. });
-        self.may_pass = written.as_ref().is_err_and(may_pass);
+        self.transient_failure = written.as_ref().is_err_and(may_pass);
         written
     }
 
@@ -279,7 +279,7 @@ impl<S: LogStore> Group<S> {
         tracing::debug!(node = self.options.node, index, members = ?entry.result, "membership");
         self.membership = entry.result;
         self.revision = self.revision.max(entry.revision);
-        self.tells_all = true;
+        self.broadcast_commit = true;
         // Ranks have changed.
         self.timeout = (0, 0, 0);
         Ok(())
@@ -309,7 +309,7 @@ impl<S: LogStore> Group<S> {
 
     /// Caps the commit index before a sole voter's unsynced no-op. The library counts it
     /// immediately, but a power loss could undo it after a learner saw it.
-    pub(super) fn certain(&self, committed: u64) -> u64 {
+    pub(super) fn confirmed_commit(&self, committed: u64) -> u64 {
         let deferred = self.raw.raft.raft_log.store.deferred.map(|(noop, _)| noop);
         let unsynced = self.noop_waits;
         let unsynced = unsynced.filter(|noop| self.log().durability().index < *noop);
@@ -320,7 +320,7 @@ impl<S: LogStore> Group<S> {
     /// Advances the high watermark to the commit index, which may exceed the local synced index.
     /// The log must already match the library.
     fn note_commit(&mut self) {
-        let mut committed = self.certain(self.raw.raft.raft_log.committed);
+        let mut committed = self.confirmed_commit(self.raw.raft.raft_log.committed);
         if self.noop_waits.is_some_and(|noop| committed >= noop) {
             self.noop_waits = None;
         }

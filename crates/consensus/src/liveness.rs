@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the shard that drives a replica. `shards` must be at least 1.
-pub fn place(replica: u64, shards: usize) -> usize {
+pub fn shard_for_replica(replica: u64, shards: usize) -> usize {
     (replica % shards as u64) as usize
 }
 
 /// The last heartbeat of each remote shard.
 #[derive(Debug, Default)]
-pub struct Alive {
+pub struct ShardLiveness {
     now: u64,
     /// Last heartbeat tick by broker and shard, or [`NEVER`].
     heard: BTreeMap<i32, Vec<u64>>,
@@ -22,7 +22,7 @@ pub struct Alive {
     changed: BTreeSet<i32>,
 }
 
-impl Alive {
+impl ShardLiveness {
     /// Advances the tick count.
     pub fn pass(&mut self, ticks: u64) {
         self.now += ticks;
@@ -60,7 +60,9 @@ impl Alive {
     /// Ticks since the last heartbeat of a replica's shard, or `u64::MAX` if there was none.
     pub fn silent_for(&self, broker: i32, replica: u64) -> u64 {
         let heard = self.heard.get(&broker).filter(|shards| !shards.is_empty());
-        let at = heard.map_or(NEVER, |shards| shards[place(replica, shards.len())]);
+        let at = heard.map_or(NEVER, |shards| {
+            shards[shard_for_replica(replica, shards.len())]
+        });
         match at {
             NEVER => u64::MAX,
             at => self.now().saturating_sub(at),
@@ -100,19 +102,24 @@ const NEVER: u64 = 0;
 mod tests {
     use super::*;
 
-    fn at(alive: &mut Alive, now: u64) -> &mut Alive {
+    fn at(alive: &mut ShardLiveness, now: u64) -> &mut ShardLiveness {
         alive.now = now;
         alive
     }
 
     /// Records a heartbeat at the current tick.
-    fn note<const N: usize>(alive: &mut Alive, broker: i32, shards: usize, heard: [usize; N]) {
+    fn note<const N: usize>(
+        alive: &mut ShardLiveness,
+        broker: i32,
+        shards: usize,
+        heard: [usize; N],
+    ) {
         alive.note(broker, shards, heard, alive.now());
     }
 
     #[test]
-    fn a_replica_is_as_silent_as_its_shard() {
-        let mut alive = Alive::default();
+    fn replica_liveness_follows_its_shard() {
+        let mut alive = ShardLiveness::default();
         assert_eq!(alive.silent_for(2, 0), u64::MAX);
         note(at(&mut alive, 7), 2, 2, [1]);
         at(&mut alive, 10);
@@ -124,8 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn the_silence_of_each_shard_is_told_once() {
-        let mut alive = Alive::default();
+    fn shard_timeout_is_reported_once() {
+        let mut alive = ShardLiveness::default();
         note(at(&mut alive, 1), 2, 2, [0]);
         note(at(&mut alive, 3), 2, 2, [1]);
         note(at(&mut alive, 5), 3, 1, [0]);
@@ -144,16 +151,16 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_never_beat_is_not_told_and_hides_none() {
-        let mut alive = Alive::default();
+    fn shards_without_any_heartbeat_are_ignored() {
+        let mut alive = ShardLiveness::default();
         note(at(&mut alive, 1), 2, 4, [3]);
         assert_eq!(alive.fell_silent(8), BTreeSet::new());
         assert_eq!(at(&mut alive, 9).fell_silent(8), BTreeSet::from([2]));
     }
 
     #[test]
-    fn a_beat_counts_from_the_tick_at_which_it_came() {
-        let mut alive = Alive::default();
+    fn heartbeat_counts_from_its_arrival_tick() {
+        let mut alive = ShardLiveness::default();
         at(&mut alive, 4).note(2, 1, [0], 6);
         assert_eq!(alive.silent_for(2, 0), 0, "that tick is still to come");
         assert_eq!(at(&mut alive, 8).silent_for(2, 0), 2);
@@ -161,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn a_process_with_other_shards_is_told() {
-        let mut alive = Alive::default();
+    fn changed_shard_count_is_reported() {
+        let mut alive = ShardLiveness::default();
         note(at(&mut alive, 1), 2, 4, [0, 1, 2, 3]);
         note(at(&mut alive, 2), 2, 2, [0]);
         assert_eq!(alive.fell_silent(8), BTreeSet::from([2]));

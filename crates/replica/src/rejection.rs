@@ -1,10 +1,10 @@
 //! Outcomes of requests to a replica.
 
-use timberline_consensus::Refused;
+use timberline_consensus::ProposalRejection;
 use timberline_record::BatchHeader;
 use timberline_storage::SequenceCheck;
 
-use crate::lead::Lead;
+use crate::leadership::LeaderState;
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +25,9 @@ pub struct Acked {
 
 /// The reason a request failed or has an unknown outcome.
 #[derive(Debug)]
-pub enum Refusal {
+pub enum Rejection {
     /// This replica is not the leader, or has lost leadership.
-    NotLeader(Lead),
+    NotLeader(LeaderState),
     /// The sequence check failed. Confirm leadership with a majority before reporting this to a
     /// client.
     Sequence(Box<BatchHeader>, SequenceCheck),
@@ -49,7 +49,7 @@ pub enum Refusal {
     /// The batch is invalid.
     Record(timberline_record::Error),
     /// The Raft group rejected the proposal.
-    Group(Refused),
+    Group(ProposalRejection),
     /// The requested log start offset is out of range.
     OutOfRange {
         /// The requested offset.
@@ -80,18 +80,18 @@ pub enum TransactionFault {
     TooMany,
 }
 
-impl Refusal {
+impl Rejection {
     /// Whether clients retry the batch after this rejection.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_retriable(&self) -> bool {
         match self {
-            Refusal::NotLeader(_) | Refusal::Early { .. } | Refusal::Group(_) => true,
-            Refusal::Released | Refusal::Poisoned(_) | Refusal::Stopping => true,
-            Refusal::Transaction(_, TransactionFault::Outside) => false,
-            Refusal::Transaction(..) => true,
-            Refusal::Sequence(..) | Refusal::Record(_) => false,
-            Refusal::OutOfRange { .. } | Refusal::OffsetMismatch { .. } | Refusal::NoSuccessor => {
-                false
-            }
+            Rejection::NotLeader(_) | Rejection::Early { .. } | Rejection::Group(_) => true,
+            Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
+            Rejection::Transaction(_, TransactionFault::Outside) => false,
+            Rejection::Transaction(..) => true,
+            Rejection::Sequence(..) | Rejection::Record(_) => false,
+            Rejection::OutOfRange { .. }
+            | Rejection::OffsetMismatch { .. }
+            | Rejection::NoSuccessor => false,
         }
     }
 }

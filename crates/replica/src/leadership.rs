@@ -2,15 +2,15 @@
 
 /// A partition's leadership, as known to the local replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lead {
+pub struct LeaderState {
     /// The group's term.
     pub term: u64,
     /// The leader's broker; `None` while none is known.
     pub leader: Option<i32>,
     /// The local replica is the leader.
-    pub here: bool,
+    pub is_local: bool,
     /// The leader has committed in its term, so its high watermark covers all acknowledged records.
-    pub settled: bool,
+    pub committed_in_term: bool,
 }
 
 /// A follower's replication progress.

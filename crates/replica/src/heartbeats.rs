@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use timberline_consensus::place;
+use timberline_consensus::shard_for_replica;
 
 /// Indexed by broker and shard.
 #[derive(Default)]
-pub(crate) struct Heard(BTreeMap<i32, Vec<Option<Instant>>>);
+pub(crate) struct ShardHeartbeats(BTreeMap<i32, Vec<Option<Instant>>>);
 
-impl Heard {
+impl ShardHeartbeats {
     /// Records a heartbeat from the `alive` shards of a broker that has `count` shards.
     pub(crate) fn note(
         &mut self,
@@ -33,6 +33,6 @@ impl Heard {
     /// The last heartbeat of the shard that hosts a broker's replica.
     pub(crate) fn at(&self, broker: i32, replica: u64) -> Option<Instant> {
         let shards = self.0.get(&broker).filter(|shards| !shards.is_empty())?;
-        shards[place(replica, shards.len())]
+        shards[shard_for_replica(replica, shards.len())]
     }
 }

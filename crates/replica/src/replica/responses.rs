@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use super::Replica;
-use crate::outside::Outside;
-use crate::refusal::{Acked, Refusal, epoch_of};
+use crate::host::Host;
+use crate::rejection::{Acked, Rejection, epoch_of};
 
 /// Queue capacity retained while idle.
-const PENDING_KEPT: usize = 64;
+const RETAINED_PENDING_CAPACITY: usize = 64;
 
 pub(super) struct Pending<W> {
     acked: Acked,
@@ -15,7 +15,7 @@ pub(super) struct Pending<W> {
     waiter: Option<W>,
 }
 
-impl<O: Outside> Replica<O> {
+impl<O: Host> Replica<O> {
     pub(super) fn acked_at(&self, index: u64) -> Acked {
         Acked {
             index,
@@ -28,7 +28,7 @@ impl<O: Outside> Replica<O> {
     }
 
     /// Queues the response in index order, since a duplicate may refer to an earlier entry.
-    pub(super) fn answer_when_committed(&mut self, acked: Acked, waiter: Option<O::Waiter>) {
+    pub(super) fn respond_when_committed(&mut self, acked: Acked, waiter: Option<O::Waiter>) {
         let pending = Pending { acked, waiter };
         let goes_last = |last: &Pending<O::Waiter>| last.acked.index <= acked.index;
         if self.pending.back().is_none_or(goes_last) {
@@ -39,7 +39,7 @@ impl<O: Outside> Replica<O> {
         }
     }
 
-    pub(super) fn answer_committed(&mut self, committed: u64, outside: &mut O) {
+    pub(super) fn respond_committed(&mut self, committed: u64, host: &mut O) {
         let log_start = self.log().log_start();
         let is_done = |first: &Pending<O::Waiter>| first.acked.index <= committed;
         while self.pending.front().is_some_and(is_done)
@@ -47,19 +47,19 @@ impl<O: Outside> Replica<O> {
         {
             if let Some(waiter) = waiter {
                 let acked = Acked { log_start, ..acked };
-                outside.answer(&self.partition, waiter, Ok(acked));
+                host.respond(&self.partition, waiter, Ok(acked));
             }
         }
-        if self.pending.is_empty() && self.pending.capacity() > PENDING_KEPT {
+        if self.pending.is_empty() && self.pending.capacity() > RETAINED_PENDING_CAPACITY {
             self.pending = VecDeque::new();
         }
     }
 
     /// Fails all pending requests, whose durability is unknown.
-    pub(crate) fn refuse_pending(&mut self, why: impl Fn() -> Refusal, outside: &mut O) {
+    pub(crate) fn reject_pending(&mut self, reason: impl Fn() -> Rejection, host: &mut O) {
         for pending in self.pending.drain(..) {
             if let Some(waiter) = pending.waiter {
-                outside.answer(&self.partition, waiter, Err(why()));
+                host.respond(&self.partition, waiter, Err(reason()));
             }
         }
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use timberline_consensus::{Dropped, NodeId, NotInstalled, OpenError, SnapshotMark};
 use timberline_storage::{ColdRead, Error, Install, Log, ReplicaId};
 
-use crate::lead::{Lead, Progress};
-use crate::refusal::{Acked, Refusal};
+use crate::leadership::{LeaderState, Progress};
+use crate::rejection::{Acked, Rejection};
 use crate::succession::{Election, Reason};
 
 /// A snapshot offered to a local replica, one at a time. Pass the download's result to
 /// [`crate::Replicas::staged`].
 #[derive(Debug)]
-pub struct Offered {
+pub struct OfferedSnapshot {
     /// The destination log.
     pub log: Arc<Log>,
     /// The leader's broker.
@@ -45,13 +45,13 @@ pub enum Fault {
     /// A group that ran out of space or lost its log tail could not be reopened.
     Reopen(OpenError),
     /// Retention was not proposed.
-    Retain(Refusal),
+    Retain(Rejection),
     /// Compaction was not proposed.
-    Compact(Refusal),
+    Compact(Rejection),
 }
 
 /// The environment of a shard's replicas. Methods must not block or call back.
-pub trait Outside {
+pub trait Host {
     /// The partition handle shared outside the shard.
     type Partition;
     /// A request that waits for a response.
@@ -72,30 +72,30 @@ pub trait Outside {
     /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}
     /// Sends the response.
-    fn answer(
+    fn respond(
         &mut self,
         partition: &Self::Partition,
         waiter: Self::Waiter,
-        outcome: Result<Acked, Refusal>,
+        outcome: Result<Acked, Rejection>,
     );
     /// More can be read, up to this entry, or the log start has moved.
     fn advanced(&mut self, partition: &Self::Partition, readable: u64);
     /// Called when retention advances the log start, based on this metadata revision.
     fn retains(&mut self, _partition: &Self::Partition, _from: i64, _revision: u64) {}
     /// Records a leadership change.
-    fn set_lead(&mut self, partition: &Self::Partition, lead: Lead);
+    fn set_leadership(&mut self, partition: &Self::Partition, lead: LeaderState);
     /// Sets the in-sync brokers (empty on non-leaders). Returns whether they changed.
     fn set_in_sync(&mut self, partition: &Self::Partition, brokers: Vec<i32>) -> bool;
     /// Sets follower progress; `None` unless this replica leads and has followers.
     fn set_progress(&mut self, partition: &Self::Partition, progress: Option<Progress>);
     /// Announces the leader and in-sync replicas.
-    fn tell_lead(&mut self, partition: &Self::Partition, lead: Lead);
+    fn announce_leadership(&mut self, partition: &Self::Partition, lead: LeaderState);
     /// Reports a won election, and whether another broker was the previous leader.
     fn won(&mut self, _reason: Reason, _changed: bool) {}
     /// Reports a locally won election once it is complete.
     fn elected(&mut self, _partition: &Self::Partition, _election: Election) {}
     /// Starts downloading a snapshot.
-    fn pull(&mut self, offered: Offered);
+    fn pull(&mut self, offered: OfferedSnapshot);
     /// Runs a blocking read for a follower, followed by [`crate::Replicas::cold_done`].
     fn read_cold(&mut self, replica: ReplicaId, node: NodeId, cold: ColdRead);
     /// Reports a failure that needs no further action.

@@ -6,12 +6,12 @@ use super::broker::{broker_from, broker_to, state_from};
 use super::operation::{operation_from, operation_to};
 use super::topic::{partition_from, topic_to};
 use super::{Cluster, Generation, Rejected, Table, Topic, id_bytes, topic_id};
-use crate::access::{Acl, tell_quota};
+use crate::access::{Acl, quota_to_proto};
 use crate::metadata::epochs::Epochs;
 
 impl Table {
     /// The whole table as a command.
-    pub fn image(&self) -> pb::MetadataImage {
+    pub fn snapshot(&self) -> pb::MetadataImage {
         pb::MetadataImage {
             cluster: self.cluster.as_ref().map(|cluster| pb::FoundCluster {
                 cluster_id: cluster.id.clone(),
@@ -50,64 +50,67 @@ impl Table {
             renamed_metadata: self.generation.renamed_to(),
             login_secret: self.access.secret.clone(),
             users: self.users_to(),
-            acls: self.access.acls.iter().map(Acl::tell).collect(),
+            acls: self.access.acls.iter().map(Acl::to_proto).collect(),
             quotas: self
                 .access
                 .quotas
                 .iter()
-                .map(|(entity, limits)| tell_quota(entity, *limits))
+                .map(|(entity, limits)| quota_to_proto(entity, *limits))
                 .collect(),
             lacks_entries: None,
         }
     }
 
-    pub(super) fn from_image(image: &pb::MetadataImage) -> Result<Table, Rejected> {
+    pub(super) fn from_snapshot(snapshot: &pb::MetadataImage) -> Result<Table, Rejected> {
         // Old single-broker snapshots do not store a broker per tombstone.
-        let only = image.brokers.first().map_or(0, |broker| broker.broker_id);
-        let brokers = image.tombstone_brokers.iter().copied();
+        let only = snapshot
+            .brokers
+            .first()
+            .map_or(0, |broker| broker.broker_id);
+        let brokers = snapshot.tombstone_brokers.iter().copied();
         let brokers = brokers.chain(std::iter::repeat(only));
         let mut table = Table {
-            next_producer_id: image.next_producer_id,
-            next_replica_id: image.next_replica_id,
-            feature_level: image.feature_level,
-            tombstones: image.tombstones.iter().copied().zip(brokers).collect(),
-            cluster: image.cluster.as_ref().map(|cluster| Cluster {
+            next_producer_id: snapshot.next_producer_id,
+            next_replica_id: snapshot.next_replica_id,
+            feature_level: snapshot.feature_level,
+            tombstones: snapshot.tombstones.iter().copied().zip(brokers).collect(),
+            cluster: snapshot.cluster.as_ref().map(|cluster| Cluster {
                 id: cluster.cluster_id.clone(),
                 founded_at_ms: cluster.founded_at_ms,
                 defaults: cluster.defaults,
             }),
-            epochs: Epochs::new(image.epochs_forgotten_below),
-            generation: Generation::from_image(image)?,
+            epochs: Epochs::new(snapshot.epochs_forgotten_below),
+            generation: Generation::from_snapshot(snapshot)?,
             ..Table::default()
         };
-        for grant in &image.epochs {
+        for grant in &snapshot.epochs {
             table.epochs.grant(grant.producer_id, grant.epoch);
         }
-        for register in &image.brokers {
+        for register in &snapshot.brokers {
             let state =
                 pb::BrokerState::try_from(register.state).map_err(|_| Rejected::UnknownKind)?;
             let broker = broker_from(register, state_from(state))?;
             table.brokers.insert(register.broker_id, broker);
         }
-        for topic in &image.topics {
+        for topic in &snapshot.topics {
             table.restore(topic)?;
         }
-        for request in &image.requests {
+        for request in &snapshot.requests {
             let topic = topic_id(&request.topic_id).ok_or(Rejected::Malformed("topic id"))?;
             table.requests.remember(&request.request_id, topic);
         }
-        for operation in &image.operations {
+        for operation in &snapshot.operations {
             table.operations.push(operation_from(operation)?);
         }
-        for user in &image.users {
+        for user in &snapshot.users {
             table.alter_user(user);
         }
-        table.set_secret(&image.login_secret);
-        for quota in &image.quotas {
+        table.set_secret(&snapshot.login_secret);
+        for quota in &snapshot.quotas {
             table.alter_quota(quota)?;
         }
         table.alter_acls(&pb::AlterAcls {
-            add: image.acls.clone(),
+            add: snapshot.acls.clone(),
             remove: Vec::new(),
         })?;
         Ok(table)

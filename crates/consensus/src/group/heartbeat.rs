@@ -23,7 +23,7 @@ pub enum Pulse {
 impl<S: LogStore> Group<S> {
     /// Handles a message that only refreshes its sender's liveness, without an iteration. `number`
     /// is the last tick, and `silent_for` the ticks since the sender's last shard heartbeat.
-    pub fn pulse(&mut self, envelope: &Envelope, number: u64, silent_for: u64) -> Pulse {
+    pub fn try_heartbeat(&mut self, envelope: &Envelope, number: u64, silent_for: u64) -> Pulse {
         let for_me = envelope.group == self.options.tag
             && envelope.to == self.options.node
             && envelope.from != envelope.to;
@@ -33,17 +33,17 @@ impl<S: LogStore> Group<S> {
         match envelope.body {
             Body::Beat { commit, quiesce } => {
                 let until = quiesce.then(|| self.may_follow_quietly(number, silent_for));
-                self.beat(envelope.from, commit, until.flatten())
+                self.on_heartbeat(envelope.from, commit, until.flatten())
             }
             Body::BeatReply { commit, quiesced } => {
-                self.beat_reply(envelope.from, commit, quiesced)
+                self.on_heartbeat_response(envelope.from, commit, quiesced)
             }
             _ => Pulse::Other,
         }
     }
 
     /// Handles a heartbeat from the known leader with no new commit.
-    fn beat(&mut self, from: u64, commit: u64, quiet_until: Option<u64>) -> Pulse {
+    fn on_heartbeat(&mut self, from: u64, commit: u64, quiet_until: Option<u64>) -> Pulse {
         let raft = &mut self.raw.raft;
         let known = raft.state == StateRole::Follower && raft.leader_id == from;
         if !known || commit > raft.raft_log.committed || raft.pending_request_snapshot != 0 {
@@ -72,7 +72,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Handles a heartbeat response from a caught-up follower.
-    fn beat_reply(&mut self, from: u64, commit: u64, quiesced: bool) -> Pulse {
+    fn on_heartbeat_response(&mut self, from: u64, commit: u64, quiesced: bool) -> Pulse {
         if !self.is_leader() {
             return Pulse::Other;
         }
@@ -89,7 +89,7 @@ impl<S: LogStore> Group<S> {
         progress.update_committed(commit.min(last));
         progress.recent_active = true;
         progress.resume();
-        self.heard.insert(from, self.awake_ticks);
+        self.last_response.insert(from, self.awake_ticks);
         self.note_quiesced(from, quiesced);
         Pulse::Reply
     }

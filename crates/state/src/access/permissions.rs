@@ -10,7 +10,7 @@ const ANY: &str = "*";
 
 /// An authorization request.
 #[derive(Clone, Copy, Debug)]
-pub struct Question<'a> {
+pub struct AccessRequest<'a> {
     pub user: &'a str,
     /// IP address that the user calls from.
     pub host: &'a str,
@@ -19,7 +19,7 @@ pub struct Question<'a> {
     pub name: &'a str,
 }
 
-impl std::fmt::Display for Question<'_> {
+impl std::fmt::Display for AccessRequest<'_> {
     /// `read topic orders`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let operation = word(self.operation.as_str_name());
@@ -56,13 +56,13 @@ struct Named {
 
 /// An index of all ACLs.
 #[derive(Debug, Default)]
-pub struct Rights {
+pub struct AclIndex {
     access: Arc<Access>,
     named: HashMap<AclResource, Named>,
 }
 
-impl Rights {
-    pub fn of(access: &Arc<Access>) -> Rights {
+impl AclIndex {
+    pub fn of(access: &Arc<Access>) -> AclIndex {
         let mut named: HashMap<AclResource, Named> = HashMap::new();
         for acl in &access.acls {
             let kind = named.entry(acl.resource).or_default();
@@ -79,7 +79,7 @@ impl Rights {
                 .or_default()
                 .push(acl.clone());
         }
-        Rights {
+        AclIndex {
             access: Arc::clone(access),
             named,
         }
@@ -91,17 +91,17 @@ impl Rights {
     }
 
     /// Authorizes a request. Create permission on the cluster covers every topic.
-    pub fn decide(&self, question: &Question<'_>) -> Decision<'_> {
-        let decision = self.decide_alone(question);
+    pub fn decide(&self, request: &AccessRequest<'_>) -> Decision<'_> {
+        let decision = self.decide_alone(request);
         let is_new_topic =
-            question.operation == AclOperation::Create && question.resource == AclResource::Topic;
+            request.operation == AclOperation::Create && request.resource == AclResource::Topic;
         if decision.is_allowed() || !is_new_topic {
             return decision;
         }
-        let in_cluster = self.decide_alone(&Question {
+        let in_cluster = self.decide_alone(&AccessRequest {
             resource: AclResource::Cluster,
             name: CLUSTER,
-            ..*question
+            ..*request
         });
         match in_cluster.is_allowed() {
             true => in_cluster,
@@ -110,21 +110,21 @@ impl Rights {
     }
 
     /// Authorizes using only this resource's ACLs.
-    fn decide_alone(&self, question: &Question<'_>) -> Decision<'_> {
-        let Some(kind) = self.named.get(&question.resource) else {
+    fn decide_alone(&self, request: &AccessRequest<'_>) -> Decision<'_> {
+        let Some(kind) = self.named.get(&request.resource) else {
             return Decision::Denied(None);
         };
-        let name = question.name;
+        let name = request.name;
         let literal = [name, ANY];
         let literal = literal.iter().filter_map(|name| kind.literal.get(*name));
         let prefixes = kind.lengths.range(..=name.len());
         let prefixed = prefixes.filter_map(|length| kind.prefixed.get(name.get(..*length)?));
         let mut allowed = None;
         for by_user in literal.chain(prefixed) {
-            let of_user = [question.user, ANY];
+            let of_user = [request.user, ANY];
             let of_user = of_user.iter().filter_map(|user| by_user.get(*user));
             for acl in of_user.flatten() {
-                if !acl.covers(question.operation, question.host) {
+                if !acl.covers(request.operation, request.host) {
                     continue;
                 }
                 if acl.deny {
@@ -151,7 +151,7 @@ impl Rights {
             .filter(|acl| acl.covers(operation, host))
             .any(|acl| {
                 // A deny ACL may cancel this one entirely.
-                let denied = self.decide(&Question {
+                let denied = self.decide(&AccessRequest {
                     user,
                     host,
                     operation,
@@ -163,7 +163,7 @@ impl Rights {
     }
 }
 
-impl Rights {
+impl AclIndex {
     /// Whether the user may perform the operation on every current and future resource with this
     /// prefix.
     pub fn may_all(
@@ -228,15 +228,15 @@ mod tests {
         }
     }
 
-    fn rights(acls: &[&str]) -> Rights {
-        Rights::of(&Arc::new(Access {
+    fn rights(acls: &[&str]) -> AclIndex {
+        AclIndex::of(&Arc::new(Access {
             acls: acls.iter().map(|text| acl(text)).collect(),
             ..Access::default()
         }))
     }
 
-    fn question<'a>(user: &'a str, operation: AclOperation, name: &'a str) -> Question<'a> {
-        Question {
+    fn question<'a>(user: &'a str, operation: AclOperation, name: &'a str) -> AccessRequest<'a> {
+        AccessRequest {
             user,
             host: "10.0.0.1",
             operation,
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_allowed_is_refused_and_what_is_denied_too() {
+    fn access_is_denied_by_default_and_deny_acls_win() {
         let rights = rights(&[
             "ann may read orders",
             "ann may write log-..",
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn all_names_of_a_beginning() {
+    fn authorizes_all_names_with_a_prefix() {
         let rights = rights(&[
             "ann may read log-..",
             "bob may read *",
@@ -291,13 +291,13 @@ mod tests {
     fn rules_for_an_address_are_for_that_address() {
         let mut from = acl("ann may read orders");
         from.host = "10.0.0.1".to_owned();
-        let rights = Rights::of(&Arc::new(Access {
+        let rights = AclIndex::of(&Arc::new(Access {
             acls: [from].into(),
             ..Access::default()
         }));
         let here = question("ann", Read, "orders");
         assert!(rights.decide(&here).is_allowed());
-        let there = Question {
+        let there = AccessRequest {
             host: "10.0.0.2",
             ..here
         };
@@ -305,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn who_may_create_in_the_cluster_may_create_every_topic() {
+    fn cluster_create_permission_covers_every_topic() {
         let in_cluster = Acl {
             resource: AclResource::Cluster,
             operation: AclOperation::Create,
             ..acl("ann may all kafka-cluster")
         };
-        let rights = Rights::of(&Arc::new(Access {
+        let rights = AclIndex::of(&Arc::new(Access {
             acls: [in_cluster.clone(), acl("ann not all orders")].into(),
             ..Access::default()
         }));
@@ -327,7 +327,7 @@ mod tests {
     proptest! {
         /// The index agrees with a linear scan of the ACLs.
         #[test]
-        fn the_arrangement_changes_nothing(
+        fn index_matches_linear_scan(
             acls in prop::collection::btree_set(("[ab*]", any::<bool>(), 0..3_usize, "[ab]{1,3}|\\*", any::<bool>()), 0..12),
             user in "[ab]", name in "[ab]{1,4}",
         ) {
@@ -347,7 +347,7 @@ mod tests {
             };
             let matching: Vec<&Acl> = acls.iter().filter(covers).collect();
             let expected = !matching.is_empty() && matching.iter().all(|acl| !acl.deny);
-            let rights = Rights::of(&Arc::new(Access { acls: acls.clone(), ..Access::default() }));
+            let rights = AclIndex::of(&Arc::new(Access { acls: acls.clone(), ..Access::default() }));
             prop_assert_eq!(rights.decide(&asked).is_allowed(), expected);
         }
     }
