@@ -367,7 +367,7 @@ impl History {
             store: opened.store,
             log,
             clocks: match planted {
-                Some(bug) => Comparison::planted(0, own, before, bug),
+                Some(bug) => Comparison::with_injected_bug(0, own, before, bug),
                 None => Comparison::new(0, own, before),
             },
             since: now,
@@ -405,9 +405,9 @@ impl History {
             let took = took as i64;
             running
                 .clocks
-                .hear(other as i32, wall, steady - took, steady);
+                .record_peer_time(other as i32, wall, steady - took, steady);
         }
-        let change = running.clocks.look(steady, own, count);
+        let change = running.clocks.update(steady, own, count);
         let ages = running.clocks.ages(steady);
         running.store.save_ages(ages);
         running.store.write_ages();

@@ -26,7 +26,7 @@ use crate::{canary, certificate, grpc, host, http, kafka};
 const HTTP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long connections get to close by themselves after the last stream ended.
-const HANG_UP_AFTER: Duration = Duration::from_millis(250);
+const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Entry point for starting a broker.
 pub struct Broker;
@@ -126,7 +126,7 @@ impl Broker {
             own_host,
             grpc_address: own_host.advertised(&listen.grpc_advertise, grpc_addr),
             http_address: own_host.advertised(&listen.http_advertise, http_addr),
-            kafka_addresses: kafka.told.clone(),
+            kafka_addresses: kafka.advertised.clone(),
             tls: tls.clone(),
             config,
             disk,
@@ -136,8 +136,8 @@ impl Broker {
         };
         let started = tokio::select! {
             started = Box::pin(RunningNode::start(start)) => started,
-            never = Box::pin(grpc::refuse(waiting.clone(), &grpc_listener)) => match never {},
-            never = Box::pin(kafka::refuse(waiting, &kafka, me)) => match never {},
+            never = Box::pin(grpc::reject_while_waiting(waiting.clone(), &grpc_listener)) => match never {},
+            never = Box::pin(kafka::reject_while_waiting(waiting, &kafka, me)) => match never {},
             never = host::watch_threads(Arc::clone(&lifecycle)) => match never {},
         };
         let running = match started {
@@ -163,7 +163,7 @@ impl Broker {
             tokio::spawn(host::watch_threads(Arc::clone(&lifecycle)).map(drop)),
         ];
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
-        tasks.extend(tls.map(|tls| tokio::spawn(certificate::keep_reading(tls, lifecycle))));
+        tasks.extend(tls.map(|tls| tokio::spawn(certificate::reload_periodically(tls, lifecycle))));
         Ok(RunningBroker {
             node,
             own_host,
@@ -234,7 +234,7 @@ impl RunningBroker {
         }
         // Idle connections close on HTTP/2 GOAWAY; the rest are closed forcibly.
         let mut grpc = parts.grpc;
-        if tokio::time::timeout(HANG_UP_AFTER, &mut grpc)
+        if tokio::time::timeout(CLOSE_GRACE_PERIOD, &mut grpc)
             .await
             .is_err()
         {
@@ -273,7 +273,7 @@ impl RunningBroker {
 
     /// The fatal error that made the broker stop serving permanently, if any.
     pub fn given_up(&self) -> Option<String> {
-        self.node.lifecycle().why_given_up()
+        self.node.lifecycle().abandonment_reason()
     }
 
     async fn ended(&self) {

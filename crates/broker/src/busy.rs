@@ -28,6 +28,6 @@ impl BusyTime {
     /// time.
     pub(crate) fn charge(&self, session: &Session, client_id: &str) -> Duration {
         let micros = self.0.swap(0, Ordering::Relaxed) / 1000;
-        session.pace(Flow::Requests, client_id, micros as usize)
+        session.charge_quota(Flow::Requests, client_id, micros as usize)
     }
 }

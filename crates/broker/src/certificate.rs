@@ -9,7 +9,7 @@ use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientsShow};
 
 /// Interval between checks for changed files.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DAY_S: i64 = 86_400;
 
 /// The broker's certificate, if a listener needs it.
@@ -46,18 +46,18 @@ pub(crate) fn load(
 /// The configured host names and addresses of this broker.
 fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     let listen = &config.listen;
-    let told = [
+    let advertised = [
         &listen.grpc_advertise,
         &listen.http_advertise,
         &listen.kafka_advertise,
         &listen.kafka_external_advertise,
         &listen.peer_advertise,
     ];
-    let told = told.into_iter().filter_map(|told| {
-        let (host, _) = told.rsplit_once(':')?;
+    let advertised = advertised.into_iter().filter_map(|advertised| {
+        let (host, _) = advertised.rsplit_once(':')?;
         Some(host.trim_matches(['[', ']']).to_owned())
     });
-    let mut hosts: Vec<String> = told.collect();
+    let mut hosts: Vec<String> = advertised.collect();
     if listen.grpc_advertise.is_empty() && !listen.grpc.ip().is_unspecified() {
         hosts.push(listen.grpc.ip().to_string());
     }
@@ -68,13 +68,13 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
 }
 
 /// Reloads renewed certificates without a restart.
-pub(crate) async fn keep_reading(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>) {
+pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>) {
     let warnings = &lifecycle.warnings;
     loop {
         let valid = tls.validity_s();
         let text = valid.and_then(|valid| expiry_warning(valid, now_ms() / 1000));
         warnings.set(WarningSubject::CertificateExpiry, text);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
         match tokio::task::spawn_blocking(move || reader.reload()).await {
             Ok(Ok(true)) => {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiry_is_told_when_a_renewal_is_overdue() {
+    fn warns_of_expiry_when_renewal_is_overdue() {
         let year = |day: i64| expiry_warning(0..365 * DAY_S, day * DAY_S + 1);
         assert_eq!(year(350), None);
         assert!(year(351).unwrap().ends_with("expires within 14 days"));

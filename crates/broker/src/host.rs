@@ -11,7 +11,7 @@ use timberline_node::{Lifecycle, WarningSubject, Warnings};
 use timberline_storage::disk::is_in_memory;
 
 /// Interval between checks that the blocking pool runs jobs.
-const LOOK_FOR_THREADS_EVERY: Duration = Duration::from_secs(5);
+const THREAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Lowers memory settings to fit the container's limit.
 pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
@@ -54,11 +54,11 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
 /// Warns while the blocking pool lacks threads. The test jobs also make the pool spawn a thread
 /// once it can.
 pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
-    const SHORT: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
+    const WARNING: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {
         let job = tokio::task::spawn_blocking(|| ());
-        tokio::time::sleep(LOOK_FOR_THREADS_EVERY).await;
-        let text = (!job.is_finished()).then(|| SHORT.to_owned());
+        tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
+        let text = (!job.is_finished()).then(|| WARNING.to_owned());
         lifecycle.warnings.set(WarningSubject::Threads, text);
     }
 }

@@ -11,7 +11,7 @@ use axum::routing::get;
 use tokio::task::JoinHandle;
 
 use timberline_node::{
-    Caller, DISK_IS_FULL, Listener, Liveness, Origin, Phase, Session, Which, newest_log,
+    Caller, DISK_IS_FULL, Listener, Liveness, MetricsPage, Origin, Phase, Session, newest_log,
     shown_config,
 };
 
@@ -49,20 +49,20 @@ pub(crate) fn serve(
             METRICS,
             get(async |slot: State<Slot>, request: Request| {
                 let session = request.extensions().get::<Session>();
-                let which = match session.is_some_and(Session::is_told_groups) {
-                    true => Which::Broker,
-                    false => Which::Nameless,
+                let which = match session.is_some_and(Session::sees_group_metrics) {
+                    true => MetricsPage::Broker,
+                    false => MetricsPage::Nameless,
                 };
                 page(slot, which).await
             }),
         )
         .route(
             "/metrics/detailed",
-            get(async |slot: State<Slot>| page(slot, Which::Detailed).await),
+            get(async |slot: State<Slot>| page(slot, MetricsPage::Detailed).await),
         )
         .route(
             "/metrics/kafka",
-            get(async |slot: State<Slot>| page(slot, Which::Kafka).await),
+            get(async |slot: State<Slot>| page(slot, MetricsPage::Kafka).await),
         )
         .merge(console::router(slot, lifecycle))
         .route("/debug/config", get(configuration))
@@ -114,7 +114,7 @@ async fn identify(
             };
         }
         if let Err(error) = allowed {
-            return console::refused(&error);
+            return console::error_response(&error);
         }
         request.extensions_mut().insert(session);
     } else if !is_open && access.mode == AccessMode::Enforce {
@@ -136,7 +136,7 @@ fn live(stuck: Option<String>) -> Response {
 
 async fn ready(State(slot): State<Slot>, start: &WaitingStart) -> Response {
     match slot.load_full() {
-        None => unavailable(start.why().as_deref().unwrap_or("starting")),
+        None => unavailable(start.reason().as_deref().unwrap_or("starting")),
         Some(node) => match node.not_ready() {
             Some(why) => unavailable(&why),
             // A broker with a full disk still serves reads.
@@ -153,7 +153,7 @@ async fn started(State(slot): State<Slot>) -> Response {
     }
 }
 
-async fn page(State(slot): State<Slot>, which: Which) -> Response {
+async fn page(State(slot): State<Slot>, which: MetricsPage) -> Response {
     let Some(node) = slot.load_full() else {
         return unavailable("starting");
     };

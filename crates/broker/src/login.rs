@@ -25,8 +25,10 @@ fn bearer(value: &[u8]) -> Option<&str> {
 
 /// The caller's user agent.
 pub(crate) fn software(headers: &HeaderMap) -> &str {
-    let said = headers.get(header::USER_AGENT);
-    said.and_then(|said| said.to_str().ok()).unwrap_or_default()
+    let agent = headers.get(header::USER_AGENT);
+    agent
+        .and_then(|agent| agent.to_str().ok())
+        .unwrap_or_default()
 }
 
 /// Authenticates the caller if the request has credentials.
@@ -37,7 +39,7 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
     let mode = session.config().access.mode;
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         return match session.must_log_in() {
-            true => Err(session.refuse_login("authentication is required")),
+            true => Err(session.reject_login("authentication is required")),
             false => {
                 session.note_caller();
                 Ok(())
@@ -48,15 +50,15 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
     if mode == AccessMode::Off {
         return Ok(());
     }
-    let must = mode == AccessMode::Enforce;
+    let required = mode == AccessMode::Enforce;
     let logged_in = match (basic(value.as_bytes()), bearer(value.as_bytes())) {
-        (Some((user, password)), _) => session.log_in(&user, &password, must).await,
-        (None, Some(token)) => session.log_in_by_token(token, must).await.map(drop),
-        _ => Err(session.refuse_login(
+        (Some((user, password)), _) => session.log_in(&user, &password, required).await,
+        (None, Some(token)) => session.log_in_by_token(token, required).await.map(drop),
+        _ => Err(session.reject_login(
             "`authorization` must be `Basic` with user and password, or `Bearer` with a token",
         )),
     };
-    match must {
+    match required {
         true => logged_in,
         false => Ok(()),
     }

@@ -25,7 +25,7 @@ impl WaitingStart {
     }
 
     /// Describes the wait; `None` if startup is not waiting for other brokers.
-    pub(crate) fn why(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         let why = self.lifecycle.waits_for()?;
         Some(match self.is_open {
             true => format!("this broker waits for other brokers: {why}"),
@@ -36,8 +36,8 @@ impl WaitingStart {
     }
 
     /// The error returned to callers.
-    pub(crate) fn refusal(&self) -> ApiError {
-        match self.why() {
+    pub(crate) fn rejection(&self) -> ApiError {
+        match self.reason() {
             Some(why) => ApiError::new(Reason::NoCluster, why),
             None => ApiError::new(Reason::Draining, "this broker is starting"),
         }

@@ -82,7 +82,7 @@ const CALLS: &[Call] = calls! {
 };
 
 #[test]
-fn every_call_in_every_version_there_and_back() {
+fn every_api_round_trips_in_every_version() {
     for call in CALLS {
         for version in call.api.versions.0..=call.api.versions.1 {
             (call.round)(version);

@@ -77,7 +77,7 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 }
 
 /// Compares in constant time.
-pub(crate) fn same(a: &[u8], b: &[u8]) -> bool {
+pub(crate) fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let differing = a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b));
     a.len() == b.len() && differing == 0
 }
@@ -129,7 +129,7 @@ impl Credential {
     }
 
     /// A fake credential that matches no password and is stable for each name.
-    pub(crate) fn of_nobody(mechanism: Mechanism, secret: &[u8], name: &str) -> Credential {
+    pub(crate) fn decoy(mechanism: Mechanism, secret: &[u8], name: &str) -> Credential {
         let mut salt = mechanism.sign(secret, name.as_bytes());
         salt.truncate(SALT_BYTES);
         Credential {
@@ -142,15 +142,15 @@ impl Credential {
     }
 
     /// Verifies a password. Takes about a millisecond, whatever the outcome.
-    pub fn fits(&self, password: &str) -> bool {
+    pub fn verify(&self, password: &str) -> bool {
         let salted = salt_password(self.mechanism, password, &self.salt, self.iterations);
         let key = self.mechanism.sign(&salted, b"Client Key");
-        same(&self.mechanism.hash(&key), &self.stored_key)
+        constant_time_eq(&self.mechanism.hash(&key), &self.stored_key)
     }
 
-    /// Spends the same time as [`Credential::fits`], for a user that does not exist.
-    pub fn fits_nobody(password: &str) -> bool {
-        Credential::of_nobody(Mechanism::Sha512, &[], "").fits(password)
+    /// Spends the same time as [`Credential::verify`], for a user that does not exist.
+    pub fn verify_decoy(password: &str) -> bool {
+        Credential::decoy(Mechanism::Sha512, &[], "").verify(password)
     }
 }
 
@@ -177,16 +177,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_fits_what_was_kept_of_it_and_no_other_does() {
+    fn only_the_correct_password_verifies() {
         for mechanism in Mechanism::ALL {
-            let kept = Credential::new(mechanism, "pencil", ITERATIONS);
-            assert!(kept.fits("pencil"));
-            assert!(!kept.fits("Pencil"));
-            assert!(!kept.fits(""));
+            let credential = Credential::new(mechanism, "pencil", ITERATIONS);
+            assert!(credential.verify("pencil"));
+            assert!(!credential.verify("Pencil"));
+            assert!(!credential.verify(""));
             let again = Credential::new(mechanism, "pencil", ITERATIONS);
-            assert_ne!(kept.salt, again.salt);
-            assert!(!format!("{kept:?}").contains(&format!("{:?}", kept.stored_key)));
+            assert_ne!(credential.salt, again.salt);
+            assert!(!format!("{credential:?}").contains(&format!("{:?}", credential.stored_key)));
         }
-        assert!(!Credential::fits_nobody(""));
+        assert!(!Credential::verify_decoy(""));
     }
 }

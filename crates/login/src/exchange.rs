@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::credential::{Credential, Mechanism, random, same};
+use crate::credential::{Credential, Mechanism, constant_time_eq, random};
 
 /// Maximum message size.
 const MESSAGE_BYTES_MAX: usize = 4096;
@@ -11,7 +11,7 @@ pub(crate) const NONCE_BYTES: usize = 18;
 
 /// An authentication failure. A wrong password and an unknown user are indistinguishable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum ScramError {
     /// The message is not valid SCRAM.
     #[error("malformed authentication message: {0}")]
     Malformed(&'static str),
@@ -22,7 +22,7 @@ pub enum Refused {
 
 /// The client's first message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct First {
+pub struct ClientFirst {
     /// The claimed user name.
     pub user: String,
     nonce: String,
@@ -41,24 +41,24 @@ pub struct Challenge {
     header: String,
     /// The first two messages, concatenated for signing.
     signed: String,
-    asked: String,
+    server_first: String,
 }
 
 /// The value of `KEY=VALUE`.
-pub(crate) fn attribute<'a>(text: Option<&'a str>, key: &str) -> Result<&'a str, Refused> {
+pub(crate) fn attribute<'a>(text: Option<&'a str>, key: &str) -> Result<&'a str, ScramError> {
     let value = text.and_then(|text| text.strip_prefix(key)?.strip_prefix('='));
-    value.ok_or(Refused::Malformed("an attribute is missing"))
+    value.ok_or(ScramError::Malformed("an attribute is missing"))
 }
 
 /// Unescapes a user name: `=2C` is a comma and `=3D` an equals sign.
-fn unescape(name: &str) -> Result<String, Refused> {
+fn unescape(name: &str) -> Result<String, ScramError> {
     let mut parts = name.split('=');
     let mut whole = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (character, rest) = match part.split_at_checked(2) {
             Some(("2C", rest)) => (',', rest),
             Some(("3D", rest)) => ('=', rest),
-            _ => return Err(Refused::Malformed("invalid escape in the name")),
+            _ => return Err(ScramError::Malformed("invalid escape in the name")),
         };
         whole.push(character);
         whole.push_str(rest);
@@ -66,44 +66,44 @@ fn unescape(name: &str) -> Result<String, Refused> {
     Ok(whole)
 }
 
-pub(crate) fn text(message: &[u8]) -> Result<&str, Refused> {
+pub(crate) fn text(message: &[u8]) -> Result<&str, ScramError> {
     if message.len() > MESSAGE_BYTES_MAX {
-        return Err(Refused::Malformed("the message is too long"));
+        return Err(ScramError::Malformed("the message is too long"));
     }
-    std::str::from_utf8(message).map_err(|_| Refused::Malformed("the message is not UTF-8"))
+    std::str::from_utf8(message).map_err(|_| ScramError::Malformed("the message is not UTF-8"))
 }
 
-impl First {
+impl ClientFirst {
     /// Reads `n,,n=USER,r=NONCE`.
     ///
     /// # Errors
-    /// [`Refused::Malformed`].
-    pub fn read(message: &[u8]) -> Result<First, Refused> {
+    /// [`ScramError::Malformed`].
+    pub fn read(message: &[u8]) -> Result<ClientFirst, ScramError> {
         let message = text(message)?;
         let mut parts = message.splitn(3, ',');
         let (binding, on_behalf) = (parts.next(), parts.next());
         let bare = parts
             .next()
-            .ok_or(Refused::Malformed("the header is missing"))?;
+            .ok_or(ScramError::Malformed("the header is missing"))?;
         if !matches!(binding, Some("n" | "y")) {
-            return Err(Refused::Malformed("channel binding is not supported"));
+            return Err(ScramError::Malformed("channel binding is not supported"));
         }
         let mut fields = bare.split(',');
         let user = unescape(attribute(fields.next(), "n")?)?;
         let nonce = attribute(fields.next(), "r")?;
         let on_behalf = on_behalf.unwrap_or_default();
         if !on_behalf.is_empty() && unescape(attribute(Some(on_behalf), "a")?)? != user {
-            return Err(Refused::Malformed(
+            return Err(ScramError::Malformed(
                 "authenticating on behalf of another user is not supported",
             ));
         }
         if user.is_empty() || nonce.is_empty() || !nonce.bytes().all(|b| b.is_ascii_graphic()) {
-            return Err(Refused::Malformed("invalid name or nonce"));
+            return Err(ScramError::Malformed("invalid name or nonce"));
         }
         if fields.next().is_some_and(|more| more.starts_with("m=")) {
-            return Err(Refused::Malformed("unknown extension"));
+            return Err(ScramError::Malformed("unknown extension"));
         }
-        Ok(First {
+        Ok(ClientFirst {
             user,
             nonce: nonce.to_owned(),
             bare: bare.to_owned(),
@@ -122,7 +122,7 @@ impl First {
         let known = known.filter(|known| known.mechanism == mechanism);
         let credential = known.cloned();
         let credential =
-            credential.unwrap_or_else(|| Credential::of_nobody(mechanism, secret, &self.user));
+            credential.unwrap_or_else(|| Credential::decoy(mechanism, secret, &self.user));
         let nonce = format!("{}{}", self.nonce, STANDARD.encode(random::<NONCE_BYTES>()));
         let salt = STANDARD.encode(&credential.salt);
         let asked = format!("r={nonce},s={salt},i={}", credential.iterations);
@@ -132,7 +132,7 @@ impl First {
             client_nonce: self.nonce,
             nonce,
             header: self.header,
-            asked,
+            server_first: asked,
         }
     }
 }
@@ -140,22 +140,22 @@ impl First {
 impl Challenge {
     /// The message to send to the client.
     pub fn message(&self) -> &str {
-        &self.asked
+        &self.server_first
     }
 
     /// Verifies the client's final message and returns the server's signature.
     ///
     /// # Errors
-    /// [`Refused`].
-    pub fn finish(self, message: &[u8]) -> Result<String, Refused> {
+    /// [`ScramError`].
+    pub fn finish(self, message: &[u8]) -> Result<String, ScramError> {
         let message = text(message)?;
         let (before, proof) = message
             .rsplit_once(",p=")
-            .ok_or(Refused::Malformed("the proof is missing"))?;
+            .ok_or(ScramError::Malformed("the proof is missing"))?;
         let mut fields = before.split(',');
         let header = attribute(fields.next(), "c")?;
         if STANDARD.decode(header).ok().as_deref() != Some(self.header.as_bytes()) {
-            return Err(Refused::Malformed(
+            return Err(ScramError::Malformed(
                 "the header differs from the first message",
             ));
         }
@@ -163,19 +163,19 @@ impl Challenge {
         let nonce = attribute(fields.next(), "r")?;
         let once = nonce.strip_prefix(&self.client_nonce);
         if nonce != self.nonce && once != Some(&self.nonce) {
-            return Err(Refused::Wrong);
+            return Err(ScramError::Wrong);
         }
         let proof = STANDARD.decode(proof);
-        let proof = proof.map_err(|_| Refused::Malformed("the proof is not base64"))?;
+        let proof = proof.map_err(|_| ScramError::Malformed("the proof is not base64"))?;
         let mechanism = self.credential.mechanism;
         let signed = format!("{},{before}", self.signed);
         let signature = mechanism.sign(&self.credential.stored_key, signed.as_bytes());
         if proof.len() != signature.len() {
-            return Err(Refused::Wrong);
+            return Err(ScramError::Wrong);
         }
         let key: Vec<u8> = proof.iter().zip(&signature).map(|(a, b)| a ^ b).collect();
-        if !same(&mechanism.hash(&key), &self.credential.stored_key) {
-            return Err(Refused::Wrong);
+        if !constant_time_eq(&mechanism.hash(&key), &self.credential.stored_key) {
+            return Err(ScramError::Wrong);
         }
         let server = mechanism.sign(&self.credential.server_key, signed.as_bytes());
         Ok(format!("v={}", STANDARD.encode(server)))
@@ -188,26 +188,26 @@ mod tests {
     use crate::{ITERATIONS, Prover};
 
     #[test]
-    fn who_knows_the_password_is_let_in_and_nobody_else() {
+    fn only_the_correct_password_authenticates() {
         for mechanism in Mechanism::ALL {
             let kept = Credential::new(mechanism, "pencil", ITERATIONS);
             let ask = |user: &str, password: &str, known| {
                 let mut prover = Prover::new(mechanism, user, password);
-                let read = First::read(prover.first().as_bytes()).unwrap();
+                let read = ClientFirst::read(prover.first().as_bytes()).unwrap();
                 assert_eq!(read.user, user);
                 let challenge = read.challenge(mechanism, known, b"secret");
-                let answer = prover.answer(challenge.message().as_bytes()).unwrap();
+                let answer = prover.respond(challenge.message().as_bytes()).unwrap();
                 (prover, challenge, answer)
             };
             let (prover, challenge, right) = ask("a,b=c", "pencil", Some(&kept));
             let own = challenge.finish(right.as_bytes()).unwrap();
             assert_eq!(prover.check(own.as_bytes()), Ok(()));
-            assert_eq!(prover.check(b"v=AAAA"), Err(Refused::Wrong));
+            assert_eq!(prover.check(b"v=AAAA"), Err(ScramError::Wrong));
             // Replay the message against another challenge.
             let (_, challenge, _) = ask("a,b=c", "pencil", Some(&kept));
-            assert_eq!(challenge.finish(right.as_bytes()), Err(Refused::Wrong));
+            assert_eq!(challenge.finish(right.as_bytes()), Err(ScramError::Wrong));
             let (_, challenge, wrong) = ask("a", "pen", Some(&kept));
-            assert_eq!(challenge.finish(wrong.as_bytes()), Err(Refused::Wrong));
+            assert_eq!(challenge.finish(wrong.as_bytes()), Err(ScramError::Wrong));
             // An unknown user gets a stable salt and the same error.
             let salt = |asked: &str| asked.split(',').nth(1).unwrap().to_owned();
             let (_, challenge, guess) = ask("nobody", "pencil", None);
@@ -215,7 +215,7 @@ mod tests {
             let (_, other, _) = ask("none", "pencil", None);
             assert_eq!(salt(challenge.message()), salt(again.message()));
             assert_ne!(salt(challenge.message()), salt(other.message()));
-            assert_eq!(challenge.finish(guess.as_bytes()), Err(Refused::Wrong));
+            assert_eq!(challenge.finish(guess.as_bytes()), Err(ScramError::Wrong));
         }
     }
 
@@ -225,22 +225,22 @@ mod tests {
         let kept = Credential::new(mechanism, "pencil", ITERATIONS);
         for (password, fits) in [("pencil", true), ("pen", false)] {
             let mut prover = Prover::new(mechanism, "a", password);
-            let first = First::read(prover.first().as_bytes()).unwrap();
+            let first = ClientFirst::read(prover.first().as_bytes()).unwrap();
             let own = first.nonce.clone();
             let challenge = first.challenge(mechanism, Some(&kept), b"");
             let asked = challenge.message().as_bytes();
-            let answer = prover.answer_as(asked, |nonce| format!("{own}{nonce}"));
+            let answer = prover.respond_with(asked, |nonce| format!("{own}{nonce}"));
             let last = challenge.finish(answer.unwrap().as_bytes());
             assert_eq!(last.is_ok(), fits);
         }
         // Another client's nonce is rejected.
         let mut prover = Prover::new(mechanism, "a", "pencil");
-        let first = First::read(prover.first().as_bytes()).unwrap();
+        let first = ClientFirst::read(prover.first().as_bytes()).unwrap();
         let challenge = first.challenge(mechanism, Some(&kept), b"");
         let asked = challenge.message().as_bytes();
-        let answer = prover.answer_as(asked, |nonce| format!("x{nonce}"));
+        let answer = prover.respond_with(asked, |nonce| format!("x{nonce}"));
         let last = challenge.finish(answer.unwrap().as_bytes());
-        assert_eq!(last, Err(Refused::Wrong));
+        assert_eq!(last, Err(ScramError::Wrong));
     }
 
     /// The example of RFC 7677, section 3, whose nonce and salt are given.
@@ -264,7 +264,7 @@ mod tests {
             nonce: nonce.to_owned(),
             header: "n,,".to_owned(),
             signed: format!("n=user,r=rOprNGfwEbeRWgbNEkqO,{asked}"),
-            asked,
+            server_first: asked,
         };
         let last = format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
         assert_eq!(
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_login_is_refused() {
+    fn malformed_messages_are_rejected() {
         for (message, why) in [
             ("", "the header is missing"),
             ("n,,", "an attribute is missing"),
@@ -290,15 +290,18 @@ mod tests {
             ("n,,m=x,n=a,r=b", "an attribute is missing"),
         ] {
             assert_eq!(
-                First::read(message.as_bytes()),
-                Err(Refused::Malformed(why)),
+                ClientFirst::read(message.as_bytes()),
+                Err(ScramError::Malformed(why)),
                 "{message}"
             );
         }
-        assert_eq!(First::read(b"n,a=x=2Cy,n=x=2Cy,r=b").unwrap().user, "x,y");
-        assert!(First::read(&[0xff; 9]).is_err());
-        assert!(First::read(&vec![b'n'; MESSAGE_BYTES_MAX + 1]).is_err());
-        let first = First::read(b"n,,n=a,r=b").unwrap();
+        assert_eq!(
+            ClientFirst::read(b"n,a=x=2Cy,n=x=2Cy,r=b").unwrap().user,
+            "x,y"
+        );
+        assert!(ClientFirst::read(&[0xff; 9]).is_err());
+        assert!(ClientFirst::read(&vec![b'n'; MESSAGE_BYTES_MAX + 1]).is_err());
+        let first = ClientFirst::read(b"n,,n=a,r=b").unwrap();
         for message in ["", "p=", "c=biws,r=x", "c=eSws,r=x,p=AA==", ",p=AA=="] {
             let challenge = first.clone().challenge(Mechanism::Sha256, None, b"");
             assert!(challenge.finish(message.as_bytes()).is_err(), "{message}");

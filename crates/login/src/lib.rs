@@ -7,14 +7,14 @@
 //! never stored or displayed.
 #![forbid(unsafe_code)]
 
+mod cache;
 mod credential;
 mod exchange;
-mod proven;
 mod prover;
 mod token;
 
+pub use cache::PasswordCache;
 pub use credential::{Credential, ITERATIONS, ITERATIONS_MAX, Mechanism};
-pub use exchange::{Challenge, First, Refused};
-pub use proven::Proven;
+pub use exchange::{Challenge, ClientFirst, ScramError};
 pub use prover::Prover;
 pub use token::{BadToken, Bearer, Expected, LEEWAY_S, TokenKeys};

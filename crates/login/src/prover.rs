@@ -3,8 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::credential::{ITERATIONS_MAX, Mechanism, random, salt_password, same};
-use crate::exchange::{NONCE_BYTES, Refused, attribute, text};
+use crate::credential::{ITERATIONS_MAX, Mechanism, constant_time_eq, random, salt_password};
+use crate::exchange::{NONCE_BYTES, ScramError, attribute, text};
 
 /// A SCRAM client.
 pub struct Prover {
@@ -38,34 +38,34 @@ impl Prover {
     /// Responds to the server's challenge.
     ///
     /// # Errors
-    /// [`Refused::Malformed`], including for an excessive iteration count.
-    pub fn answer(&mut self, asked: &[u8]) -> Result<String, Refused> {
-        self.answer_as(asked, str::to_owned)
+    /// [`ScramError::Malformed`], including for an excessive iteration count.
+    pub fn respond(&mut self, challenge: &[u8]) -> Result<String, ScramError> {
+        self.respond_with(challenge, str::to_owned)
     }
 
-    /// Like [`Prover::answer`], with a function that transforms the nonce.
-    pub(crate) fn answer_as(
+    /// Like [`Prover::respond`], with a function that transforms the nonce.
+    pub(crate) fn respond_with(
         &mut self,
-        asked: &[u8],
-        say: impl Fn(&str) -> String,
-    ) -> Result<String, Refused> {
-        let asked = text(asked)?;
-        let mut fields = asked.split(',');
+        challenge: &[u8],
+        map_nonce: impl Fn(&str) -> String,
+    ) -> Result<String, ScramError> {
+        let challenge = text(challenge)?;
+        let mut fields = challenge.split(',');
         let nonce = attribute(fields.next(), "r")?;
         let salt = STANDARD.decode(attribute(fields.next(), "s")?);
-        let salt = salt.map_err(|_| Refused::Malformed("the salt is not base64"))?;
+        let salt = salt.map_err(|_| ScramError::Malformed("the salt is not base64"))?;
         let iterations = attribute(fields.next(), "i")?.parse().ok();
         let iterations = iterations.filter(|count| (1..=8 * ITERATIONS_MAX).contains(count));
         let iterations =
-            iterations.ok_or(Refused::Malformed("the number of iterations is invalid"))?;
+            iterations.ok_or(ScramError::Malformed("the number of iterations is invalid"))?;
         if !nonce.starts_with(&self.nonce) || nonce == self.nonce {
-            return Err(Refused::Malformed("the nonce does not match"));
+            return Err(ScramError::Malformed("the nonce does not match"));
         }
         let mechanism = self.mechanism;
         let salted = salt_password(mechanism, &self.password, &salt, iterations);
         let key = mechanism.sign(&salted, b"Client Key");
-        let before = format!("c=biws,r={}", say(nonce));
-        let signed = format!("{},{asked},{before}", self.bare);
+        let before = format!("c=biws,r={}", map_nonce(nonce));
+        let signed = format!("{},{challenge},{before}", self.bare);
         let signature = mechanism.sign(&mechanism.hash(&key), signed.as_bytes());
         let proof: Vec<u8> = key.iter().zip(signature).map(|(a, b)| a ^ b).collect();
         let server_key = mechanism.sign(&salted, b"Server Key");
@@ -76,12 +76,13 @@ impl Prover {
     /// Verifies the server's signature.
     ///
     /// # Errors
-    /// [`Refused::Wrong`].
-    pub fn check(&self, last: &[u8]) -> Result<(), Refused> {
+    /// [`ScramError::Wrong`].
+    pub fn check(&self, last: &[u8]) -> Result<(), ScramError> {
         let proof = STANDARD.decode(attribute(Some(text(last)?), "v")?);
-        match proof.is_ok_and(|proof| !proof.is_empty() && same(&proof, &self.expected)) {
+        match proof.is_ok_and(|proof| !proof.is_empty() && constant_time_eq(&proof, &self.expected))
+        {
             true => Ok(()),
-            false => Err(Refused::Wrong),
+            false => Err(ScramError::Wrong),
         }
     }
 }

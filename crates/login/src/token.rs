@@ -30,7 +30,7 @@ pub enum BadToken {
     Time,
     /// The issuer or audience does not match.
     #[error("the token is from another issuer or for another audience")]
-    NotForHere,
+    WrongIssuerOrAudience,
 }
 
 #[derive(Deserialize)]
@@ -211,7 +211,7 @@ impl TokenKeys {
             Audience::Some(all) => all.contains(&expected.audience),
         };
         if claims.iss != expected.issuer || !is_for_here {
-            return Err(BadToken::NotForHere);
+            return Err(BadToken::WrongIssuerOrAudience);
         }
         let until_s = claims.exp as i64;
         let begins = claims.nbf.unwrap_or_default() as i64;
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lets_in_whom_it_names() {
+    fn a_valid_token_authenticates_its_subject() {
         let signer = signer();
         let bearer = signer.check(&signer.token(HEADER, &claims("", "")));
         let expected = Bearer {
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_proves_nothing_is_refused() {
+    fn invalid_tokens_are_rejected() {
         let signer = signer();
         let good = claims("", "");
         for (header, why) in [
@@ -329,8 +329,12 @@ mod tests {
         for (change, to, why) in [
             ("2000", "900", BadToken::Time),
             ("500", "1100", BadToken::Time),
-            ("https://id", "https://other", BadToken::NotForHere),
-            ("timberline", "other", BadToken::NotForHere),
+            (
+                "https://id",
+                "https://other",
+                BadToken::WrongIssuerOrAudience,
+            ),
+            ("timberline", "other", BadToken::WrongIssuerOrAudience),
             ("ann", "", BadToken::Malformed),
             (r#""exp":2000,"#, "", BadToken::Malformed),
             (r#""aud":["x","timberline"],"#, "", BadToken::Malformed),

@@ -17,7 +17,7 @@ use crate::trace::Way;
 
 /// A produce response queued for a stream.
 #[derive(Debug)]
-pub struct Answer {
+pub struct BatchAck {
     /// The correlation ID of the batch.
     pub correlation_id: u64,
     /// The topic ID.
@@ -33,27 +33,27 @@ pub struct Answer {
 /// The response queue of one produce stream.
 #[derive(Debug, Default)]
 pub struct AckSink {
-    answers: Mutex<Vec<Answer>>,
+    responses: Mutex<Vec<BatchAck>>,
     waker: AtomicWaker,
 }
 
 impl AckSink {
     /// Moves all queued responses into `into`. Returns `Pending` if there are none.
-    pub fn poll(&self, context: &mut Context<'_>, into: &mut Vec<Answer>) -> Poll<()> {
+    pub fn poll(&self, context: &mut Context<'_>, into: &mut Vec<BatchAck>) -> Poll<()> {
         self.waker.register(context.waker());
-        let mut answers = self.answers.lock();
-        if answers.is_empty() {
+        let mut responses = self.responses.lock();
+        if responses.is_empty() {
             return Poll::Pending;
         }
-        into.append(&mut answers);
+        into.append(&mut responses);
         Poll::Ready(())
     }
 
     /// Returns true if the queue was empty, in which case the caller must wake the stream.
-    fn push(&self, answer: Answer) -> bool {
-        let mut answers = self.answers.lock();
-        answers.push(answer);
-        answers.len() == 1
+    fn push(&self, response: BatchAck) -> bool {
+        let mut responses = self.responses.lock();
+        responses.push(response);
+        responses.len() == 1
     }
 }
 
@@ -71,7 +71,7 @@ impl Wakes {
     }
 }
 
-enum To {
+enum Recipient {
     Stream {
         sink: Arc<AckSink>,
         correlation_id: u64,
@@ -81,13 +81,13 @@ enum To {
 
 /// The pending response to a batch, with its permit for in-flight bytes.
 pub(crate) struct Ticket {
-    to: To,
+    to: Recipient,
     permit: Permit,
     bytes: u64,
     /// The record count. `None` for internal writes, which client metrics exclude.
     records: Option<u64>,
     started: Instant,
-    way: Way,
+    trace: Way,
 }
 
 impl Ticket {
@@ -101,7 +101,7 @@ impl Ticket {
     ) -> Ticket {
         let sink = Arc::clone(sink);
         Ticket {
-            to: To::Stream {
+            to: Recipient::Stream {
                 sink,
                 correlation_id,
             },
@@ -109,7 +109,7 @@ impl Ticket {
             bytes,
             records: Some(records),
             started: Instant::now(),
-            way: Way::default(),
+            trace: Way::default(),
         }
     }
 
@@ -121,17 +121,17 @@ impl Ticket {
         records: u64,
     ) -> Ticket {
         Ticket {
-            to: To::Call(sender),
+            to: Recipient::Call(sender),
             permit,
             bytes,
             records: Some(records),
             started: Instant::now(),
-            way: Way::default(),
+            trace: Way::default(),
         }
     }
 
     /// Creates a ticket for an internal write.
-    pub(crate) fn of_broker(
+    pub(crate) fn for_broker(
         sender: oneshot::Sender<Outcome>,
         permit: Permit,
         bytes: u64,
@@ -143,14 +143,14 @@ impl Ticket {
     }
 
     /// Attaches the batch's trace.
-    pub(crate) fn traced(mut self, way: Way) -> Ticket {
-        self.way = way;
+    pub(crate) fn traced(mut self, trace: Way) -> Ticket {
+        self.trace = trace;
         self
     }
 
     /// The batch's trace.
-    pub(crate) fn way(&mut self) -> &mut Way {
-        &mut self.way
+    pub(crate) fn trace_mut(&mut self) -> &mut Way {
+        &mut self.trace
     }
 
     /// The partition the batch is for.
@@ -186,22 +186,22 @@ impl Ticket {
 
     fn deliver(self, outcome: Outcome) -> Option<Arc<AckSink>> {
         let (topic, partition) = (self.partition().topic, self.partition().number);
-        self.way.answered(&outcome);
+        self.trace.answered(&outcome);
         match self.to {
-            To::Stream {
+            Recipient::Stream {
                 sink,
                 correlation_id,
             } => {
-                let answer = Answer {
+                let response = BatchAck {
                     correlation_id,
                     topic,
                     partition,
                     bytes: self.bytes,
                     outcome,
                 };
-                sink.push(answer).then_some(sink)
+                sink.push(response).then_some(sink)
             }
-            To::Call(sender) => {
+            Recipient::Call(sender) => {
                 let _ = sender.send(outcome);
                 None
             }

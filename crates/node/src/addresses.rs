@@ -15,11 +15,11 @@ use timberline_tls::{dial_prepared, resolve};
 use crate::config::{BrokerConfig, ConfigError};
 
 /// Timeout for resolving a seed's name.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks that the host still has its address.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between searches for a better address while the current one works.
-const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 /// The kernel's IPv4 routing table. Gateways are hexadecimal, with their bytes swapped.
 const ROUTES: &str = "/proc/net/route";
 /// Lists the host's IPv6 addresses, one per line: address, interface, prefix length, scope and
@@ -64,9 +64,9 @@ impl OwnHost {
                 &listen.kafka_external_advertise,
             ),
         ];
-        let mut missing = keys.into_iter().filter_map(|(key, address, told)| {
+        let mut missing = keys.into_iter().filter_map(|(key, address, configured)| {
             let address = address.filter(|address| address.ip().is_unspecified())?;
-            is_missing(told).then_some((key, address))
+            is_missing(configured).then_some((key, address))
         });
         let Some((key, address)) = missing
             .next()
@@ -77,7 +77,7 @@ impl OwnHost {
         let mut seeds = Vec::new();
         for seed in &config.cluster.seeds.0 {
             let found = tokio::net::lookup_host(seed.as_str());
-            if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_WITHIN, found).await {
+            if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIMEOUT, found).await {
                 seeds.push(
                     found
                         .filter(|one| one.is_ipv4() || address.is_ipv6())
@@ -85,10 +85,10 @@ impl OwnHost {
                 );
             }
         }
-        match among(&seeds, listen.peer.port(), source_for) {
+        match choose_address(&seeds, listen.peer.port(), source_for) {
             Some(host) => {
                 let table = std::fs::read_to_string(IPV6_ADDRESSES).unwrap_or_default();
-                Ok(OwnHost(Some(lasting(host, &table))))
+                Ok(OwnHost(Some(stable_address(host, &table))))
             }
             None => Err(ConfigError::Conflict {
                 key,
@@ -110,13 +110,13 @@ impl OwnHost {
         let mut had_it = true;
         let mut looked_up = Instant::now();
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let has_it = !is_lost(own);
             if std::mem::replace(&mut had_it, has_it) && !has_it {
                 tracing::warn!(address = %own, "this host has lost the address that it advertises");
             }
             let works = has_it && !is_unreached();
-            if works && looked_up.elapsed() < LOOK_UP_EVERY {
+            if works && looked_up.elapsed() < LOOKUP_INTERVAL {
                 continue;
             }
             looked_up = Instant::now();
@@ -131,7 +131,7 @@ impl OwnHost {
             }
             // A route alone proves nothing: while a switch restarts, another network's default
             // route remains. The original route may be back by now.
-            if a_seed_answers(config).await && found().await == Some(new) {
+            if any_seed_reachable(config).await && found().await == Some(new) {
                 return new;
             }
         }
@@ -166,10 +166,10 @@ async fn is_seed(config: &BrokerConfig, host: IpAddr) -> bool {
 }
 
 /// Whether any seed accepts a connection.
-async fn a_seed_answers(config: &BrokerConfig) -> bool {
+async fn any_seed_reachable(config: &BrokerConfig) -> bool {
     let seeds = config.cluster.seeds.0.iter();
     let dial = |seed| dial_prepared(seed, Some(config.listen.peer), |_| Ok(()));
-    let dialed = seeds.map(|seed| tokio::time::timeout(LOOK_EVERY, dial(seed.as_str())));
+    let dialed = seeds.map(|seed| tokio::time::timeout(CHECK_INTERVAL, dial(seed.as_str())));
     join_all(dialed)
         .await
         .iter()
@@ -177,28 +177,28 @@ async fn a_seed_answers(config: &BrokerConfig) -> bool {
 }
 
 /// Whether a configured address lacks a specific host.
-fn is_missing(told: &str) -> bool {
-    told.is_empty() || names_no_host(told).is_some()
+fn is_missing(configured: &str) -> bool {
+    configured.is_empty() || wildcard_port(configured).is_some()
 }
 
 /// Returns the port if the address is a wildcard address.
-fn names_no_host(told: &str) -> Option<u16> {
-    let address: SocketAddr = told.parse().ok()?;
+fn wildcard_port(configured: &str) -> Option<u16> {
+    let address: SocketAddr = configured.parse().ok()?;
     address.ip().is_unspecified().then_some(address.port())
 }
 
 /// The address to advertise to a client that connected to `reached`, which replaces a wildcard
 /// host.
-pub(crate) fn as_reached(told: &str, reached: Option<IpAddr>) -> String {
-    match names_no_host(told).zip(reached) {
+pub(crate) fn as_reached(configured: &str, reached: Option<IpAddr>) -> String {
+    match wildcard_port(configured).zip(reached) {
         Some((port, host)) => SocketAddr::new(host, port).to_string(),
-        None => told.to_owned(),
+        None => configured.to_owned(),
     }
 }
 
 /// Chooses this host's address: a seed that matches this host and port, or else the source address
 /// for reaching the seeds, preferably remote ones. `seeds` holds each seed's resolved addresses.
-fn among(
+fn choose_address(
     seeds: &[Vec<SocketAddr>],
     port: u16,
     source_for: impl Fn(SocketAddr) -> Option<IpAddr>,
@@ -236,7 +236,7 @@ fn among(
 
 /// Replaces a temporary IPv6 address, which the host prefers for outgoing connections but drops
 /// within days, with the stable address in the same network.
-fn lasting(host: IpAddr, table: &str) -> IpAddr {
+fn stable_address(host: IpAddr, table: &str) -> IpAddr {
     // From linux/if_addr.h.
     const TEMPORARY: u128 = 0x01;
     const DEPRECATED_OR_TENTATIVE: u128 = 0x20 | 0x40;
@@ -311,15 +311,15 @@ mod tests {
             true => Some(own),
             false => Some("192.168.0.2".parse().unwrap()),
         };
-        assert_eq!(among(&seeds, 7172, source), Some(own));
+        assert_eq!(choose_address(&seeds, 7172, source), Some(own));
         // The broker is not a seed.
         let source = |_| Some("10.0.0.9".parse().unwrap());
-        assert_eq!(among(&seeds, 7072, source), source(seeds[0][0]));
-        assert_eq!(among(&seeds, 7072, |_| None), None);
+        assert_eq!(choose_address(&seeds, 7072, source), source(seeds[0][0]));
+        assert_eq!(choose_address(&seeds, 7072, |_| None), None);
     }
 
     #[test]
-    fn an_address_that_every_host_has_is_not_told() {
+    fn an_address_common_to_all_hosts_is_not_advertised() {
         let name = |host: u8| {
             let addresses = [[172, 17, 0, 1], [10, 0, 0, host]];
             addresses.map(|ip| SocketAddr::from((ip, 7072))).to_vec()
@@ -329,7 +329,10 @@ mod tests {
         for host in [2, 4] {
             let own = name(host)[1].ip();
             let source = |to: SocketAddr| Some(if to.ip() == bridge { bridge } else { own });
-            assert_eq!(among(&[1, 2, 3].map(name), 7072, source), Some(own));
+            assert_eq!(
+                choose_address(&[1, 2, 3].map(name), 7072, source),
+                Some(own)
+            );
         }
         // The second seed reaches the others from a third address.
         let (own, third) = (name(2)[1].ip(), name(9)[1].ip());
@@ -340,11 +343,14 @@ mod tests {
                 third
             })
         };
-        assert_eq!(among(&[1, 2, 3].map(name), 7072, source), Some(own));
+        assert_eq!(
+            choose_address(&[1, 2, 3].map(name), 7072, source),
+            Some(own)
+        );
     }
 
     #[test]
-    fn an_address_is_told_that_leads_here() {
+    fn the_advertised_address_is_reachable() {
         let bound = |text: &str| text.parse::<SocketAddr>().unwrap();
         let found = OwnHost(Some("10.0.0.2".parse().unwrap()));
         assert_eq!(found.advertised("", bound("0.0.0.0:1")), "10.0.0.2:1");
@@ -364,17 +370,17 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_address_gives_way_to_the_lasting_one_of_its_network() {
+    fn a_temporary_address_is_replaced_by_the_stable_one_in_its_network() {
         let table = "\
             fd000000000000010000000000000005 02 40 00 80 eth0\n\
             fd00000000000000aaaa000000000001 02 40 00 01 eth0\n\
             fd000000000000000000000000000004 02 40 00 20 eth0\n\
             fd000000000000000000000000000005 02 40 00 00 eth0\n\
             fd000000000000000000000000000006 02 40 00 80 eth0\n";
-        let told = |host: &str| lasting(host.parse().unwrap(), table).to_string();
-        assert_eq!(told("fd00::aaaa:0:0:1"), "fd00::5");
-        assert_eq!(told("fd00::6"), "fd00::6");
-        assert_eq!(told("10.0.0.1"), "10.0.0.1");
+        let configured = |host: &str| stable_address(host.parse().unwrap(), table).to_string();
+        assert_eq!(configured("fd00::aaaa:0:0:1"), "fd00::5");
+        assert_eq!(configured("fd00::6"), "fd00::6");
+        assert_eq!(configured("10.0.0.1"), "10.0.0.1");
     }
 
     #[test]

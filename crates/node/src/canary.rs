@@ -90,7 +90,7 @@ impl CanaryTopic {
     }
 
     /// A broker's canary metrics: round-trip times and seconds of unavailability.
-    pub fn figures(&self, broker: i32) -> (Histogram, Counter) {
+    pub fn metrics(&self, broker: i32) -> (Histogram, Counter) {
         self.0.metrics.canary(broker)
     }
 

@@ -63,7 +63,7 @@ pub(crate) struct Core {
     /// Identifies the current boot of the data directory.
     pub(crate) boot: Boot,
     /// Whether this boot has been checked against the metadata.
-    pub(crate) judged: AtomicBool,
+    pub(crate) boot_verified: AtomicBool,
     /// Whether peers respond to this broker but none of them connects to it.
     pub(crate) is_unreached: AtomicBool,
     /// The time of the last attempt to raise the feature level for groups.
@@ -143,7 +143,7 @@ impl Core {
             let known = known.and_then(|topic| topic.partition(partition.number));
             known.is_some_and(|known| known.replicas.len() > 1)
         };
-        if !(has_others && self.damage.is_hopeful(partition.replica)) {
+        if !(has_others && self.damage.expects_repair(partition.replica)) {
             return error;
         }
         let why = "the record is damaged in the leader's replica and is being fetched from another replica";
@@ -211,7 +211,7 @@ impl Core {
     }
 
     /// Whether this broker has been without a controller for longer than elections take.
-    pub(crate) fn lonely(&self) -> Option<String> {
+    pub(crate) fn missing_controller(&self) -> Option<String> {
         let missed = self.cluster.without_controller_for();
         let missed = missed.filter(|span| *span >= CONTROLLER_GRACE)?;
         Some(format!(
@@ -224,7 +224,10 @@ impl Core {
     pub(crate) fn not_ready_while_serving(&self) -> Option<String> {
         match self.is_unreached.load(Ordering::Relaxed) {
             true => Some(UNREACHED.to_owned()),
-            false => self.lifecycle.stalled().or_else(|| self.lonely()),
+            false => self
+                .lifecycle
+                .stalled()
+                .or_else(|| self.missing_controller()),
         }
     }
 

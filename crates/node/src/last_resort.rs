@@ -23,8 +23,8 @@ use timberline_storage::{EntryKind, Listener, Log, ReplicaId, Store, StoreOption
 use uuid::Uuid;
 
 use crate::metadata::group::metadata_log_config;
-use crate::metadata::images;
 use crate::metadata::recover;
+use crate::metadata::snapshots;
 use crate::partition::METADATA_REPLICA;
 use crate::partition::{GENERATIONS_MAX, metadata_node_of};
 use crate::{Error, clock};
@@ -129,7 +129,7 @@ pub fn force_recover(
     if !dry_run {
         opened.write(&plan)?;
     }
-    Ok(plan.told)
+    Ok(plan.summary)
 }
 
 fn refused(why: impl Into<String>) -> Error {
@@ -148,7 +148,7 @@ struct Opened {
 
 /// The changes that unclean recovery will write.
 struct Plan {
-    told: Recovered,
+    summary: Recovered,
     begin: pb::BeginGeneration,
     sole: Member,
 }
@@ -293,7 +293,7 @@ impl Opened {
                 broker: me,
             },
             begin,
-            told: Recovered {
+            summary: Recovered {
                 generation,
                 term,
                 others: others.copied().collect(),
@@ -326,13 +326,13 @@ impl Opened {
             request_id: String::new(),
         };
         let payload = command.encode_to_vec();
-        let term = plan.told.term;
+        let term = plan.summary.term;
         self.log.reserve(payload.len() as u64)?;
         let begun = self
             .log
             .append(term, EntryKind::Command, payload.into(), clock::now_ms())?;
         let last = recover::append(&self.log, &self.membership, plan.sole, begun.index, term)?;
-        let running = self.store.start(Arc::new(Deaf))?;
+        let running = self.store.start(Arc::new(NoopListener))?;
         let deadline = Instant::now() + SYNC_WITHIN;
         while self.log.durable_index() < last || !self.log.is_hard_state_durable() {
             if let Some(why) = self.store.poisoned() {
@@ -347,7 +347,7 @@ impl Opened {
         }
         running.stop()?;
         tracing::warn!(
-            generation = plan.told.generation,
+            generation = plan.summary.generation,
             epoch = leader_epoch(term),
             "the metadata was recovered from this directory"
         );
@@ -359,7 +359,7 @@ impl Opened {
 fn replay(log: &Arc<Log>) -> Result<Table, Error> {
     let mut table = Table::default();
     let mut failed = None;
-    let replayed = log.replay(images::begin(log)?, |entry| {
+    let replayed = log.replay(snapshots::begin(log)?, |entry| {
         if entry.kind != EntryKind::Command {
             return Ok(());
         }
@@ -383,9 +383,9 @@ fn replay(log: &Arc<Log>) -> Result<Table, Error> {
 }
 
 /// Ignores notifications, because the caller polls for durability.
-struct Deaf;
+struct NoopListener;
 
-impl Listener for Deaf {
+impl Listener for NoopListener {
     fn durable(&self, _updates: &[(ReplicaId, u64)]) {}
 
     fn poisoned(&self, _why: &str) {}

@@ -55,7 +55,6 @@ mod leadership;
 mod lifecycle;
 mod listen;
 mod live;
-mod machines;
 mod metadata;
 mod metrics;
 mod node;
@@ -69,11 +68,12 @@ mod refusals;
 mod session;
 mod shard;
 mod start;
+mod state_machines;
 mod trace;
 mod transactions;
 mod warnings;
 
-pub use ack::{AckSink, Answer};
+pub use ack::{AckSink, BatchAck};
 pub use addresses::OwnHost;
 pub use canary::CanaryTopic;
 #[cfg(feature = "simulation")]
@@ -90,15 +90,15 @@ pub use live::Liveness;
 pub use metadata::simulated;
 pub use metrics::{Metrics, catalog::reference_markdown as metrics_reference};
 pub use node::{DISK_IS_FULL, Node};
-pub use pages::Which;
+pub use pages::MetricsPage;
 pub use partition::{Acked, Ends, Outcome, Signal};
-pub use positions::{Position, Question};
-pub use quiet::Quiet;
+pub use positions::{Position, PositionQuery};
+pub use quiet::LogLimiter;
 pub use refusals::MALFORMED;
 pub use session::{
-    AnswerTo, Asked, Call, Caller, Cold, Doubt, EpochEnd, Epochs, Flow, Isolation, Member, Next,
-    Operation, Overview, ProducerIdentity, QueuedCommit, Reader, Reading, Resource, Said, Sending,
-    Session, TransactionEnd, Via, Watch,
+    Call, Caller, Cold, Confirmation, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, Next,
+    Operation, Overview, PendingScram, ProduceMode, ProducerIdentity, QueuedCommit, ReadOptions,
+    Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
 };
 pub use start::{Descriptors, RunningNode, Start, takes};
 pub use timberline_state::transactions::api::{

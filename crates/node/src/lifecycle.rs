@@ -33,7 +33,7 @@ pub struct Lifecycle {
     /// What startup is waiting for from other brokers.
     waits_for: watch::Sender<Option<String>>,
     /// The fatal error that is stopping the broker.
-    given_up: watch::Sender<Option<String>>,
+    fatal_error: watch::Sender<Option<String>>,
     /// A description of the stalled threads.
     stalled: watch::Sender<Option<String>>,
     /// Current warnings.
@@ -56,7 +56,7 @@ impl Lifecycle {
             idle: Notify::new(),
             unaware: watch::Sender::new(0),
             waits_for: watch::Sender::new(None),
-            given_up: watch::Sender::new(None),
+            fatal_error: watch::Sender::new(None),
             stalled: watch::Sender::new(None),
             warnings: Warnings::default(),
             hang_up: Notify::new(),
@@ -138,7 +138,7 @@ impl Lifecycle {
 
     /// Drains the broker because of a fatal error. Only the first reason is kept.
     pub fn give_up(&self, why: &str) {
-        let first = self.given_up.send_if_modified(|known| {
+        let first = self.fatal_error.send_if_modified(|known| {
             let first = known.is_none();
             known.get_or_insert_with(|| why.to_owned());
             first
@@ -152,13 +152,13 @@ impl Lifecycle {
     }
 
     /// The fatal error, if any.
-    pub fn why_given_up(&self) -> Option<String> {
-        self.given_up.borrow().clone()
+    pub fn abandonment_reason(&self) -> Option<String> {
+        self.fatal_error.borrow().clone()
     }
 
     /// Completes when a fatal error occurs.
     pub async fn gave_up(&self) {
-        let mut given_up = self.given_up.subscribe();
+        let mut given_up = self.fatal_error.subscribe();
         // The sender lives as long as `self`.
         let _ = given_up.wait_for(Option::is_some).await;
     }

@@ -24,7 +24,7 @@ use tonic::transport::server::Connected;
 use crate::Error;
 use crate::addresses::reached_by;
 use crate::lifecycle::Lifecycle;
-use crate::quiet::Quiet;
+use crate::quiet::LogLimiter;
 
 /// Bytes of HTTP/2's connection preface (RFC 9113, section 3.4); an HTTP/1.1 request is not
 /// shorter.
@@ -50,7 +50,7 @@ pub struct Listener {
     connections: IntGauge,
     lifecycle: Arc<Lifecycle>,
     /// TLS settings. `None` for plaintext only.
-    takes: Option<Takes>,
+    tls: Option<Takes>,
     /// Rate limiter for logging failures, by address and reason.
     failures: Arc<Failures>,
     /// File descriptors at or above this number are reserved for other uses.
@@ -78,7 +78,7 @@ impl Drop for AddressSlot {
     }
 }
 
-type Failures = Quiet<(IpAddr, String)>;
+type Failures = LogLimiter<(IpAddr, String)>;
 
 impl Listener {
     /// Binds the address set by a configuration key. Also returns the address actually bound.
@@ -114,7 +114,7 @@ impl Listener {
             first_bytes: FIRST_BYTES,
             connections,
             lifecycle: Arc::clone(lifecycle),
-            takes: None,
+            tls: None,
             failures: Arc::default(),
             descriptors_below: usize::MAX,
             address_max: 0,
@@ -176,7 +176,7 @@ impl Listener {
 
     /// Sets whether TLS and plaintext connections are accepted.
     pub fn with_tls(mut self, takes: Option<Takes>) -> Listener {
-        self.takes = takes;
+        self.tls = takes;
         self
     }
 
@@ -288,7 +288,7 @@ impl Connection {
         let local = stream.local_addr().ok();
         Connection {
             reached: local.and_then(|local| reached_by(peer, local)),
-            stream: Incoming::new(stream, listener.takes.as_ref(), &shown),
+            stream: Incoming::new(stream, listener.tls.as_ref(), &shown),
             shown,
             listener: listener.key,
             lifecycle: Arc::clone(&lifecycle),
@@ -322,7 +322,7 @@ impl Connection {
     }
 
     /// Logs a handshake failure, of which the client learns few details.
-    fn tell(&self, error: &io::Error) {
+    fn report_handshake_error(&self, error: &io::Error) {
         let is_of_handshake = matches!(
             error.kind(),
             io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied
@@ -346,7 +346,7 @@ impl Connection {
     ) -> Poll<io::Result<T>> {
         // The handshake can also fail during a write.
         if let Poll::Ready(Err(error)) = &result {
-            self.tell(error);
+            self.report_handshake_error(error);
         }
         let Some(timeout) = self.write_timeout else {
             return result;
@@ -386,7 +386,7 @@ impl AsyncRead for Connection {
         let before = buffer.filled().len();
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
         if let Poll::Ready(Err(error)) = &result {
-            this.tell(error);
+            this.report_handshake_error(error);
         }
         if let Some(deadline) = &mut this.deadline {
             let came = buffer.filled().len() - before;

@@ -22,9 +22,9 @@ use crate::core::Core;
 use crate::lifecycle::Lifecycle;
 
 /// Interval between checks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Stall threshold for threads that do not wait for I/O.
-const TURNS_WITHIN: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stall threshold for the flusher, which waits for the disk.
 const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
 
@@ -37,7 +37,7 @@ pub struct Liveness {
 impl Liveness {
     /// Describes any stalled threads. During startup only the runtime is checked.
     pub fn check(&self, lifecycle: &Lifecycle) -> Option<String> {
-        let workers = Worker::look(&mut self.workers.lock(), Instant::now());
+        let workers = Worker::find_stalled(&mut self.workers.lock(), Instant::now());
         in_one_line(lifecycle.stalled().into_iter().chain(workers))
     }
 }
@@ -46,8 +46,8 @@ impl Liveness {
 pub(crate) async fn watch(core: Arc<Core>) {
     let mut loops = Loop::all(&core);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let stuck = loops.iter_mut().filter_map(|one| one.look(&core));
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let stuck = loops.iter_mut().filter_map(|one| one.check(&core));
         core.lifecycle.set_stalled(in_one_line(stuck));
     }
 }
@@ -57,7 +57,7 @@ fn in_one_line(stuck: impl Iterator<Item = String>) -> Option<String> {
     (!stuck.is_empty()).then(|| stuck.join("; "))
 }
 
-fn not_turned(name: &str, span: Duration) -> String {
+fn stall_message(name: &str, span: Duration) -> String {
     format!("{name} has been stalled for {:.1} s", span.as_secs_f64())
 }
 
@@ -72,7 +72,7 @@ enum Kind {
 struct Loop {
     kind: Kind,
     /// The response to the last ping.
-    answer: Option<oneshot::Receiver<()>>,
+    response: Option<oneshot::Receiver<()>>,
     /// How long the ping has been pending. Counted in checks, so that pausing the whole process is
     /// not a stall.
     open_for: Duration,
@@ -84,39 +84,39 @@ impl Loop {
         let kinds = shards.chain([Kind::Metadata, Kind::Flusher]);
         let new = |kind| Loop {
             kind,
-            answer: None,
+            response: None,
             open_for: Duration::ZERO,
         };
         kinds.map(new).collect()
     }
 
     /// Pings again if the thread responded. Returns a message if it is stalled.
-    fn look(&mut self, core: &Core) -> Option<String> {
+    fn check(&mut self, core: &Core) -> Option<String> {
         // A dropped ping counts as a response: the thread is shutting down.
-        let answer = self.answer.as_mut().map(oneshot::Receiver::try_recv);
+        let answer = self.response.as_mut().map(oneshot::Receiver::try_recv);
         if answer != Some(Err(TryRecvError::Empty)) {
-            self.ask(core);
+            self.ping(core);
             return None;
         }
-        self.open_for += LOOK_EVERY;
+        self.open_for += CHECK_INTERVAL;
         let (name, limit) = match self.kind {
-            Kind::Shard(number) => (format!("shard {number}"), TURNS_WITHIN),
-            Kind::Metadata => ("the metadata thread".to_owned(), TURNS_WITHIN),
+            Kind::Shard(number) => (format!("shard {number}"), STALL_TIMEOUT),
+            Kind::Metadata => ("the metadata thread".to_owned(), STALL_TIMEOUT),
             Kind::Flusher => ("the flusher".to_owned(), FLUSHES_WITHIN),
         };
-        (self.open_for >= limit).then(|| not_turned(&name, self.open_for))
+        (self.open_for >= limit).then(|| stall_message(&name, self.open_for))
     }
 
-    fn ask(&mut self, core: &Core) {
+    fn ping(&mut self, core: &Core) {
         let (turned, answer) = oneshot::channel();
         match self.kind {
-            Kind::Shard(number) => core.shards.ask(number, turned),
-            Kind::Metadata => core.metadata.ask(turned),
+            Kind::Shard(number) => core.shards.ping(number, turned),
+            Kind::Metadata => core.metadata.ping(turned),
             Kind::Flusher => core.store.probe_flusher(move || {
                 let _ = turned.send(());
             }),
         }
-        (self.answer, self.open_for) = (Some(answer), Duration::ZERO);
+        (self.response, self.open_for) = (Some(answer), Duration::ZERO);
     }
 }
 
@@ -129,7 +129,7 @@ struct Worker {
 
 impl Worker {
     /// Returns the workers that have neither parked nor finished a task for too long.
-    fn look(seen: &mut Vec<Worker>, now: Instant) -> Vec<String> {
+    fn find_stalled(seen: &mut Vec<Worker>, now: Instant) -> Vec<String> {
         let metrics = Handle::current().metrics();
         let mut stuck = Vec::new();
         for number in 0..metrics.num_workers() {
@@ -143,8 +143,8 @@ impl Worker {
                 // An odd count means that the worker is parked.
                 Some(last) if last.is(&worker) && worker.parks.is_multiple_of(2) => {
                     let span = now.saturating_duration_since(last.since);
-                    if span > TURNS_WITHIN {
-                        stuck.push(not_turned(&format!("worker {number}"), span));
+                    if span > STALL_TIMEOUT {
+                        stuck.push(stall_message(&format!("worker {number}"), span));
                     }
                 }
                 Some(last) => *last = worker,

@@ -10,7 +10,7 @@ use crate::coordinators::Coordinators;
 use crate::core::Core;
 use crate::debug;
 use crate::lifecycle::Lifecycle;
-use crate::pages::{Pages, Which};
+use crate::pages::{MetricsPage, Pages};
 use crate::transactions::Transactions;
 
 /// The message in `/readyz` and the log when the disk is full.
@@ -76,7 +76,7 @@ impl Node {
     }
 
     /// A metrics page rendered after this call began. `None` if the broker is stopping.
-    pub async fn page(&self, which: Which) -> Option<Bytes> {
+    pub async fn page(&self, which: MetricsPage) -> Option<Bytes> {
         self.pages.get(which).await
     }
 

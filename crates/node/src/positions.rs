@@ -13,7 +13,7 @@ use timberline_proto::internal as pb;
 use uuid::Uuid;
 
 use crate::core::Core;
-use crate::peer::question;
+use crate::peer::internal_request;
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
@@ -22,11 +22,11 @@ pub(crate) const POSITIONS: &str = "internal.Positions";
 /// Maximum partitions per inter-broker request.
 const ITEMS_MAX: usize = 10_000;
 /// Timeout for another broker's response.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A query about one partition.
 #[derive(Clone, Copy, Debug)]
-pub struct Question {
+pub struct PositionQuery {
     /// The topic ID.
     pub topic: Uuid,
     /// The partition's number.
@@ -51,13 +51,13 @@ pub struct Position {
 }
 
 /// Returns the results in query order.
-pub(crate) async fn ask(
+pub(crate) async fn fetch_positions(
     core: &Arc<Core>,
-    questions: &[Question],
+    queries: &[PositionQuery],
 ) -> Vec<Result<Position, ApiError>> {
     let mut by_leader: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
-    let mut answers: Vec<Result<Position, ApiError>> = Vec::with_capacity(questions.len());
-    for (at, question) in questions.iter().enumerate() {
+    let mut responses: Vec<Result<Position, ApiError>> = Vec::with_capacity(queries.len());
+    for (at, question) in queries.iter().enumerate() {
         let leader = core.cluster.leader_of(question.topic, question.partition);
         if let Some((_, leader)) = leader {
             by_leader.entry(leader).or_default().push(at);
@@ -65,38 +65,38 @@ pub(crate) async fn ask(
         let none = core
             .cluster
             .not_leader(question.topic, question.partition, None);
-        answers.push(Err(none));
+        responses.push(Err(none));
     }
     let calls = by_leader.iter().flat_map(|(&leader, places)| {
         let pieces = places.chunks(ITEMS_MAX);
         pieces.map(move |places| async move {
-            let questions: Vec<Question> = places.iter().map(|at| questions[*at]).collect();
-            (places, ask_leader(core, leader, questions).await)
+            let queries: Vec<PositionQuery> = places.iter().map(|at| queries[*at]).collect();
+            (places, ask_leader(core, leader, queries).await)
         })
     });
     for (places, result) in join_all(calls).await {
         match result {
             Ok(results) => {
                 for (at, result) in places.iter().zip(results) {
-                    answers[*at] = result;
+                    responses[*at] = result;
                 }
             }
             Err(error) => {
                 for at in places {
-                    answers[*at] = Err(error.clone());
+                    responses[*at] = Err(error.clone());
                 }
             }
         }
     }
-    answers
+    responses
 }
 
 async fn ask_leader(
     core: &Arc<Core>,
     leader: i32,
-    questions: Vec<Question>,
+    queries: Vec<PositionQuery>,
 ) -> Result<Vec<Result<Position, ApiError>>, ApiError> {
-    let items = questions.into_iter().map(|question| pb::PositionsItem {
+    let items = queries.into_iter().map(|question| pb::PositionsItem {
         topic_id: id_bytes(question.topic),
         partition: question.partition,
         age_of: question.age_of,
@@ -106,13 +106,15 @@ async fn ask_leader(
         items: items.collect(),
     };
     let response = if leader == core.cluster.me() {
-        answer(core, request).await?
+        respond(core, request).await?
     } else {
         let peers = core.cluster.peers();
         let peers = peers
             .ok_or_else(|| ApiError::new(Reason::UnknownBroker, "this broker has no peers"))?;
-        let request = question(POSITIONS, request.encode_to_vec().into());
-        let payload = peers.ask_within(leader, request, ANSWER_WAIT).await?;
+        let request = internal_request(POSITIONS, request.encode_to_vec().into());
+        let payload = peers
+            .request_within(leader, request, RESPONSE_TIMEOUT)
+            .await?;
         pb::PositionsResponse::decode(payload)
             .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))?
     };
@@ -134,7 +136,7 @@ async fn ask_leader(
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the request lists too many partitions.
-pub(crate) async fn answer(
+pub(crate) async fn respond(
     core: &Arc<Core>,
     request: pb::PositionsRequest,
 ) -> Result<pb::PositionsResponse, ApiError> {
@@ -172,7 +174,7 @@ async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes
         Some(((item.topic_id.clone(), item.partition), led))
     });
     let (places, partitions): (Vec<_>, Vec<_>) = led.unzip();
-    let confirmed = core.confirm_leads(&partitions).await;
+    let confirmed = core.confirm_leadership(&partitions).await;
     let all = places.into_iter().zip(confirmed);
     all.filter(|(_, confirmed)| !confirmed)
         .map(|(place, _)| place)

@@ -12,33 +12,33 @@ const EVERY: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 256;
 
 /// Decides per key whether a message should be logged now.
-pub struct Quiet<K> {
-    said: Mutex<HashMap<K, Said>>,
+pub struct LogLimiter<K> {
+    logged: Mutex<HashMap<K, LastLogged>>,
 }
 
-struct Said {
+struct LastLogged {
     at: Instant,
     /// Messages suppressed since then.
     left_out: u64,
 }
 
-impl<K> Default for Quiet<K> {
-    fn default() -> Quiet<K> {
-        Quiet {
-            said: Mutex::default(),
+impl<K> Default for LogLimiter<K> {
+    fn default() -> LogLimiter<K> {
+        LogLimiter {
+            logged: Mutex::default(),
         }
     }
 }
 
-impl<K: Eq + Hash> Quiet<K> {
+impl<K: Eq + Hash> LogLimiter<K> {
     /// If the message should be logged now, returns how many were suppressed before it.
     pub fn due(&self, key: K) -> Option<u64> {
         self.due_at(key, Instant::now())
     }
 
     fn due_at(&self, key: K, now: Instant) -> Option<u64> {
-        let mut said = self.said.lock();
-        if let Some(known) = said.get_mut(&key) {
+        let mut logged = self.logged.lock();
+        if let Some(known) = logged.get_mut(&key) {
             if now.saturating_duration_since(known.at) < EVERY {
                 known.left_out += 1;
                 return None;
@@ -46,15 +46,15 @@ impl<K: Eq + Hash> Quiet<K> {
             known.at = now;
             return Some(std::mem::take(&mut known.left_out));
         }
-        if said.len() >= KEYS_MAX {
-            said.retain(|_, known| now.saturating_duration_since(known.at) < EVERY);
+        if logged.len() >= KEYS_MAX {
+            logged.retain(|_, known| now.saturating_duration_since(known.at) < EVERY);
         }
-        if said.len() >= KEYS_MAX {
+        if logged.len() >= KEYS_MAX {
             return None;
         }
-        said.insert(
+        logged.insert(
             key,
-            Said {
+            LastLogged {
                 at: now,
                 left_out: 0,
             },
@@ -68,8 +68,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_is_said_and_then_one_in_ten_seconds() {
-        let quiet = Quiet::default();
+    fn logs_the_first_and_then_one_per_ten_seconds() {
+        let quiet = LogLimiter::default();
         let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         assert_eq!(quiet.due_at("a", at(0)), Some(0));
@@ -81,8 +81,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
-        let quiet = Quiet::default();
+    fn the_number_of_keys_is_bounded() {
+        let quiet = LogLimiter::default();
         let begun = Instant::now();
         let due = (0..1000).filter(|key| quiet.due_at(*key, begun).is_some());
         assert_eq!(due.count(), KEYS_MAX);

@@ -18,16 +18,16 @@ use crate::clock;
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::{REGISTER, register};
 use crate::cluster::handover::TRANSFER;
-use crate::cluster::identity::{Identity, Past};
+use crate::cluster::identity::{DirectoryHistory, Identity};
 use crate::cluster::level::{RAISE, outdates_first_release};
 use crate::cluster::reassign::{FINISH_REASSIGN, finish_reassign};
 use crate::cluster::rollback::OLDER_COPY;
-use crate::cluster::{confirm, mend, survivor, terms, tidy};
+use crate::cluster::{cleanup, confirm, repair, survivor, terms};
 use crate::coordinators::GROUPS_TOPIC;
 use crate::leadership::Cluster;
 use crate::node::Node;
 use crate::partition::{METADATA_REPLICA, metadata_tag};
-use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardBeats};
+use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
 use crate::positions;
 use crate::session::{Caller, Session, calls};
 use crate::shard::{Shards, Work};
@@ -39,7 +39,7 @@ const REGISTERED_DIRECTORY: &str = "registered_directory";
 /// The broker stops reading entries from peers once this many bytes are queued for a shard or the
 /// disk.
 const HELD_BYTES_MAX: u64 = 64 << 20;
-const LOOK_AT_DISK_EVERY: Duration = Duration::from_millis(2);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The broker's handler for peer connections.
 pub(crate) struct Reception {
@@ -91,7 +91,7 @@ impl Reception {
     }
 
     /// Whether a data directory was abandoned.
-    fn gave_up(&self, directory: Uuid) -> bool {
+    fn is_abandoned(&self, directory: Uuid) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
         node.is_some_and(|node| {
             node.core
@@ -138,26 +138,27 @@ impl Reception {
                 let wanted = pb::RegisterTransactionRequest::decode(request.payload);
                 let wanted = wanted.map_err(malformed)?;
                 let number = node.transactions.register_here(wanted).await?;
-                let answer = pb::RegisterTransactionResponse { number };
-                Ok(answer.encode_to_vec().into())
+                let response = pb::RegisterTransactionResponse { number };
+                Ok(response.encode_to_vec().into())
             }
             hanging::OWNER => {
                 let wanted = pb::OwnerOfTransactionRequest::decode(request.payload);
-                let answer = node
+                let response = node
                     .transactions
                     .owner_here(wanted.map_err(malformed)?)
                     .await?;
-                Ok(answer.encode_to_vec().into())
+                Ok(response.encode_to_vec().into())
             }
             ending::END => {
                 let wanted = pb::EndTransactionPartsRequest::decode(request.payload);
-                let answer =
-                    ending::answer(core, &node.coordinators, wanted.map_err(malformed)?).await?;
-                Ok(answer.encode_to_vec().into())
+                let response =
+                    ending::end_locally(core, &node.coordinators, wanted.map_err(malformed)?)
+                        .await?;
+                Ok(response.encode_to_vec().into())
             }
-            tidy::BURY => {
+            cleanup::BURY => {
                 let buried = pb::BuryReplicas::decode(request.payload).map_err(malformed)?;
-                tidy::bury(core, &buried).await?;
+                cleanup::remove_tombstones(core, &buried).await?;
                 Ok(bytes::Bytes::new())
             }
             canary::MAKE => {
@@ -166,8 +167,8 @@ impl Reception {
             }
             positions::POSITIONS => {
                 let wanted = pb::PositionsRequest::decode(request.payload).map_err(malformed)?;
-                let answer = positions::answer(core, wanted).await?;
-                Ok(answer.encode_to_vec().into())
+                let response = positions::respond(core, wanted).await?;
+                Ok(response.encode_to_vec().into())
             }
             confirm::CONFIRM => {
                 core.confirm_as_controller().await?;
@@ -175,18 +176,18 @@ impl Reception {
             }
             confirm::REGISTERED => {
                 let asker = pb::PeerIdentity::decode(request.payload).map_err(malformed)?;
-                let why_not = confirm::answer_registered(core, &asker).await?;
+                let why_not = confirm::handle_registered(core, &asker).await?;
                 Ok(bytes::Bytes::from_static(why_not.as_bytes()))
             }
             terms::TERMS => {
                 let asked = pb::PartitionTerms::decode(request.payload).map_err(malformed)?;
-                Ok(terms::answer_terms(&self.cluster, &asked)
+                Ok(terms::handle_terms(&self.cluster, &asked)
                     .encode_to_vec()
                     .into())
             }
             survivor::SURVIVOR => {
                 let wanted = pb::SurvivorRequest::decode(request.payload).map_err(malformed)?;
-                let told = survivor::answer(core, wanted).await?;
+                let told = survivor::respond(core, wanted).await?;
                 Ok(told.encode_to_vec().into())
             }
             FINISH_REASSIGN => {
@@ -194,27 +195,27 @@ impl Reception {
                 finish_reassign(core, finish).await?;
                 Ok(bytes::Bytes::new())
             }
-            mend::FRAMES => {
+            repair::FRAMES => {
                 let wanted = pb::FramesRequest::decode(request.payload).map_err(malformed)?;
-                let answer = mend::answer(core, wanted).await?;
-                core.sends.throttle(answer.data.len() as u64).await;
-                Ok(answer.encode_to_vec().into())
+                let response = repair::handle_request(core, wanted).await?;
+                core.sends.throttle(response.data.len() as u64).await;
+                Ok(response.encode_to_vec().into())
             }
-            mend::batches::BATCHES => {
+            repair::batches::BATCHES => {
                 let wanted =
                     pb::RepairBatchesRequest::decode(request.payload).map_err(malformed)?;
-                let answer = mend::batches::answer(core, wanted).await?;
-                core.sends.throttle(answer.data.len() as u64).await;
-                Ok(answer.encode_to_vec().into())
+                let response = repair::batches::respond(core, wanted).await?;
+                core.sends.throttle(response.data.len() as u64).await;
+                Ok(response.encode_to_vec().into())
             }
             reports::REPORTS => {
                 let wanted =
                     pb::CompactionReportsRequest::decode(request.payload).map_err(malformed)?;
-                Ok(reports::answer(core, &wanted).encode_to_vec().into())
+                Ok(reports::respond(core, &wanted).encode_to_vec().into())
             }
-            mend::DAMAGED => {
+            repair::DAMAGED => {
                 let damaged = pb::DamagedReplicas::decode(request.payload).map_err(malformed)?;
-                core.damage.hear(damaged);
+                core.damage.record_report(damaged);
                 Ok(bytes::Bytes::new())
             }
             name => {
@@ -228,7 +229,7 @@ impl Reception {
 #[tonic::async_trait]
 impl PeerHandler for Reception {
     fn hello(&self, hello: &Hello) -> Result<(), ApiError> {
-        let Some(mine) = self.identity.found().map(|found| found.cluster_id) else {
+        let Some(mine) = self.identity.own_cluster().map(|found| found.cluster_id) else {
             return Err(ApiError::new(Reason::UnknownBroker, NO_CLUSTER_YET));
         };
         if hello.cluster_id != mine {
@@ -237,7 +238,7 @@ impl PeerHandler for Reception {
                 format!("this is cluster {mine}, not {}", hello.cluster_id),
             ));
         }
-        if self.gave_up(hello.directory) {
+        if self.is_abandoned(hello.directory) {
             return Err(plan::directory_abandoned(hello.broker_id));
         }
         // Only the first release reports no boot ID.
@@ -279,7 +280,7 @@ impl PeerHandler for Reception {
     }
 
     fn listens_at(&self, broker: i32, info: PeerInfo) {
-        self.identity.tell(broker, info);
+        self.identity.record_address(broker, info);
     }
 
     fn messages(&self, from: i32, batch: Vec<Envelope>) {
@@ -296,7 +297,7 @@ impl PeerHandler for Reception {
                 envelopes.push(envelope);
             }
         }
-        self.shards.submit_beats(from, beats);
+        self.shards.submit_heartbeats(from, beats);
         for (replica, (envelopes, bytes)) in by_replica {
             self.shards.submit(
                 replica,
@@ -310,16 +311,16 @@ impl PeerHandler for Reception {
         }
     }
 
-    fn shard_beats(&self, from: i32, beats: ShardBeats) {
+    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats) {
         self.shards.note_alive(from, &beats);
     }
 
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>) {
-        self.cluster.hear(from, leaderships);
+        self.cluster.receive_claims(from, leaderships);
     }
 
     fn others_of(&self, from: i32, brokers: BTreeSet<i32>) {
-        self.cluster.hear_connected(from, brokers);
+        self.cluster.record_connected(from, brokers);
     }
 
     fn connected(&self, broker: i32) {
@@ -343,8 +344,8 @@ impl PeerHandler for Reception {
         self.shards.submit_all(|| Work::PeerUnreachable(broker));
     }
 
-    fn has_room(&self, shard: u16) {
-        self.shards.note_room(shard);
+    fn capacity_available(&self, shard: u16) {
+        self.shards.notify_capacity(shard);
     }
 
     async fn takes_entries(&self) {
@@ -358,7 +359,7 @@ impl PeerHandler for Reception {
                 return;
             }
             drop(node);
-            tokio::time::sleep(LOOK_AT_DISK_EVERY).await;
+            tokio::time::sleep(DISK_POLL_INTERVAL).await;
         }
     }
 
@@ -402,7 +403,7 @@ impl PeerHandler for Reception {
             self.identity.reached_as(request.seed);
         }
         let asker = asker.and_then(|asker| Uuid::from_slice(&asker.directory_id).ok());
-        let found = self.identity.found();
+        let found = self.identity.own_cluster();
         let peers = self.cluster.brokers();
         let peers = peers.iter().map(|(id, broker)| pb::PeerAddress {
             broker_id: *id,
@@ -415,11 +416,11 @@ impl PeerHandler for Reception {
                 .as_ref()
                 .map(|found| found.cluster_id.clone())
                 .unwrap_or_default(),
-            membership: found.map(|found| found.founding).unwrap_or_default(),
+            membership: found.map(|found| found.bootstrap_entry).unwrap_or_default(),
             peers: peers.collect(),
-            given_up: asker.is_some_and(|directory| self.gave_up(directory)),
+            given_up: asker.is_some_and(|directory| self.is_abandoned(directory)),
             wall_ms: clock::now_ms(),
-            has_lost_cluster: past == Some(Past::Hidden),
+            has_lost_cluster: past == Some(DirectoryHistory::Hidden),
             // The peer server fills this in.
             asker_runs: false,
         })
@@ -446,7 +447,7 @@ impl PeerHandler for Reception {
             ApiError::invalid("broker", "the joining broker's identity is required")
         })?;
         core.register_anywhere(&identity).await?;
-        let found = self.identity.found();
+        let found = self.identity.own_cluster();
         let peers = self.cluster.brokers();
         let peers = peers.iter().map(|(id, broker)| pb::PeerAddress {
             broker_id: *id,
@@ -476,11 +477,11 @@ impl PeerHandler for Reception {
             ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")
         })?;
         let (group, replica, to) = (request.group, log.spec().replica, request.to);
-        let answer = core.sends.answer(log, request).await?;
-        if core.sends.is_to_be_told(group, to) {
+        let response = core.sends.respond(log, request).await?;
+        if core.sends.should_notify(group, to) {
             let work = Work::SendGoesOn { replica, node: to };
             core.shards.submit(replica, work);
         }
-        Ok(answer)
+        Ok(response)
     }
 }

@@ -12,12 +12,12 @@ use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
 /// Initial size of each of a stream's two buffers. They grow to fit each message.
-const FIRST_BYTES: usize = 256;
+const INITIAL_BUFFER_BYTES: usize = 256;
 /// Encoded messages are coalesced up to this size.
-const TOGETHER_BYTES: usize = 32 << 10;
+const COALESCE_BYTES: usize = 32 << 10;
 
 fn buffers() -> BufferSettings {
-    BufferSettings::new(FIRST_BYTES, TOGETHER_BYTES)
+    BufferSettings::new(INITIAL_BUFFER_BYTES, COALESCE_BYTES)
 }
 
 /// Encodes `T`, decodes `U`.

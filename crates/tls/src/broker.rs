@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::files::{self, Stamp};
-use crate::visitors::Visitors;
+use crate::visitors::DeferredVerifier;
 use crate::{ClientTls, Error, provider};
 
 /// Whether the broker requests client certificates.
@@ -162,11 +162,11 @@ impl BrokerTls {
     ///
     /// # Errors
     /// Fails if a client certificate is used on the inter-broker listener.
-    pub(crate) fn check_shown(
+    pub(crate) fn peer_identity(
         &self,
         purpose: Purpose,
         chain: Option<&[CertificateDer<'_>]>,
-    ) -> io::Result<Option<files::Named>> {
+    ) -> io::Result<Option<files::CertificateIdentity>> {
         let Some([certificate, between @ ..]) = chain else {
             return Ok(None);
         };
@@ -178,7 +178,7 @@ impl BrokerTls {
                 return Ok(None);
             }
         }
-        let named = files::Named::of(certificate);
+        let named = files::CertificateIdentity::of(certificate);
         if purpose == Purpose::Peer && !named.is_server {
             let why = "the certificate cannot be used by a broker: it is not for servers (extended key usage serverAuth)";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
@@ -226,7 +226,7 @@ impl Loaded {
                 .map_err(|error| unusable(&error))?;
             let builder = match (shows, &visitors) {
                 (true, Some(verifier)) if purpose == Purpose::Http => {
-                    let visitors = Visitors::new(Arc::clone(verifier));
+                    let visitors = DeferredVerifier::new(Arc::clone(verifier));
                     builder.with_client_cert_verifier(Arc::new(visitors))
                 }
                 (true, _) => builder.with_client_cert_verifier(verifier(must_show)?),
@@ -295,7 +295,7 @@ mod tests {
 
     /// Loading such a certificate would make all new connections fail.
     #[test]
-    fn a_certificate_that_others_refuse_takes_no_place() {
+    fn an_invalid_certificate_does_not_replace_a_valid_one() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
         let ca_key = KeyPair::generate().unwrap();

@@ -19,7 +19,7 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
 /// Delay before also trying the next address, or before using cached addresses during a slow
 /// lookup.
-const NEXT_AFTER: Duration = Duration::from_millis(250);
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of cached names.
 const KNOWN_MAX: usize = 1024;
 
@@ -81,7 +81,7 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let Some(known) = known else {
         return lookup.await.map_err(io::Error::other)?;
     };
-    let found = tokio::time::timeout(NEXT_AFTER, &mut lookup).await;
+    let found = tokio::time::timeout(FALLBACK_DELAY, &mut lookup).await;
     match found {
         Ok(Ok(Ok(found))) => Ok(found),
         _ => Ok(known),
@@ -108,7 +108,7 @@ async fn first_of(
         let next_is_due = async {
             match untried.len() {
                 0 => std::future::pending().await,
-                _ => tokio::time::sleep(NEXT_AFTER).await,
+                _ => tokio::time::sleep(FALLBACK_DELAY).await,
             }
         };
         tokio::select! {
@@ -136,11 +136,11 @@ fn ordered(
     if let Some(own) = own.filter(|_| !elsewhere.is_empty()) {
         here.retain(|one| *one != own && !(own.ip().is_unspecified() && one.port() == own.port()));
     }
-    [in_turn(elsewhere), in_turn(here)].concat()
+    [interleave(elsewhere), interleave(here)].concat()
 }
 
 /// Alternates between IPv4 and IPv6 addresses, preserving the order of each.
-fn in_turn(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let is_first = addresses.first().map(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses
         .into_iter()
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_silent_holds_nobody_up() {
+    async fn an_unresponsive_address_does_not_block_the_next() {
         // With a full backlog, the listener ignores new connections.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -177,7 +177,7 @@ mod tests {
         let address = silent.local_addr().unwrap();
         let mut waiting = Vec::new();
         while let Ok(connected) =
-            tokio::time::timeout(NEXT_AFTER, TcpStream::connect(address)).await
+            tokio::time::timeout(FALLBACK_DELAY, TcpStream::connect(address)).await
         {
             waiting.push(connected.unwrap());
         }
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_cant_be_resolved_any_more_has_the_addresses_that_it_had() {
+    async fn an_unresolvable_name_uses_cached_addresses() {
         // The name is too long, so resolution fails without a DNS query.
         let name = &format!("{}:7", "n".repeat(300));
         let unknown = resolve(name).await;
@@ -227,6 +227,6 @@ mod tests {
         let all = ["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1", "2.2.2.2:1"];
         let all = all.map(|address| address.parse().unwrap()).to_vec();
         let ordered = ["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1", "[::3]:1"];
-        assert_eq!(in_turn(all), ordered.map(|one| one.parse().unwrap()));
+        assert_eq!(interleave(all), ordered.map(|one| one.parse().unwrap()));
     }
 }

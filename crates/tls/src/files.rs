@@ -109,15 +109,15 @@ pub(crate) fn validity_s(certificate: &CertificateDer<'_>) -> Option<Range<i64>>
 
 /// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Named {
+pub(crate) struct CertificateIdentity {
     /// The common name (CN), if it has exactly one.
     pub(crate) name: Option<Arc<str>>,
     /// Whether the extended key usage includes serverAuth.
     pub(crate) is_server: bool,
 }
 
-impl Named {
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> Named {
+impl CertificateIdentity {
+    pub(crate) fn of(certificate: &CertificateDer<'_>) -> CertificateIdentity {
         let parsed = x509_parser::parse_x509_certificate(certificate).ok();
         let parsed = parsed.as_ref().map(|(_, parsed)| parsed);
         let name = parsed.and_then(|parsed| {
@@ -126,7 +126,7 @@ impl Named {
             names.next().is_none().then(|| Arc::from(name))
         });
         let uses = parsed.and_then(|parsed| parsed.extended_key_usage().ok().flatten());
-        Named {
+        CertificateIdentity {
             name,
             is_server: uses.is_some_and(|uses| uses.value.server_auth),
         }

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::Accept;
 use tokio_rustls::server::TlsStream;
 
-use crate::files::Named;
+use crate::files::CertificateIdentity;
 use crate::{BrokerTls, Purpose};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1). No other supported protocol starts
@@ -47,7 +47,7 @@ pub struct Takes {
 
 /// The result of a handshake. Empty before the handshake and for plaintext connections.
 #[derive(Clone, Debug, Default)]
-pub struct Shown(Arc<OnceLock<Option<Named>>>);
+pub struct Shown(Arc<OnceLock<Option<CertificateIdentity>>>);
 
 impl Shown {
     /// Whether the connection is encrypted.
@@ -135,7 +135,7 @@ impl Incoming {
                     };
                     let stream = shaken?;
                     let chain = stream.get_ref().1.peer_certificates();
-                    let named = takes.tls.check_shown(takes.purpose, chain)?;
+                    let named = takes.tls.peer_identity(takes.purpose, chain)?;
                     let _ = shown.0.set(named);
                     *self = Incoming::Tls(Box::new(stream));
                 }
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_takes_tls_only_says_so_in_several_ways() {
+    fn tls_only_responses_are_recognized() {
         let proxy =
             b"HTTP/1.1 400 Bad Request\r\n\r\nThe plain HTTP request was sent to HTTPS port";
         for answer in [PLAIN, proxy, &[0x15, 3, 1, 0, 2, 2, 70]] {

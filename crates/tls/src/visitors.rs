@@ -11,15 +11,15 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 /// Verifies only possession of the key during the handshake. The certificate must be validated
 /// afterwards, before its name is trusted.
 #[derive(Debug)]
-pub(crate) struct Visitors(Arc<dyn ClientCertVerifier>);
+pub(crate) struct DeferredVerifier(Arc<dyn ClientCertVerifier>);
 
-impl Visitors {
-    pub(crate) fn new(verifier: Arc<dyn ClientCertVerifier>) -> Visitors {
-        Visitors(verifier)
+impl DeferredVerifier {
+    pub(crate) fn new(verifier: Arc<dyn ClientCertVerifier>) -> DeferredVerifier {
+        DeferredVerifier(verifier)
     }
 }
 
-impl ClientCertVerifier for Visitors {
+impl ClientCertVerifier for DeferredVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

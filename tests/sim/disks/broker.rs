@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use timberline_consensus::{Envelope, Timing};
-use timberline_node::simulated::{Asked, Bug, Follower, metadata_log};
+use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_log};
 use timberline_replica::{Now, Replicas, Settings};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, Store, StoreOptions};
@@ -120,20 +120,20 @@ impl Running {
     pub(super) fn serve(&mut self) -> Vec<ReplicaId> {
         let mut began = Vec::new();
         loop {
-            let asked = self.follower.asked();
+            let asked = self.follower.take_requests();
             if asked.is_empty() {
                 return began;
             }
             for asked in asked {
                 match asked {
-                    Asked::Adopt(replica, group) => {
+                    ShardRequest::Adopt(replica, group) => {
                         let spec = *group.log().spec();
                         let place = (spec.topic, spec.partition as i32);
                         self.parts.insert(replica, place);
                         self.shard.adopt(*group, replica);
                         began.push(replica);
                     }
-                    Asked::Release(replica, then) => {
+                    ShardRequest::Release(replica, then) => {
                         self.parts.remove(&replica);
                         self.shard.release(replica, &mut self.outside);
                         then();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use timberline_node::simulated::{Asked, Bug, Follower, metadata_config, metadata_log};
+use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_config, metadata_log};
 use timberline_replica::LogGroup;
 use timberline_state::topic::config::{Defaults, TopicConfig};
 use timberline_storage::disk::{Disk, FaultDisk};
@@ -139,14 +139,16 @@ impl Broker {
             return;
         };
         loop {
-            let asked = running.follower.asked();
+            let asked = running.follower.take_requests();
             if asked.is_empty() {
                 return;
             }
             for asked in asked {
                 match asked {
-                    Asked::Adopt(replica, group) => drop(running.parts.insert(replica, group)),
-                    Asked::Release(replica, then) => {
+                    ShardRequest::Adopt(replica, group) => {
+                        drop(running.parts.insert(replica, group))
+                    }
+                    ShardRequest::Release(replica, then) => {
                         running.parts.remove(&replica);
                         then();
                     }

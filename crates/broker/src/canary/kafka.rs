@@ -18,21 +18,21 @@ use uuid::Uuid;
 const VERSION: i16 = 13;
 const CLIENT: &str = "canary";
 /// Maximum response size: one record plus protocol overhead.
-const ANSWER_BYTES_MAX: u32 = 1 << 20;
+const RESPONSE_BYTES_MAX: u32 = 1 << 20;
 /// Timeout for a record to be committed, and for it to become readable.
 const WAIT_MS: i32 = 500;
 
 pub(super) struct Connection {
     pub(super) address: String,
     stream: Outgoing<TcpStream>,
-    asked: i32,
+    correlation_id: i32,
 }
 
 fn failed(error: &io::Error) -> ApiError {
     ApiError::new(Reason::PeerUnreachable, error.to_string())
 }
 
-fn refused(what: &str, code: i16) -> ApiError {
+fn rejected(what: &str, code: i16) -> ApiError {
     ApiError::new(
         Reason::Internal,
         format!("{what} was rejected with error code {code}"),
@@ -55,18 +55,18 @@ impl Connection {
         Ok(Connection {
             address: address.to_owned(),
             stream: connect.await.map_err(|error| failed(&error))?,
-            asked: 0,
+            correlation_id: 0,
         })
     }
 
-    async fn ask<R: Request>(&mut self, request: &R) -> Result<R::Response, ApiError> {
-        self.asked += 1;
-        let pieces = frame::request(request, VERSION, self.asked, CLIENT);
+    async fn send<R: Request>(&mut self, request: &R) -> Result<R::Response, ApiError> {
+        self.correlation_id += 1;
+        let pieces = frame::request(request, VERSION, self.correlation_id, CLIENT);
         let exchange = async {
             self.stream.write_all(&pieces.concat()).await?;
             self.stream.flush().await?;
             let length = self.stream.read_u32().await?;
-            if length > ANSWER_BYTES_MAX {
+            if length > RESPONSE_BYTES_MAX {
                 return Err(io::ErrorKind::InvalidData.into());
             }
             let mut answer = vec![0; length as usize];
@@ -81,7 +81,7 @@ impl Connection {
     }
 
     /// Writes a record and reads it back.
-    pub(super) async fn there_and_back(
+    pub(super) async fn round_trip(
         &mut self,
         topic_id: Uuid,
         partition: i32,
@@ -107,12 +107,12 @@ impl Connection {
             }],
             ..produce::Request::default()
         };
-        let written = self.ask(&write).await?.responses;
+        let written = self.send(&write).await?.responses;
         let written = written.iter().flat_map(|one| &one.partition_responses);
         let offset = match written.into_iter().next() {
             Some(one) if one.error_code == 0 => one.base_offset,
-            Some(one) => return Err(refused("the record", one.error_code)),
-            None => return Err(refused("the record", -1)),
+            Some(one) => return Err(rejected("the record", one.error_code)),
+            None => return Err(rejected("the record", -1)),
         };
         let read = fetch::Request {
             max_wait_ms: WAIT_MS,
@@ -129,7 +129,7 @@ impl Connection {
             }],
             ..fetch::Request::default()
         };
-        let read = self.ask(&read).await?.responses;
+        let read = self.send(&read).await?.responses;
         let found = read.iter().flat_map(|one| &one.partitions).any(|one| {
             let records = one.records.iter().flat_map(|records| &records.0);
             let mut batches = records.map(|batch| batch.windows(value.len()).any(|at| at == value));

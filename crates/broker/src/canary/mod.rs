@@ -25,7 +25,7 @@ use timberline_node::{CanaryTopic, Node, Phase};
 use timberline_tls::BrokerTls;
 
 /// Interval between checks that every broker has a home partition.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the broker drains.
 pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
@@ -43,9 +43,9 @@ pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
     tokio::pin!(draining);
     let mut probes = Probes::default();
     loop {
-        probes.look(&node, &tls).await;
+        probes.reconcile(&node, &tls).await;
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = &mut draining => return,
         }
     }
@@ -57,7 +57,7 @@ struct Probes(HashMap<i32, AbortHandle>);
 
 impl Probes {
     /// Ensures that every registered broker has a probe.
-    async fn look(&mut self, node: &Arc<Node>, tls: &Option<Arc<BrokerTls>>) {
+    async fn reconcile(&mut self, node: &Arc<Node>, tls: &Option<Arc<BrokerTls>>) {
         let topic = CanaryTopic::of(node);
         if let Err(error) = topic.ensure().await {
             tracing::debug!(%error, "the canary topic is not ready yet");

@@ -24,7 +24,7 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_tls::{BrokerTls, Outgoing, dial};
 
 /// Delay between failed attempts.
-const RETRY_EVERY: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// An outage is logged once, when it has lasted longer than any election.
 const LOGGED_AFTER: Duration = Duration::from_secs(10);
 /// How long a fetch waits for an acknowledged record to become readable.
@@ -54,7 +54,7 @@ impl Probe {
         broker: i32,
         tls: Option<Arc<BrokerTls>>,
     ) -> Probe {
-        let (latency, unavailable) = topic.figures(broker);
+        let (latency, unavailable) = topic.metrics(broker);
         Probe {
             interval: config.interval.duration(),
             timeout: config.timeout.duration(),
@@ -73,7 +73,7 @@ impl Probe {
     pub(super) async fn run(mut self) {
         while self.topic.home(self.broker).is_none() {
             // The partition does not exist yet, so this is not an outage.
-            tokio::time::sleep(RETRY_EVERY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         let mut due = Instant::now();
         loop {
@@ -89,7 +89,7 @@ impl Probe {
         let mut counted_to = due;
         let (mut failed, mut is_logged) = (false, false);
         loop {
-            let tried = tokio::time::timeout(self.timeout, self.there_and_back()).await;
+            let tried = tokio::time::timeout(self.timeout, self.round_trip()).await;
             let done = matches!(tried, Ok(Ok(())));
             let now = Instant::now();
             if failed || !done {
@@ -115,11 +115,11 @@ impl Probe {
             tracing::debug!(broker = self.broker, why, "canary");
             failed = true;
             (self.channel, self.kafka) = (None, None);
-            tokio::time::sleep(RETRY_EVERY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn there_and_back(&mut self) -> Result<(), ApiError> {
+    async fn round_trip(&mut self) -> Result<(), ApiError> {
         let (topic, partition) = self
             .topic
             .home(self.broker)
@@ -133,7 +133,7 @@ impl Probe {
                 Some(connection) => connection,
                 None => Connection::open(&address, self.tls.as_ref()).await?,
             };
-            let done = connection.there_and_back(topic, partition, &value).await;
+            let done = connection.round_trip(topic, partition, &value).await;
             self.kafka = Some(connection);
             return done;
         }

@@ -36,7 +36,7 @@ const FILES: &[(&str, &str, &str)] = files! {
 };
 
 /// Responds with the named file or 304 Not Modified. `None` if there is no such file.
-pub(super) fn answer(name: &str, headers: &HeaderMap) -> Option<Response> {
+pub(super) fn respond(name: &str, headers: &HeaderMap) -> Option<Response> {
     let (_, kind, text) = FILES.iter().find(|(known, ..)| *known == name)?;
     let tag = format!("\"{:016x}\"", xxh3_64(text.as_bytes()));
     let known = headers.get(header::IF_NONE_MATCH);

@@ -10,9 +10,9 @@ use timberline_proto::{internal as pb, v1};
 use uuid::Uuid;
 
 use super::Console;
-use super::answer::{encoded, json};
 use super::history::{History, SAMPLE_MS, Series};
 use super::request::Write;
+use super::response::{encoded, json};
 use timberline_node::Overview;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState};
@@ -202,7 +202,7 @@ struct Setting {
 /// Maximum number of at-risk partitions listed.
 const AT_RISK_MAX: usize = 20;
 
-pub(super) async fn one(
+pub(super) async fn details(
     console: &Console,
     cluster: &Overview,
     id: i32,

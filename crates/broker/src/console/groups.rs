@@ -171,7 +171,7 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
     all
 }
 
-pub(super) async fn one(
+pub(super) async fn details(
     console: &Console,
     cluster: &Overview,
     id: &str,

@@ -11,11 +11,11 @@ use uuid::Uuid;
 use timberline_node::{Position, now_ms};
 
 /// Interval between polls for other brokers' events.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls per sample of rates and lag.
-pub(super) const LOOKS_PER_SAMPLE: u64 = 4;
+pub(super) const POLLS_PER_SAMPLE: u64 = 4;
 /// The sampling interval reported to pages.
-pub(super) const SAMPLE_MS: u64 = LOOK_EVERY.as_millis() as u64 * LOOKS_PER_SAMPLE;
+pub(super) const SAMPLE_MS: u64 = POLL_INTERVAL.as_millis() as u64 * POLLS_PER_SAMPLE;
 /// Samples retained per series.
 pub(super) const SAMPLES_MAX: usize = 120;
 /// Maximum number of topics tracked.
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_what_grew_and_a_silent_leader_counts_as_it_was() {
+    fn rates_use_previous_offsets_for_unresponsive_leaders() {
         let mut topic = TopicHistory::default();
         let began = Instant::now();
         let at = |seconds| began + Duration::from_secs(seconds);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_of_the_time_between() {
+    fn quantiles_cover_the_interval_between_samples() {
         let buckets = |counts: [u64; 3]| -> Vec<pb::ConsoleBucket> {
             let bounds = [0.001, 0.01, f64::INFINITY];
             let pairs = bounds.into_iter().zip(counts);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_groups_say_who_came_and_what_moved() {
+    fn group_changes_report_members_and_moved_partitions() {
         let group = |members: &[&str], held: &[&str]| DescribeGroupResponse {
             members: members
                 .iter()

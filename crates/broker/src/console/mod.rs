@@ -13,7 +13,6 @@
 //!
 //! The console stores no cluster state. Programs should use the gRPC API instead.
 
-mod answer;
 mod assets;
 mod brokers;
 mod groups;
@@ -21,6 +20,7 @@ mod history;
 mod racks;
 mod records;
 mod request;
+mod response;
 mod stream;
 mod timeline;
 mod topics;
@@ -43,12 +43,12 @@ use tokio::sync::Semaphore;
 
 use timberline_node::{Caller, Lifecycle, Node, Overview, Session};
 
-use answer::json;
-pub(crate) use answer::refused;
 use history::History;
 use request::{Query, Write};
+pub(crate) use response::error_response;
+use response::json;
 use timeline::Timeline;
-use view::{Made, View};
+use view::{PageCache, View};
 use watch::Watchers;
 
 /// The broker, once it has recovered.
@@ -67,7 +67,7 @@ pub(crate) struct Console {
     timeline: Mutex<Timeline>,
     watchers: Watchers,
     browses: Semaphore,
-    made: Made,
+    cache: PageCache,
 }
 
 impl Console {
@@ -89,7 +89,7 @@ pub(crate) fn router(slot: &Slot, lifecycle: &Arc<Lifecycle>) -> Router<Slot> {
         timeline: Mutex::default(),
         watchers: Watchers::default(),
         browses: Semaphore::new(BROWSES_MAX),
-        made: Made::default(),
+        cache: PageCache::default(),
     });
     Router::new()
         .route("/", get(to_console))
@@ -113,9 +113,9 @@ async fn to_console(State(console): State<Arc<Console>>) -> Response {
 async fn handle(State(console): State<Arc<Console>>, request: Request) -> Response {
     let mut response = match serve(&console, request).await {
         Ok(response) => response,
-        Err(error) => refused(&error),
+        Err(error) => error_response(&error),
     };
-    answer::secure(response.headers_mut());
+    response::secure(response.headers_mut());
     response
 }
 
@@ -136,10 +136,10 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
     let query = Query::parse(parts.uri.query().unwrap_or_default())?;
     match (&parts.method, segments.as_slice()) {
         (&Method::GET | &Method::HEAD, [""]) => {
-            Ok(assets::answer("index.html", &parts.headers).unwrap_or_else(missing_asset))
+            Ok(assets::respond("index.html", &parts.headers).unwrap_or_else(missing_asset))
         }
         (&Method::GET | &Method::HEAD, ["assets", name]) => {
-            Ok(assets::answer(name, &parts.headers).unwrap_or_else(missing_asset))
+            Ok(assets::respond(name, &parts.headers).unwrap_or_else(missing_asset))
         }
         (&Method::GET, ["api", "live", page @ ..]) => {
             let view = View::parse(page, &query)?;
@@ -181,7 +181,7 @@ async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
 }
 
 fn missing_asset() -> Response {
-    refused(&not_found("there is no such file"))
+    error_response(&not_found("there is no such file"))
 }
 
 /// The error for an unknown page or file.

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::Console;
 use super::brokers::Card;
-use super::timeline::Shown;
+use super::timeline::TimelineEvent;
 use timberline_node::Overview;
 use timberline_state::metadata::leaders;
 use timberline_state::metadata::leadership::Leadership;
@@ -28,7 +28,7 @@ pub(super) struct Page {
     racks: Vec<Rack>,
     partitions: usize,
     listed: usize,
-    latest: Vec<Shown>,
+    latest: Vec<TimelineEvent>,
 }
 
 /// Counts of cluster problems.
@@ -93,21 +93,21 @@ pub(super) enum ReplicaHealth {
 }
 
 /// A partition as this broker sees it now.
-pub(super) struct Seen {
+pub(super) struct PartitionView {
     pub(super) leader: Option<i32>,
     pub(super) term: u64,
     /// Broker, role and state of each replica.
     pub(super) replicas: Vec<(i32, Role, ReplicaHealth)>,
 }
 
-impl Seen {
+impl PartitionView {
     pub(super) fn of(
         leadership: &dyn Leadership,
         live: &BTreeSet<i32>,
         topic: &Topic,
         number: i32,
         partition: &Partition,
-    ) -> Seen {
+    ) -> PartitionView {
         let leader = leadership.leader_of(topic.id, number);
         let in_sync = leadership.in_sync(topic.id, number);
         let adding: BTreeSet<u64> = partition.adding().map(|one| one.id).collect();
@@ -136,14 +136,14 @@ impl Seen {
             };
             (one.broker, role, state)
         });
-        Seen {
+        PartitionView {
             replicas: replicas.collect(),
             leader: leader.map(|(_, broker)| broker),
             term: leader.map_or(0, |(term, _)| term),
         }
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         self.replicas
             .iter()
             .all(|(_, _, state)| *state == ReplicaHealth::Ok)
@@ -160,10 +160,10 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
     let live = cluster.live_brokers();
     let table = cluster.table();
     let mut counted: BTreeMap<i32, (usize, usize, usize)> = BTreeMap::new();
-    let mut rows: Vec<(&Arc<Topic>, i32, Seen)> = Vec::new();
+    let mut rows: Vec<(&Arc<Topic>, i32, PartitionView)> = Vec::new();
     let (mut leaderless, mut under_replicated) = (0, 0);
     for (topic, number, partition) in table.partitions() {
-        let seen = Seen::of(cluster.leadership(), &live, topic, number, partition);
+        let seen = PartitionView::of(cluster.leadership(), &live, topic, number, partition);
         leaderless += usize::from(seen.leader.is_none());
         under_replicated += usize::from(seen.is_under_replicated());
         for (broker, role, state) in &seen.replicas {
@@ -176,7 +176,7 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
             rows.push((topic, number, seen));
         }
     }
-    rows.sort_by_key(|(_, _, seen)| seen.is_whole());
+    rows.sort_by_key(|(_, _, seen)| seen.is_healthy());
     rows.truncate(PARTITIONS_MAX);
     rows.sort_by(|a, b| (&a.0.name, a.1).cmp(&(&b.0.name, b.1)));
     let mut hosted: BTreeMap<i32, Vec<(String, Vec<Chip>)>> = BTreeMap::new();

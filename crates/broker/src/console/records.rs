@@ -14,8 +14,8 @@ use timberline_proto::internal::console_browse_request::From;
 use timberline_proto::v1;
 
 use super::Console;
-use super::answer::{encoded, json};
 use super::request::{Query, Write};
+use super::response::{encoded, json};
 use super::topics::{by_name, named};
 use timberline_node::Overview;
 use timberline_state::metadata::table::{Topic, id_bytes};
@@ -27,7 +27,7 @@ const RECORDS_DEFAULT: i32 = 50;
 const PREFIX_DEFAULT: i32 = 512;
 const PREFIX_MAX: i32 = 64 << 10;
 /// Approximate limit on key and value bytes per response.
-const ANSWER_BYTES: i32 = 1 << 20;
+const RESPONSE_BYTES: i32 = 1 << 20;
 /// Maximum partitions read per request.
 const PARTITIONS_MAX: usize = 32;
 /// Timeout for reading records from a broker.
@@ -60,15 +60,15 @@ struct Row {
     partition: i32,
     offset: i64,
     timestamp_ms: i64,
-    key: Option<Shown>,
-    value: Option<Shown>,
-    headers: Vec<(Shown, Option<Shown>)>,
+    key: Option<Preview>,
+    value: Option<Preview>,
+    headers: Vec<(Preview, Option<Preview>)>,
     headers_count: i32,
 }
 
 /// A prefix of a byte string, as text if it is UTF-8 and otherwise as hexadecimal.
 #[derive(Debug, PartialEq, Serialize)]
-struct Shown {
+struct Preview {
     size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     text: Option<String>,
@@ -78,8 +78,8 @@ struct Shown {
     cut: bool,
 }
 
-impl Shown {
-    fn of(bytes: pb::ConsoleBytes) -> Shown {
+impl Preview {
+    fn of(bytes: pb::ConsoleBytes) -> Preview {
         let prefix = &bytes.prefix[..];
         let cut = (prefix.len() as u64) < bytes.size;
         let text = match std::str::from_utf8(prefix) {
@@ -91,7 +91,7 @@ impl Shown {
             Err(_) => None,
         };
         let hex = || prefix.iter().map(|byte| format!("{byte:02x}")).collect();
-        Shown {
+        Preview {
             size: bytes.size,
             hex: text.is_none().then(hex),
             text: text.map(str::to_owned),
@@ -118,8 +118,8 @@ pub(super) async fn list(
     if let Some(number) = partition
         && topic.partition(number).is_none()
     {
-        let why = format!("topic `{name}` has {count} partitions, {number} is not one of them");
-        return Err(ApiError::new(Reason::UnknownPartition, why));
+        let message = format!("topic `{name}` has {count} partitions, {number} is not one of them");
+        return Err(ApiError::new(Reason::UnknownPartition, message));
     }
     let limit = query.bounded("limit", RECORDS_DEFAULT, 1, RECORDS_MAX)?;
     let from = from(query, partition, limit)?;
@@ -129,13 +129,13 @@ pub(super) async fn list(
         Some(number) => vec![number],
         None => (0..count.min(PARTITIONS_MAX) as i32).collect(),
     };
-    let asked = numbers.into_iter().map(|number| {
+    let requests = numbers.into_iter().map(|number| {
         let request = pb::ConsoleBrowseRequest {
             topic_id: id_bytes(topic.id),
             partition: number,
             from: Some(from),
             records: limit,
-            prefix_bytes: bytes.min(ANSWER_BYTES / limit),
+            prefix_bytes: bytes.min(RESPONSE_BYTES / limit),
         };
         let topic = &topic;
         async move { (number, from_leader(cluster, topic, &request).await) }
@@ -145,9 +145,9 @@ pub(super) async fn list(
         partitions: Vec::new(),
         partitions_count: count,
     };
-    for (number, answer) in join_all(asked).await {
-        match answer {
-            Ok(answer) => list.take(number, answer),
+    for (number, response) in join_all(requests).await {
+        match response {
+            Ok(response) => list.take(number, response),
             Err(error) if partition.is_some() => return Err(error),
             Err(error) => list.partitions.push(PartitionRecords {
                 partition: number,
@@ -168,10 +168,10 @@ pub(super) async fn list(
 
 /// Where the listing starts; the tail by default.
 fn from(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
-    let said = ["offset", "time_ms", "tail"]
+    let specified = ["offset", "time_ms", "tail"]
         .into_iter()
         .filter(|name| query.text(name).is_some());
-    if said.count() > 1 {
+    if specified.count() > 1 {
         return Err(ApiError::invalid(
             "offset",
             "specify only one of offset, time_ms and tail",
@@ -179,8 +179,8 @@ fn from(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiEr
     }
     if let Some(offset) = query.number::<i64>("offset")? {
         if partition.is_none() || offset < 0 {
-            let why = "an offset must not be negative and requires a partition";
-            return Err(ApiError::invalid("offset", why));
+            let message = "an offset must not be negative and requires a partition";
+            return Err(ApiError::invalid("offset", message));
         }
         return Ok(From::Offset(offset));
     }
@@ -200,27 +200,27 @@ async fn from_leader(
 }
 
 impl List {
-    fn take(&mut self, partition: i32, answer: pb::ConsoleBrowseResponse) {
+    fn take(&mut self, partition: i32, response: pb::ConsoleBrowseResponse) {
         self.partitions.push(PartitionRecords {
             partition,
-            start: Some(answer.log_start_offset),
-            end: Some(answer.high_watermark),
-            next: Some(answer.next_offset),
+            start: Some(response.log_start_offset),
+            end: Some(response.high_watermark),
+            next: Some(response.next_offset),
             error: None,
         });
-        for record in answer.records {
+        for record in response.records {
             let headers = record.headers.into_iter();
             let headers = headers.map(|header| {
-                let key = Shown::of(header.key.unwrap_or_default());
-                (key, header.value.map(Shown::of))
+                let key = Preview::of(header.key.unwrap_or_default());
+                (key, header.value.map(Preview::of))
             });
             self.records.push(Row {
                 partition,
                 offset: record.offset,
                 timestamp_ms: record.timestamp_ms,
                 headers: headers.collect(),
-                key: record.key.map(Shown::of),
-                value: record.value.map(Shown::of),
+                key: record.key.map(Preview::of),
+                value: record.value.map(Preview::of),
                 headers_count: record.headers_count,
             });
         }
@@ -245,7 +245,7 @@ impl List {
 /// A record submitted through the form.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Typed {
+struct RecordForm {
     key: Option<String>,
     value: Option<String>,
     partition: Option<i32>,
@@ -269,7 +269,7 @@ pub(super) async fn produce(
     name: &str,
     body: &[u8],
 ) -> Result<Response, ApiError> {
-    let typed: Typed = serde_json::from_slice(body)
+    let typed: RecordForm = serde_json::from_slice(body)
         .map_err(|error| ApiError::invalid("body", format!("invalid JSON record: {error}")))?;
     let headers = typed
         .headers
@@ -289,8 +289,8 @@ pub(super) async fn produce(
         }],
         ..v1::ProduceOnceRequest::default()
     };
-    let answer = cluster.call(request).await?;
-    let result = answer.results.into_iter().next();
+    let response = cluster.call(request).await?;
+    let result = response.results.into_iter().next();
     let result =
         result.ok_or_else(|| ApiError::new(Reason::Internal, "the response contains no result"))?;
     if let Some(error) = &result.error {
@@ -308,8 +308,8 @@ mod tests {
 
     use super::*;
 
-    fn shown(bytes: &[u8], size: u64) -> Shown {
-        Shown::of(pb::ConsoleBytes {
+    fn shown(bytes: &[u8], size: u64) -> Preview {
+        Preview::of(pb::ConsoleBytes {
             prefix: Bytes::copy_from_slice(bytes),
             size,
         })

@@ -85,11 +85,11 @@ impl Query {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decoded(name, true)?;
             if all.iter().any(|(known, _)| *known == name) || all.len() == PARTS_MAX {
-                let why = format!(
+                let message = format!(
                     "parameter `{}` is repeated, or there are too many parameters",
                     short(&name)
                 );
-                return Err(ApiError::invalid("query", why));
+                return Err(ApiError::invalid("query", message));
             }
             all.push((name, decoded(value, true)?));
         }
@@ -112,11 +112,11 @@ impl Query {
                 } else {
                     names
                 };
-                let why = format!(
+                let message = format!(
                     "unknown parameter `{}`; this endpoint takes {takes}",
                     short(name)
                 );
-                Err(ApiError::invalid(short(name), why))
+                Err(ApiError::invalid(short(name), message))
             }
         }
     }
@@ -147,8 +147,8 @@ impl Query {
         if (low..=high).contains(&value) {
             return Ok(value);
         }
-        let why = format!("`{name}` must be {low} to {high}, not {value}");
-        Err(ApiError::invalid(name, why))
+        let message = format!("`{name}` must be {low} to {high}, not {value}");
+        Err(ApiError::invalid(name, message))
     }
 
     /// # Errors
@@ -158,8 +158,8 @@ impl Query {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(other) => {
-                let why = format!("`{name}` must be true or false, not `{}`", short(other));
-                Err(ApiError::invalid(name, why))
+                let message = format!("`{name}` must be true or false, not `{}`", short(other));
+                Err(ApiError::invalid(name, message))
             }
         }
     }
@@ -211,8 +211,8 @@ fn machine_name() -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-fn denied(why: impl Into<String>) -> ApiError {
-    let mut error = ApiError::new(Reason::InvalidArgument, why);
+fn denied(message: impl Into<String>) -> ApiError {
+    let mut error = ApiError::new(Reason::InvalidArgument, message);
     error.code = tonic::Code::PermissionDenied;
     error
 }
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_are_refused() {
+    fn unknown_host_names_are_rejected() {
         let mut config = BrokerConfig::default();
         config.console.hosts.0.push("console.example".to_owned());
         config.listen.grpc_advertise = "broker-1.example:7071".to_owned();
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_needs_leave_a_header_and_the_same_origin() {
+    fn a_change_needs_write_mode_a_header_and_the_same_origin() {
         let good = [
             ("host", "127.0.0.1:7073"),
             ("origin", "http://127.0.0.1:7073"),

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Console;
-use super::answer::{Failure, encoded};
+use super::response::{Failure, encoded};
 use super::view::View;
 use super::watch::OpenStream;
 use timberline_node::{Phase, Session};
@@ -22,7 +22,7 @@ use timberline_node::{Phase, Session};
 /// Delay that coalesces a burst of changes.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum time between events. Pages treat a longer silence as a failure.
-const BEAT_EVERY: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The browser's reconnect delay.
 const RETRY_MS: u64 = 1000;
 
@@ -31,10 +31,10 @@ struct Live {
     /// The viewer's session. The stream ends if it loses permission.
     visitor: Session,
     view: View,
-    place: OpenStream,
+    slot: OpenStream,
     /// Hash of the last page sent.
     sent: Option<u64>,
-    said_at: Instant,
+    sent_at: Instant,
     greeted: bool,
 }
 
@@ -49,12 +49,12 @@ pub(super) fn open(
     streams_max: usize,
 ) -> Result<Response, ApiError> {
     let live = Live {
-        place: console.watch(streams_max)?,
+        slot: console.watch(streams_max)?,
         console: Arc::clone(console),
         visitor,
         view,
         sent: None,
-        said_at: Instant::now(),
+        sent_at: Instant::now(),
         greeted: false,
     };
     let stream = futures::stream::unfold(live, |mut live| async move {
@@ -71,12 +71,12 @@ pub(super) fn open(
 impl Live {
     /// The next event; `None` ends the stream.
     async fn next(&mut self) -> Option<Vec<u8>> {
-        if !self.place.note(false) {
+        if !self.slot.set_pending(false) {
             return None;
         }
         let event = self.wait().await?;
-        self.said_at = Instant::now();
-        self.place.note(true).then_some(event)
+        self.sent_at = Instant::now();
+        self.slot.set_pending(true).then_some(event)
     }
 
     async fn wait(&mut self) -> Option<Vec<u8>> {
@@ -99,7 +99,7 @@ impl Live {
                 self.sent = Some(hash);
                 return Some(event(name, &data));
             }
-            if self.said_at.elapsed() >= BEAT_EVERY {
+            if self.sent_at.elapsed() >= HEARTBEAT_INTERVAL {
                 return Some(event("beat", b"{}"));
             }
             let sooner = async {
@@ -109,7 +109,7 @@ impl Live {
             };
             tokio::select! {
                 () = sooner => {}
-                () = tokio::time::sleep(self.view.pace()) => {}
+                () = tokio::time::sleep(self.view.refresh_interval()) => {}
                 () = &mut stopped => return None,
             }
         }

@@ -16,7 +16,7 @@ const EVENTS_MAX: usize = 2000;
 /// Maximum events per page; the newest are shown.
 const PAGE_MAX: usize = 1000;
 /// Maximum events per request to a broker.
-const ASKED_MAX: i32 = 1000;
+const REQUEST_EVENTS_MAX: i32 = 1000;
 /// Identical events reported within this window are duplicates.
 const SAME_WITHIN_MS: i64 = 5000;
 /// A page request polls the brokers itself if the last poll is older than this.
@@ -30,25 +30,25 @@ const UP: &str = "up";
 #[derive(Default)]
 pub(super) struct Timeline {
     /// Each broker's start ID and last received sequence number.
-    heard: BTreeMap<i32, (String, u64)>,
+    cursors: BTreeMap<i32, (String, u64)>,
     /// Sorted by time.
-    events: VecDeque<Shown>,
-    looked_at: Option<Instant>,
+    events: VecDeque<TimelineEvent>,
+    polled_at: Option<Instant>,
 }
 
 /// An event as sent to pages.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Shown {
+pub(super) struct TimelineEvent {
     at_ms: i64,
     /// The broker that first observed the event.
     by: i32,
     #[serde(flatten)]
-    what: What,
+    what: EventDetail,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-enum What {
+enum EventDetail {
     Elected {
         /// Empty for the metadata log.
         topic: String,
@@ -71,10 +71,10 @@ enum What {
     },
 }
 
-impl What {
-    fn of(kind: Kind) -> Option<What> {
+impl EventDetail {
+    fn of(kind: Kind) -> Option<EventDetail> {
         Some(match kind {
-            Kind::LeaderElected(one) => What::Elected {
+            Kind::LeaderElected(one) => EventDetail::Elected {
                 reason: reason(one.reason()),
                 topic: one.topic,
                 partition: one.partition,
@@ -83,11 +83,11 @@ impl What {
                 term: one.term,
                 unavailable_ms: one.unavailable_ms,
             },
-            Kind::Broker(one) => What::Broker {
+            Kind::Broker(one) => EventDetail::Broker {
                 broker: one.broker_id,
                 state: broker_state(one.kind())?,
             },
-            Kind::Operation(one) => What::Operation {
+            Kind::Operation(one) => EventDetail::Operation {
                 operation: operation_name(one.kind()),
                 state: operation_state(one.state()),
                 broker: one.broker_id,
@@ -98,7 +98,7 @@ impl What {
 
     /// Whether several brokers may report this event independently.
     fn is_shared(&self) -> bool {
-        !matches!(self, What::Elected { .. })
+        !matches!(self, EventDetail::Elected { .. })
     }
 }
 
@@ -148,33 +148,37 @@ fn operation_state(state: OperationState) -> &'static str {
 impl Timeline {
     /// Builds the next request for a broker's events.
     pub(super) fn request(&self, broker: i32) -> v1::ListEventsRequest {
-        let (start_id, after_seq) = self.heard.get(&broker).cloned().unwrap_or_default();
+        let (start_id, after_seq) = self.cursors.get(&broker).cloned().unwrap_or_default();
         v1::ListEventsRequest {
             after_seq,
             start_id,
-            max: ASKED_MAX,
+            max: REQUEST_EVENTS_MAX,
         }
     }
 
     /// Merges a broker's response into the timeline.
-    pub(super) fn add(&mut self, answer: v1::ListEventsResponse) {
-        let by = answer.broker_id;
-        let heard = self.heard.entry(by).or_default();
-        if heard.0 != answer.start_id {
-            *heard = (answer.start_id, 0);
+    pub(super) fn add(&mut self, response: v1::ListEventsResponse) {
+        let by = response.broker_id;
+        let cursor = self.cursors.entry(by).or_default();
+        if cursor.0 != response.start_id {
+            *cursor = (response.start_id, 0);
         }
-        let after = heard.1;
-        let last = answer.events.last().map_or(after, |event| event.seq);
-        heard.1 = after.max(last);
-        for event in answer.events.into_iter().filter(|event| event.seq > after) {
-            if let Some(what) = event.kind.and_then(What::of) {
+        let after = cursor.1;
+        let last = response.events.last().map_or(after, |event| event.seq);
+        cursor.1 = after.max(last);
+        for event in response
+            .events
+            .into_iter()
+            .filter(|event| event.seq > after)
+        {
+            if let Some(what) = event.kind.and_then(EventDetail::of) {
                 let at_ms = event.at_ms;
-                self.insert(Shown { at_ms, by, what });
+                self.insert(TimelineEvent { at_ms, by, what });
             }
         }
     }
 
-    fn insert(&mut self, event: Shown) {
+    fn insert(&mut self, event: TimelineEvent) {
         let near = self.events.iter_mut().rev();
         let mut near = near.take_while(|one| one.at_ms + SAME_WITHIN_MS >= event.at_ms);
         if event.what.is_shared()
@@ -195,20 +199,20 @@ impl Timeline {
 
     /// The latest events, newest first. Omits `up` events without a preceding `down`, which a
     /// starting broker reports for all its peers.
-    pub(super) fn latest(&self, count: usize) -> Vec<Shown> {
+    pub(super) fn latest(&self, count: usize) -> Vec<TimelineEvent> {
         let mut down = BTreeSet::new();
         let news = self.events.iter().filter(|event| match event.what {
-            What::Broker {
+            EventDetail::Broker {
                 broker,
                 state: DOWN,
             } => {
                 down.insert(broker);
                 true
             }
-            What::Broker { broker, state: UP } => down.remove(&broker),
+            EventDetail::Broker { broker, state: UP } => down.remove(&broker),
             _ => true,
         });
-        let news: Vec<&Shown> = news.collect();
+        let news: Vec<&TimelineEvent> = news.collect();
         news.into_iter().rev().take(count).cloned().collect()
     }
 }
@@ -219,14 +223,14 @@ pub(super) struct Page {
     /// Brokers and their racks.
     brokers: Vec<(i32, String)>,
     /// Newest first.
-    events: Vec<Shown>,
+    events: Vec<TimelineEvent>,
 }
 
 pub(super) async fn page(console: &Console, cluster: &Overview) -> Page {
     let fresh = |at: Instant| at.elapsed() < FRESH_FOR;
-    let looked_at = console.timeline.lock().looked_at;
+    let looked_at = console.timeline.lock().polled_at;
     if !looked_at.is_some_and(fresh) {
-        console.look(cluster).await;
+        console.fetch_events(cluster).await;
     }
     let brokers = cluster.brokers();
     Page {
@@ -241,8 +245,8 @@ pub(super) async fn page(console: &Console, cluster: &Overview) -> Page {
 
 impl Console {
     /// Records that every broker has just been polled.
-    pub(super) fn looked(&self) {
-        self.timeline.lock().looked_at = Some(Instant::now());
+    pub(super) fn mark_polled(&self) {
+        self.timeline.lock().polled_at = Some(Instant::now());
     }
 }
 
@@ -273,7 +277,7 @@ mod tests {
         }
     }
 
-    fn answer(broker_id: i32, start_id: &str, events: Vec<Event>) -> ListEventsResponse {
+    fn respond(broker_id: i32, start_id: &str, events: Vec<Event>) -> ListEventsResponse {
         ListEventsResponse {
             broker_id,
             start_id: start_id.to_owned(),
@@ -283,34 +287,34 @@ mod tests {
     }
 
     #[test]
-    fn what_several_saw_stands_once_and_all_by_time() {
+    fn events_are_deduplicated_and_sorted_by_time() {
         let mut timeline = Timeline::default();
-        timeline.add(answer(2, "x", vec![down(1, 1000, 1), elected(2, 1080, 0)]));
-        timeline.add(answer(3, "y", vec![down(1, 995, 1), elected(2, 1070, 1)]));
+        timeline.add(respond(2, "x", vec![down(1, 1000, 1), elected(2, 1080, 0)]));
+        timeline.add(respond(3, "y", vec![down(1, 995, 1), elected(2, 1070, 1)]));
         let times = |timeline: &Timeline| -> Vec<(i64, i32)> {
             let latest = timeline.latest(10);
             latest.iter().map(|one| (one.at_ms, one.by)).collect()
         };
         assert_eq!(times(&timeline), [(1080, 2), (1070, 3), (995, 3)]);
         // A repeated event is ignored; a later failure is not.
-        timeline.add(answer(2, "x", vec![down(1, 1000, 1), elected(2, 1080, 0)]));
-        timeline.add(answer(2, "x", vec![down(3, 60_000, 1)]));
+        timeline.add(respond(2, "x", vec![down(1, 1000, 1), elected(2, 1080, 0)]));
+        timeline.add(respond(2, "x", vec![down(3, 60_000, 1)]));
         assert_eq!(timeline.events.len(), 4);
         assert_eq!(timeline.request(2).after_seq, 3);
     }
 
     #[test]
-    fn a_broker_that_started_again_counts_anew() {
+    fn sequence_numbers_reset_when_a_broker_restarts() {
         let mut timeline = Timeline::default();
-        timeline.add(answer(1, "first", vec![elected(7, 100, 0)]));
-        timeline.add(answer(1, "second", vec![elected(1, 200, 0)]));
+        timeline.add(respond(1, "first", vec![elected(7, 100, 0)]));
+        timeline.add(respond(1, "second", vec![elected(1, 200, 0)]));
         assert_eq!(timeline.events.len(), 2);
         let next = timeline.request(1);
         assert_eq!((next.start_id.as_str(), next.after_seq), ("second", 1));
     }
 
     #[test]
-    fn only_who_was_lost_comes_back() {
+    fn up_events_are_shown_only_after_down_events() {
         let up = |seq, at_ms, broker_id| {
             let mut event = down(seq, at_ms, broker_id);
             let kind = BrokerEventKind::Up.into();
@@ -318,12 +322,12 @@ mod tests {
             event
         };
         let mut timeline = Timeline::default();
-        timeline.add(answer(
+        timeline.add(respond(
             2,
             "x",
             vec![up(1, 0, 3), up(2, 1, 1), down(3, 9000, 1), up(4, 20_000, 1)],
         ));
-        timeline.add(answer(1, "y", vec![up(1, 20_001, 2), up(2, 20_002, 3)]));
+        timeline.add(respond(1, "y", vec![up(1, 20_001, 2), up(2, 20_002, 3)]));
         let times: Vec<i64> = timeline.latest(10).iter().map(|one| one.at_ms).collect();
         assert_eq!(times, [20_000, 9000]);
     }
@@ -332,7 +336,7 @@ mod tests {
     fn it_is_bounded() {
         let mut timeline = Timeline::default();
         for seq in 1..10_000 {
-            timeline.add(answer(1, "x", vec![elected(seq, seq as i64, 0)]));
+            timeline.add(respond(1, "x", vec![elected(seq, seq as i64, 0)]));
         }
         assert_eq!(timeline.events.len(), EVENTS_MAX);
         assert_eq!(timeline.latest(1)[0].at_ms, 9999);

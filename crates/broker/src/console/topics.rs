@@ -12,7 +12,7 @@ use timberline_proto::v1;
 
 use super::Console;
 use super::history::{GroupHistory, History, SAMPLE_MS, Series};
-use super::racks::{ReplicaHealth, Role, Seen};
+use super::racks::{PartitionView, ReplicaHealth, Role};
 use timberline_node::Overview;
 use timberline_state::metadata::plan::unknown_topic_named;
 use timberline_state::metadata::table::{Topic, id_bytes};
@@ -102,9 +102,10 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
     let mut found: Vec<&Arc<Topic>> = table.topics().filter(wanted).collect();
     found.sort_by(|a, b| a.name.cmp(&b.name));
     let rows = found.iter().take(LISTED_MAX).map(|topic| {
-        let seen =
-            |(number, partition)| Seen::of(cluster.leadership(), &live, topic, number, partition);
-        let seen: Vec<Seen> = topic.numbered().map(seen).collect();
+        let seen = |(number, partition)| {
+            PartitionView::of(cluster.leadership(), &live, topic, number, partition)
+        };
+        let seen: Vec<PartitionView> = topic.numbered().map(seen).collect();
         let sampled = history.topics.get(&topic.id);
         let (groups, worst) = worst.get(topic.name.as_str()).cloned().unwrap_or_default();
         let replicas = topic.partitions.iter().map(|one| one.replicas.len());
@@ -203,7 +204,7 @@ pub(super) fn named(cluster: &Overview, name: &str) -> Result<Arc<Topic>, ApiErr
     topic.ok_or_else(|| unknown_topic_named(name))
 }
 
-pub(super) async fn one(
+pub(super) async fn details(
     console: &Console,
     cluster: &Overview,
     name: &str,
@@ -212,14 +213,14 @@ pub(super) async fn one(
     let topic = named(cluster, name)?;
     let live = cluster.live_brokers();
     let first = usize::try_from(from).unwrap_or(0);
-    let seen: Vec<(i32, Seen)> = topic
+    let seen: Vec<(i32, PartitionView)> = topic
         .numbered()
         .skip(first)
         .take(PARTITIONS_MAX)
         .map(|(number, one)| {
             (
                 number,
-                Seen::of(cluster.leadership(), &live, &topic, number, one),
+                PartitionView::of(cluster.leadership(), &live, &topic, number, one),
             )
         })
         .collect();
@@ -290,26 +291,26 @@ async fn reported(
         from_partition: from,
         count: PARTITIONS_MAX as i32,
     };
-    let asked = hosts.intersection(live).map(|&broker| {
+    let requests = hosts.intersection(live).map(|&broker| {
         let request = &request;
         async move {
-            let answer = cluster
+            let response = cluster
                 .call_at(broker, request.clone(), REPLICAS_WAIT)
                 .await;
-            (broker, answer)
+            (broker, response)
         }
     });
     let mut all = Reported::new();
-    for (broker, answer) in join_all(asked).await {
+    for (broker, response) in join_all(requests).await {
         // The cells of an unresponsive broker stay empty.
-        for replica in answer.unwrap_or_default().replicas {
+        for replica in response.unwrap_or_default().replicas {
             all.insert((replica.partition, broker), replica);
         }
     }
     all
 }
 
-fn row(number: i32, seen: &Seen, reported: &Reported) -> PartitionRow {
+fn row(number: i32, seen: &PartitionView, reported: &Reported) -> PartitionRow {
     let leader = seen
         .leader
         .and_then(|leader| reported.get(&(number, leader)));

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::ApiError;
 use tokio::sync::Mutex;
 
-use super::answer::encoded;
 use super::request::{Query, number};
+use super::response::encoded;
 use super::{Console, brokers, groups, not_found, racks, timeline, topics, transactions};
 use timberline_node::Overview;
 
@@ -61,7 +61,7 @@ impl View {
     }
 
     /// The refresh interval when no change is signalled. Longer for pages that query other brokers.
-    pub(super) fn pace(&self) -> Duration {
+    pub(super) fn refresh_interval(&self) -> Duration {
         match self {
             View::Topic { .. }
             | View::Group { .. }
@@ -82,10 +82,16 @@ impl View {
         let make: &(dyn Fn() -> Vec<u8> + Sync) = match self {
             View::Timeline => return Ok(encoded(&timeline::page(console, cluster).await)),
             View::Topic { name, from } => {
-                return Ok(encoded(&topics::one(console, cluster, name, *from).await?));
+                return Ok(encoded(
+                    &topics::details(console, cluster, name, *from).await?,
+                ));
             }
-            View::Group { id } => return Ok(encoded(&groups::one(console, cluster, id).await?)),
-            View::Broker { id } => return Ok(encoded(&brokers::one(console, cluster, *id).await?)),
+            View::Group { id } => {
+                return Ok(encoded(&groups::details(console, cluster, id).await?));
+            }
+            View::Broker { id } => {
+                return Ok(encoded(&brokers::details(console, cluster, *id).await?));
+            }
             View::Transactions { prefix } => {
                 return Ok(encoded(&transactions::list(cluster, prefix).await?));
             }
@@ -96,32 +102,32 @@ impl View {
             View::Groups { filter } => &|| encoded(&groups::list(console, cluster, filter)),
             View::Brokers => &|| encoded(&brokers::list(console, cluster)),
         };
-        Ok(console.made.get(self, make).await)
+        Ok(console.cache.get(self, make).await)
     }
 }
 
 /// A short-lived cache of pages built from local state. All viewers of a page wake together, and
 /// only one builds it.
 #[derive(Default)]
-pub(super) struct Made(Mutex<Vec<(View, Instant, Vec<u8>)>>);
+pub(super) struct PageCache(Mutex<Vec<(View, Instant, Vec<u8>)>>);
 
 /// Shorter than a stream's delay after a change, so that the stream never gets a page that predates
 /// the change.
-const MADE_FOR: Duration = Duration::from_millis(50);
+const CACHE_TTL: Duration = Duration::from_millis(50);
 
 /// Maximum number of cached pages.
-const MADE_MAX: usize = 8;
+const CACHED_PAGES_MAX: usize = 8;
 
-impl Made {
+impl PageCache {
     async fn get(&self, view: &View, make: &(dyn Fn() -> Vec<u8> + Sync)) -> Vec<u8> {
         let mut made = self.0.lock().await;
-        made.retain(|(_, at, _)| at.elapsed() < MADE_FOR);
+        made.retain(|(_, at, _)| at.elapsed() < CACHE_TTL);
         if let Some((_, _, page)) = made.iter().find(|(of, _, _)| of == view) {
             return page.clone();
         }
         let at = Instant::now();
         let page = make();
-        if made.len() < MADE_MAX {
+        if made.len() < CACHED_PAGES_MAX {
             made.push((view.clone(), at, page.clone()));
         }
         page

@@ -13,15 +13,15 @@ use uuid::Uuid;
 
 use super::Console;
 use super::brokers::status;
-use super::history::{GROUPS_MAX, LOOK_EVERY, LOOKS_PER_SAMPLE, TOPICS_MAX};
-use timberline_node::{Overview, Question};
+use super::history::{GROUPS_MAX, POLL_INTERVAL, POLLS_PER_SAMPLE, TOPICS_MAX};
+use timberline_node::{Overview, PositionQuery};
 
 /// Timeout for fetching a broker's events. Short, because viewers wait for it.
 const EVENTS_WAIT: Duration = Duration::from_millis(400);
 /// Delay after a poll triggered by an event.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// How long sampling continues after the last viewer leaves.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const SAMPLING_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a single request counts as an active viewer.
 const TOUCH_FOR: Duration = Duration::from_secs(10);
 /// A stream is closed if its client reads nothing for this long.
@@ -69,11 +69,11 @@ pub(super) struct OpenStream {
 
 impl OpenStream {
     /// Records whether an event is waiting to be read. Returns false if the stream was evicted.
-    pub(super) fn note(&self, gives: bool) -> bool {
+    pub(super) fn set_pending(&self, pending: bool) -> bool {
         let mut streams = self.console.watchers.streams.lock();
         match streams.get_mut(&self.number) {
             Some(since) => {
-                *since = gives.then(Instant::now);
+                *since = pending.then(Instant::now);
                 true
             }
             None => false,
@@ -126,8 +126,8 @@ impl Console {
     }
 
     async fn sample_while_watched(self: Arc<Self>) {
-        let mut looks = 0;
-        let mut tick = tokio::time::interval(LOOK_EVERY);
+        let mut polls = 0;
+        let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Hold no reference to the node while waiting, so that it can stop.
         let newest = || Some(self.cluster().ok()?.events());
@@ -142,21 +142,21 @@ impl Console {
                 *self.watchers.touched.lock() = Some(Instant::now());
             }
             let idle = self.watchers.idle_for();
-            let Some(cluster) = self.cluster().ok().filter(|_| idle < KEPT_FOR) else {
+            let Some(cluster) = self.cluster().ok().filter(|_| idle < SAMPLING_IDLE_TIMEOUT) else {
                 break;
             };
             if idle < TOUCH_FOR {
-                self.look(&cluster).await;
+                self.fetch_events(&cluster).await;
             }
             if !due {
                 // Coalesce a burst of events into one poll.
-                tokio::time::sleep(LOOK_PAUSE).await;
+                tokio::time::sleep(POLL_PAUSE).await;
                 continue;
             }
-            if looks % LOOKS_PER_SAMPLE == 0 {
+            if polls % POLLS_PER_SAMPLE == 0 {
                 self.sample(&cluster).await;
             }
-            looks += 1;
+            polls += 1;
         }
         *self.history.lock() = super::History::default();
         self.watchers.running.store(false, Ordering::SeqCst);
@@ -167,19 +167,19 @@ impl Console {
     }
 
     /// Fetches new events from every live broker.
-    pub(super) async fn look(&self, cluster: &Overview) {
+    pub(super) async fn fetch_events(&self, cluster: &Overview) {
         let live = cluster.live_brokers();
-        let asked = live.into_iter().map(|broker| {
+        let requests = live.into_iter().map(|broker| {
             let request = self.timeline.lock().request(broker);
             async move { cluster.call_at(broker, request, EVENTS_WAIT).await }
         });
-        for answer in join_all(asked).await {
-            match answer {
-                Ok(answer) => self.timeline.lock().add(answer),
+        for response in join_all(requests).await {
+            match response {
+                Ok(response) => self.timeline.lock().add(response),
                 Err(error) => tracing::debug!(%error, "could not fetch a broker's events"),
             }
         }
-        self.looked();
+        self.mark_polled();
     }
 
     async fn sample(&self, cluster: &Overview) {
@@ -192,16 +192,16 @@ impl Console {
 
     async fn sample_brokers(&self, cluster: &Overview) {
         let live = cluster.live_brokers();
-        let asked = live.into_iter().map(|broker| async move {
+        let requests = live.into_iter().map(|broker| async move {
             let status = status(cluster, broker, false).await;
             (broker, status)
         });
-        let answers = join_all(asked).await;
+        let responses = join_all(requests).await;
         let now = Instant::now();
         let known = cluster.brokers();
         let mut history = self.history.lock();
-        for (broker, answer) in answers {
-            match answer {
+        for (broker, response) in responses {
+            match response {
                 Ok(status) => history.brokers.entry(broker).or_default().add(now, status),
                 Err(error) => tracing::debug!(broker, %error, "could not fetch a broker's status"),
             }
@@ -219,7 +219,7 @@ impl Console {
                     continue;
                 }
                 topics.push((topic.id, topic.partitions.len()));
-                questions.extend(topic.numbered().map(|(partition, _)| Question {
+                questions.extend(topic.numbered().map(|(partition, _)| PositionQuery {
                     topic: topic.id,
                     partition,
                     age_of: None,
@@ -227,14 +227,14 @@ impl Console {
                 }));
             }
         }
-        let answers = cluster.positions(&questions).await;
-        let mut answers = answers.into_iter().map(Result::ok);
+        let responses = cluster.positions(&questions).await;
+        let mut responses = responses.into_iter().map(Result::ok);
         let now = Instant::now();
         let mut history = self.history.lock();
         let mut kept = HashMap::with_capacity(topics.len());
         for (id, partitions) in topics {
             let mut topic = history.topics.remove(&id).unwrap_or_default();
-            let own: Vec<_> = answers.by_ref().take(partitions).collect();
+            let own: Vec<_> = responses.by_ref().take(partitions).collect();
             topic.add(now, &own);
             kept.insert(id, topic);
         }
@@ -272,10 +272,10 @@ impl Console {
             };
             cluster.call(request)
         });
-        for answer in join_all(described).await.into_iter().flatten() {
+        for response in join_all(described).await.into_iter().flatten() {
             let mut history = self.history.lock();
-            let group = history.groups.entry(answer.group_id.clone()).or_default();
-            group.add(answer);
+            let group = history.groups.entry(response.group_id.clone()).or_default();
+            group.add(response);
         }
     }
 }

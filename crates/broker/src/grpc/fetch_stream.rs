@@ -15,7 +15,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message as _;
 use timberline_node::{
-    Active, Cold, Ends, Flow, Isolation, Next, Reader, Reading, Session, Signal,
+    Active, Cold, Ends, Flow, Isolation, Next, ReadOptions, Reader, Session, Signal,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -35,9 +35,9 @@ const MESSAGE_BYTES_MAX: i64 = 64 << 20;
 /// Maximum concurrent cold reads per stream.
 const COLD_READS_MAX: usize = 4;
 /// Maximum immediate read retries before yielding to other tasks.
-const AGAIN_PER_POLL: usize = 64;
+const RETRIES_PER_POLL: usize = 64;
 /// Interval between checks that readers may keep reading from followers.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Identifies an assignment within the stream. Never reused, so a late wakeup cannot affect a newer
 /// assignment.
@@ -48,18 +48,18 @@ struct Assigned {
     id: u64,
     reader: Reader,
     /// The offsets last reported to the client.
-    told: Option<Ends>,
+    reported: Option<Ends>,
 }
 
 /// The result of confirming possibly stale state before returning a permanent error.
-enum Doubted {
+enum Recheck {
     /// The topic or partition is not in the local metadata.
     Assign(FetchAssign, Result<(), ApiError>),
     /// The offset is past the local log end. Holds the result of confirming leadership.
     End(Key, Result<(), ApiError>),
 }
 
-type Doubts = FuturesUnordered<Pin<Box<dyn Future<Output = Doubted> + Send>>>;
+type Rechecks = FuturesUnordered<Pin<Box<dyn Future<Output = Recheck> + Send>>>;
 
 type ColdDone = (Key, Result<(), ApiError>);
 type ColdFuture = Pin<Box<dyn Future<Output = ColdDone> + Send>>;
@@ -77,23 +77,23 @@ pub(super) struct FetchStream<I> {
     assigned: HashMap<Key, Assigned>,
     by_partition: HashMap<(Uuid, i32), Key>,
     /// Assignments that may have data, each queued at most once.
-    line: VecDeque<Key>,
+    queue: VecDeque<Key>,
     /// Assignments that have data and are waiting for credit.
     parked: Vec<Key>,
     /// Assignments waiting for a cold read slot.
-    cold_line: VecDeque<(Key, Cold)>,
+    cold_queue: VecDeque<(Key, Cold)>,
     cold: FuturesUnordered<ColdFuture>,
     /// At most one per assignment and one per entry of `unconfirmed`.
-    doubts: Doubts,
+    rechecks: Rechecks,
     /// Assignments awaiting metadata confirmation, by topic and partition. Bounded by the
     /// assignment limit.
-    asked: HashMap<(Bytes, i32), u64>,
+    unconfirmed: HashMap<(Bytes, i32), u64>,
     signal: Arc<Signal>,
     moved: Vec<Key>,
     /// At most one per processed request.
     ready: VecDeque<FetchResponse>,
     /// Timer for the next follower check; `None` while all readers use the leader.
-    look: Option<Pin<Box<tokio::time::Sleep>>>,
+    follower_check: Option<Pin<Box<tokio::time::Sleep>>>,
     /// Throttles the stream while the caller is over its quota.
     paused: Option<Pin<Box<tokio::time::Sleep>>>,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -119,16 +119,16 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             next_key: 0,
             assigned: HashMap::new(),
             by_partition: HashMap::new(),
-            line: VecDeque::new(),
+            queue: VecDeque::new(),
             parked: Vec::new(),
-            cold_line: VecDeque::new(),
+            cold_queue: VecDeque::new(),
             cold: FuturesUnordered::new(),
-            doubts: FuturesUnordered::new(),
-            asked: HashMap::new(),
+            rechecks: FuturesUnordered::new(),
+            unconfirmed: HashMap::new(),
             signal: Signal::new(),
             moved: Vec::new(),
             ready: VecDeque::new(),
-            look: None,
+            follower_check: None,
             paused: None,
             drained: false,
             _active: active,
@@ -138,9 +138,9 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     fn end(&mut self, status: Option<Status>) {
         self.ended = Some(status.map(Box::new));
         self.assigned.clear();
-        self.line.clear();
+        self.queue.clear();
         self.parked.clear();
-        self.cold_line.clear();
+        self.cold_queue.clear();
     }
 
     fn receive(&mut self, request: FetchRequest) {
@@ -153,7 +153,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             (true, Some(Kind::GrantBytes(bytes))) if bytes >= 0 => {
                 self.credit = self.credit.saturating_add(bytes);
                 if self.credit > 0 {
-                    self.line.extend(self.parked.drain(..));
+                    self.queue.extend(self.parked.drain(..));
                 }
             }
             (true, Some(Kind::GrantBytes(_))) => {
@@ -207,27 +207,29 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     }
 
     /// On a retry, `confirmed` is the result of confirming that the local metadata is current.
-    fn assign(&mut self, assign: FetchAssign, certain: Option<Result<(), ApiError>>) {
-        let place = (assign.topic_id.clone(), assign.partition);
-        let asked = self.asked.remove(&place);
-        if certain.is_some() && asked != Some(assign.assignment_id) {
+    fn assign(&mut self, assign: FetchAssign, confirmed: Option<Result<(), ApiError>>) {
+        let topic_partition = (assign.topic_id.clone(), assign.partition);
+        let asked = self.unconfirmed.remove(&topic_partition);
+        if confirmed.is_some() && asked != Some(assign.assignment_id) {
             // The assignment was removed or replaced in the meantime.
-            self.asked.extend(asked.map(|newer| (place, newer)));
+            self.unconfirmed
+                .extend(asked.map(|newer| (topic_partition, newer)));
             return;
         }
-        let assigned = match &certain {
+        let assigned = match &confirmed {
             Some(Err(unsure)) => Err(unsure.clone()),
             _ => self.try_assign(&assign),
         };
         let Err(error) = assigned else { return };
         let max = self.session.config().limits.fetch_assignments_max;
-        let room = certain.is_none() && self.asked.len() < max;
-        match self.session.doubt(&error).filter(|_| room) {
+        let room = confirmed.is_none() && self.unconfirmed.len() < max;
+        match self.session.confirm_if_stale(&error).filter(|_| room) {
             Some(doubt) => {
-                self.asked.insert(place, assign.assignment_id);
-                self.doubts.push(Box::pin(async move {
-                    let certain = doubt.await;
-                    Doubted::Assign(assign, certain)
+                self.unconfirmed
+                    .insert(topic_partition, assign.assignment_id);
+                self.rechecks.push(Box::pin(async move {
+                    let confirmed = doubt.await;
+                    Recheck::Assign(assign, confirmed)
                 }));
             }
             None => {
@@ -243,7 +245,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     }
 
     fn try_assign(&mut self, assign: &FetchAssign) -> Result<(), ApiError> {
-        let reading = Reading {
+        let reading = ReadOptions {
             offset: assign.offset,
             any_replica: assign.any_replica,
             isolation: self.isolation,
@@ -251,9 +253,9 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         let reader = self
             .session
             .read(&assign.topic_id, assign.partition, reading)?;
-        let place = (reader.topic(), assign.partition);
-        if let Some(old) = self.by_partition.remove(&place) {
-            self.forget(old);
+        let topic_partition = (reader.topic(), assign.partition);
+        if let Some(old) = self.by_partition.remove(&topic_partition) {
+            self.unassign(old);
         }
         let max = self.session.config().limits.fetch_assignments_max;
         if self.assigned.len() >= max {
@@ -264,41 +266,41 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         }
         let key = self.next_key;
         self.next_key += 1;
-        if reader.needs_looks() && self.look.is_none() {
-            self.look = Some(Box::pin(tokio::time::sleep(LOOK_EVERY)));
+        if reader.needs_checks() && self.follower_check.is_none() {
+            self.follower_check = Some(Box::pin(tokio::time::sleep(FOLLOWER_CHECK_INTERVAL)));
         }
-        self.by_partition.insert(place, key);
+        self.by_partition.insert(topic_partition, key);
         let assigned = Assigned {
-            topic_id: id_bytes(place.0),
+            topic_id: id_bytes(topic_partition.0),
             id: assign.assignment_id,
             reader,
-            told: None,
+            reported: None,
         };
         self.assigned.insert(key, assigned);
-        self.line.push_back(key);
+        self.queue.push_back(key);
         Ok(())
     }
 
     fn remove(&mut self, remove: &FetchRemove) {
-        self.asked
+        self.unconfirmed
             .remove(&(remove.topic_id.clone(), remove.partition));
         let topic = topic_id(&remove.topic_id);
         let key = topic.and_then(|topic| self.by_partition.remove(&(topic, remove.partition)));
         if let Some(key) = key {
-            self.forget(key);
+            self.unassign(key);
         }
     }
 
     /// Drops an assignment. Its stale keys in the queue are ignored, and purged once they form the
     /// majority.
-    fn forget(&mut self, key: Key) {
+    fn unassign(&mut self, key: Key) {
         if let Some(mut old) = self.assigned.remove(&key) {
-            old.reader.leave(&self.signal, key);
+            old.reader.unregister(&self.signal, key);
         }
         self.parked.retain(|other| *other != key);
-        self.cold_line.retain(|(other, _)| *other != key);
-        if self.line.len() > 2 * self.assigned.len() + 64 {
-            self.line.retain(|key| self.assigned.contains_key(key));
+        self.cold_queue.retain(|(other, _)| *other != key);
+        if self.queue.len() > 2 * self.assigned.len() + 64 {
+            self.queue.retain(|key| self.assigned.contains_key(key));
         }
     }
 
@@ -309,14 +311,14 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             mut reader,
             ..
         } = self.assigned.remove(&key)?;
-        reader.leave(&self.signal, key);
+        reader.unregister(&self.signal, key);
         self.by_partition
             .remove(&(reader.topic(), reader.partition()));
         Some(respond(fetch_response::Kind::Failure(FetchFailure {
             topic_id,
             partition: reader.partition(),
             assignment_id: id,
-            error: Some(reader.refusal(error).to_item()),
+            error: Some(reader.client_error(error).to_item()),
         })))
     }
 
@@ -327,16 +329,16 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 return None;
             }
             // The user's other streams may have consumed more quota meanwhile.
-            let owed = self.session.pace(Flow::Consume, "", 0);
-            self.paused = (!owed.is_zero()).then(|| Box::pin(tokio::time::sleep(owed)));
+            let throttle = self.session.charge_quota(Flow::Consume, "", 0);
+            self.paused = (!throttle.is_zero()).then(|| Box::pin(tokio::time::sleep(throttle)));
         }
         let mut again = 0;
         loop {
-            if again == AGAIN_PER_POLL {
+            if again == RETRIES_PER_POLL {
                 context.waker().wake_by_ref();
                 return None;
             }
-            let key = self.line.pop_front()?;
+            let key = self.queue.pop_front()?;
             let max_bytes = self.credit.clamp(0, self.message_bytes) as usize;
             let max_bytes = max_bytes.min(self.session.fetch_bytes_max(""));
             let Some(assigned) = self.assigned.get_mut(&key) else {
@@ -346,16 +348,17 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 Ok(Next::Batches(batches)) => {
                     let bytes: usize = batches.iter().map(Bytes::len).sum();
                     self.credit -= bytes as i64;
-                    let pause = self.session.pace(Flow::Consume, "", bytes);
+                    let pause = self.session.charge_quota(Flow::Consume, "", bytes);
                     if !pause.is_zero() {
                         self.paused = Some(Box::pin(tokio::time::sleep(pause)));
                     }
-                    self.line.push_back(key);
+                    self.queue.push_back(key);
                     return Some(assigned.data(batches));
                 }
                 Ok(Next::CaughtUp) => {
-                    if self.look.is_none() && assigned.reader.needs_looks() {
-                        self.look = Some(Box::pin(tokio::time::sleep(LOOK_EVERY)));
+                    if self.follower_check.is_none() && assigned.reader.needs_checks() {
+                        self.follower_check =
+                            Some(Box::pin(tokio::time::sleep(FOLLOWER_CHECK_INTERVAL)));
                         // Wake the task so that the timer is polled.
                         context.waker().wake_by_ref();
                     }
@@ -365,11 +368,11 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 }
                 Ok(Next::Again) => {
                     again += 1;
-                    self.line.push_back(key);
+                    self.queue.push_back(key);
                 }
-                Ok(Next::Unsure(confirmed)) => self.doubts.push(Box::pin(async move {
+                Ok(Next::Unconfirmed(confirmed)) => self.rechecks.push(Box::pin(async move {
                     let confirmed = confirmed.await;
-                    Doubted::End(key, confirmed)
+                    Recheck::End(key, confirmed)
                 })),
                 Ok(Next::HeldBack) => self.parked.push(key),
                 Ok(Next::Cold(read)) => self.start_cold(key, read),
@@ -383,20 +386,20 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     }
 
     /// Checks whether readers may keep reading from followers. Returns true if the check was due.
-    fn poll_look(&mut self, context: &mut Context<'_>) -> bool {
+    fn poll_follower_check(&mut self, context: &mut Context<'_>) -> bool {
         let due = |look: &mut Pin<Box<tokio::time::Sleep>>| look.as_mut().poll(context).is_ready();
-        if !self.look.as_mut().is_some_and(due) {
+        if !self.follower_check.as_mut().is_some_and(due) {
             return false;
         }
         let mut left = Vec::new();
         let mut any = false;
         for (&key, assigned) in &mut self.assigned {
-            if !assigned.reader.needs_looks() {
+            if !assigned.reader.needs_checks() {
                 continue;
             }
             any = true;
-            match assigned.reader.look(&self.signal, key) {
-                Ok(true) => self.line.push_back(key),
+            match assigned.reader.check(&self.signal, key) {
+                Ok(true) => self.queue.push_back(key),
                 Ok(false) => {}
                 Err(error) => left.push((key, error)),
             }
@@ -405,13 +408,13 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             let response = self.fail(key, error);
             self.ready.extend(response);
         }
-        self.look = any.then(|| Box::pin(tokio::time::sleep(LOOK_EVERY)));
+        self.follower_check = any.then(|| Box::pin(tokio::time::sleep(FOLLOWER_CHECK_INTERVAL)));
         true
     }
 
     fn start_cold(&mut self, key: Key, read: Cold) {
         if self.cold.len() >= COLD_READS_MAX {
-            return self.cold_line.push_back((key, read));
+            return self.cold_queue.push_back((key, read));
         }
         let work = tokio::task::spawn_blocking(move || read.run());
         self.cold.push(Box::pin(async move {
@@ -421,19 +424,19 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     }
 
     /// Resumes assignments whose recheck has completed. Returns true if there were any.
-    fn poll_doubts(&mut self, context: &mut Context<'_>) -> bool {
+    fn poll_rechecks(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
-        while let Poll::Ready(Some(doubted)) = self.doubts.poll_next_unpin(context) {
+        while let Poll::Ready(Some(recheck)) = self.rechecks.poll_next_unpin(context) {
             any = true;
-            match doubted {
-                Doubted::Assign(assign, certain) => self.assign(assign, Some(certain)),
-                Doubted::End(key, Ok(())) => {
+            match recheck {
+                Recheck::Assign(assign, confirmed) => self.assign(assign, Some(confirmed)),
+                Recheck::End(key, Ok(())) => {
                     if let Some(assigned) = self.assigned.get_mut(&key) {
                         assigned.reader.end_is_confirmed();
-                        self.line.push_back(key);
+                        self.queue.push_back(key);
                     }
                 }
-                Doubted::End(key, Err(error)) => {
+                Recheck::End(key, Err(error)) => {
                     let response = self.fail(key, error);
                     self.ready.extend(response);
                 }
@@ -448,13 +451,13 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         while let Poll::Ready(Some((key, result))) = self.cold.poll_next_unpin(context) {
             any = true;
             match result {
-                Ok(()) => self.line.push_back(key),
+                Ok(()) => self.queue.push_back(key),
                 Err(error) => {
                     let response = self.fail(key, error);
                     self.ready.extend(response);
                 }
             }
-            if let Some((key, read)) = self.cold_line.pop_front() {
+            if let Some((key, read)) = self.cold_queue.pop_front() {
                 self.start_cold(key, read);
             }
         }
@@ -479,10 +482,10 @@ impl Assigned {
     /// Builds a caught-up notification, unless the client already has it.
     fn progress(&mut self) -> Option<FetchResponse> {
         let ends = self.reader.ends();
-        if self.told == Some(ends) || self.reader.offset() > ends.high_watermark {
+        if self.reported == Some(ends) || self.reader.offset() > ends.high_watermark {
             return None;
         }
-        self.told = Some(ends);
+        self.reported = Some(ends);
         Some(respond(fetch_response::Kind::Progress(FetchProgress {
             topic_id: self.topic_id.clone(),
             partition: self.reader.partition(),
@@ -541,18 +544,21 @@ impl<I: Requests<FetchRequest>> Stream for FetchStream<I> {
                 for key in this.moved.drain(..) {
                     // Ignore a late signal for a cancelled registration.
                     let assigned = this.assigned.get_mut(&key);
-                    if assigned.is_some_and(|assigned| assigned.reader.rang()) {
-                        this.line.push_back(key);
+                    if assigned.is_some_and(|assigned| assigned.reader.take_wakeup()) {
+                        this.queue.push_back(key);
                     }
                 }
             }
-            if this.poll_cold(context) || this.poll_look(context) || this.poll_doubts(context) {
+            if this.poll_cold(context)
+                || this.poll_follower_check(context)
+                || this.poll_rechecks(context)
+            {
                 continue;
             }
             if let Some(response) = this.serve(context) {
                 return this.send(response);
             }
-            if !this.doubts.is_empty() && this.poll_doubts(context) {
+            if !this.rechecks.is_empty() && this.poll_rechecks(context) {
                 continue;
             }
             if !this.cold.is_empty() && this.poll_cold(context) {

@@ -20,7 +20,7 @@ const SERVICES: &[&str] = &[
     "timberline.v1.GroupService",
 ];
 /// Interval between readiness checks. A drain is reported immediately.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Publishes the health status.
 #[derive(Clone)]
@@ -28,7 +28,7 @@ pub(crate) struct Health {
     node: Arc<Node>,
     reporter: HealthReporter,
     /// The published status. Locked across checking and publishing, so that the latest check wins.
-    told: Arc<Mutex<Option<bool>>>,
+    reported: Arc<Mutex<Option<bool>>>,
 }
 
 impl Health {
@@ -36,15 +36,15 @@ impl Health {
         Health {
             node: Arc::clone(node),
             reporter,
-            told: Arc::default(),
+            reported: Arc::default(),
         }
     }
 
     /// Checks readiness and publishes any change.
     pub(crate) async fn update(&self) {
-        let mut told = self.told.lock().await;
+        let mut reported = self.reported.lock().await;
         let ready = self.node.not_ready().is_none();
-        if told.replace(ready) == Some(ready) {
+        if reported.replace(ready) == Some(ready) {
             return;
         }
         let status = match ready {
@@ -60,7 +60,7 @@ impl Health {
     pub(crate) async fn follow(self) {
         loop {
             self.update().await;
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn identify(
         return error.to_status().into_http();
     }
     request.extensions_mut().insert(session.clone());
-    session.settle(Flow::Requests, "").await;
+    session.await_quota(Flow::Requests, "").await;
     let busy = BusyTime::default();
     let response = busy.measure(next.run(request)).await;
     busy.charge(&session, "");

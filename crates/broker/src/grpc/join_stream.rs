@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::BoxFuture;
 use prost::Message as _;
-use timberline_node::{Active, Member, Said, Session};
+use timberline_node::{Active, Member, MemberEvent, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{JoinHello, JoinRequest, JoinResponse, join_request};
 use tonic::{Status, Streaming};
@@ -55,7 +55,7 @@ impl JoinStream {
     /// Returns the next message and the rest of the stream.
     async fn next(mut self) -> Option<(Result<JoinResponse, Status>, JoinStream)> {
         loop {
-            let said = match &mut self.phase {
+            let event = match &mut self.phase {
                 Phase::Ended => return None,
                 Phase::Hello => {
                     // Boxed, so that the future's memory is freed when it completes.
@@ -64,21 +64,21 @@ impl JoinStream {
                             self.phase = Phase::Member(member, true);
                             continue;
                         }
-                        Ok(None) => Said::End,
-                        Err(error) => Said::failure(&error),
+                        Ok(None) => MemberEvent::End,
+                        Err(error) => MemberEvent::failure(&error),
                     }
                 }
                 Phase::Member(member, open) => {
                     step(member, open, &mut self.inbound, &mut self.draining).await
                 }
             };
-            let kind = match said {
-                Said::Next(kind) => kind,
-                Said::Last(kind) => {
+            let kind = match event {
+                MemberEvent::Next(kind) => kind,
+                MemberEvent::Last(kind) => {
                     self.phase = Phase::Ended;
                     kind
                 }
-                Said::End => return None,
+                MemberEvent::End => return None,
             };
             let response = JoinResponse { kind: Some(kind) };
             self.session.count_bytes(0, response.encoded_len());
@@ -123,21 +123,21 @@ async fn step(
     open: &mut bool,
     inbound: &mut Streaming<JoinRequest>,
     draining: &mut BoxFuture<'static, ()>,
-) -> Said {
+) -> MemberEvent {
     loop {
         tokio::select! {
-            said = member.next() => return said,
+            event = member.next() => return event,
             request = inbound.message(), if *open => match request {
                 Ok(Some(request)) => {
-                    if let Err(error) = member.hear(request.kind).await {
-                        return Said::failure(&error);
+                    if let Err(error) = member.send(request.kind).await {
+                        return MemberEvent::failure(&error);
                     }
                 }
                 // Half-closed: the client still receives messages until its session expires.
                 Ok(None) => *open = false,
-                Err(_) => return Said::End,
+                Err(_) => return MemberEvent::End,
             },
-            () = &mut *draining => return Said::draining(),
+            () = &mut *draining => return MemberEvent::draining(),
         }
     }
 }

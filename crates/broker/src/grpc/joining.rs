@@ -19,23 +19,23 @@ type Key = (Uuid, i32);
 type Producer = (i64, i16);
 
 /// A coordinator's response.
-type Answer = (Key, Producer, Result<i32, ApiError>);
+type JoinResult = (Key, Producer, Result<i32, ApiError>);
 
 /// Batches waiting for a coordinator's response.
 #[derive(Default)]
 struct Held {
     batches: VecDeque<(BatchHeader, ProduceBatch)>,
     /// The response, valid only for this producer's batches.
-    answer: Option<(Producer, Result<i32, ApiError>)>,
+    result: Option<(Producer, Result<i32, ApiError>)>,
 }
 
 /// The held batches. They count towards the stream's in-flight limits.
 #[derive(Default)]
 pub(super) struct Joining {
-    asked: FuturesUnordered<BoxFuture<'static, Answer>>,
+    requests: FuturesUnordered<BoxFuture<'static, JoinResult>>,
     held: HashMap<Key, Held>,
     /// Partitions whose response has arrived.
-    answered: VecDeque<Key>,
+    resolved: VecDeque<Key>,
     /// The transaction that each partition was added to last.
     joined: HashMap<Key, (Producer, i32)>,
 }
@@ -44,15 +44,15 @@ fn producer(header: &BatchHeader) -> Producer {
     (header.producer_id, header.producer_epoch)
 }
 
-fn ask(
+fn request_join(
     session: &Session,
     (topic, partition): Key,
     header: BatchHeader,
     batch: &ProduceBatch,
-) -> BoxFuture<'static, Answer> {
+) -> BoxFuture<'static, JoinResult> {
     let (session, id) = (session.clone(), batch.transactional_id.clone());
     Box::pin(async move {
-        let epochs = Epochs::OfTransactions;
+        let epochs = Epochs::PerTransaction;
         let number = session.transaction_of(&id, topic, partition, &header, epochs);
         let number = number.await;
         ((topic, partition), producer(&header), number)
@@ -97,7 +97,8 @@ impl Joining {
             Ok(None) => {}
             Err(why) => return Err((batch, why)),
         }
-        self.asked.push(ask(session, key, header, &batch));
+        self.requests
+            .push(request_join(session, key, header, &batch));
         let held = self.held.entry(key).or_default();
         held.batches.push_back((header, batch));
         Ok(None)
@@ -110,10 +111,10 @@ impl Joining {
         context: &mut Context<'_>,
     ) -> Poll<(ProduceBatch, Result<i32, ApiError>)> {
         loop {
-            if let Some(next) = self.next_answered(session) {
+            if let Some(next) = self.next_resolved(session) {
                 return Poll::Ready(next);
             }
-            let Poll::Ready(Some((key, producer, number))) = self.asked.poll_next_unpin(context)
+            let Poll::Ready(Some((key, producer, number))) = self.requests.poll_next_unpin(context)
             else {
                 return Poll::Pending;
             };
@@ -121,17 +122,17 @@ impl Joining {
                 self.joined.insert(key, (producer, *number));
             }
             if let Some(held) = self.held.get_mut(&key) {
-                held.answer = Some((producer, number));
-                self.answered.push_back(key);
+                held.result = Some((producer, number));
+                self.resolved.push_back(key);
             }
         }
     }
 
-    fn next_answered(
+    fn next_resolved(
         &mut self,
         session: &Session,
     ) -> Option<(ProduceBatch, Result<i32, ApiError>)> {
-        while let Some(key) = self.answered.pop_front() {
+        while let Some(key) = self.resolved.pop_front() {
             let Some(held) = self.held.get_mut(&key) else {
                 continue;
             };
@@ -139,13 +140,14 @@ impl Joining {
                 self.held.remove(&key);
                 continue;
             };
-            let answer = held.answer.as_ref();
+            let answer = held.result.as_ref();
             if let Some((_, number)) = answer.filter(|(known, _)| *known == producer(&header)) {
-                self.answered.push_front(key);
+                self.resolved.push_front(key);
                 return Some((batch, number.clone()));
             }
             // The batch belongs to another producer, or to this producer's next transaction.
-            self.asked.push(ask(session, key, header, &batch));
+            self.requests
+                .push(request_join(session, key, header, &batch));
             held.batches.push_front((header, batch));
         }
         None

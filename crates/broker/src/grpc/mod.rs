@@ -6,16 +6,16 @@
 //! - `health`: `grpc.health.v1`. `library_errors`: errors raised by tonic. `identify`:
 //!   authentication.
 
-mod answers;
 mod fetch_stream;
 mod health;
 mod identify;
-mod in_pieces;
 mod join_stream;
 mod joining;
+mod library_errors;
 mod produce_stream;
 mod server;
 mod waiting;
+mod zero_copy;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -37,9 +37,9 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 pub(crate) use health::Health;
 pub(crate) use server::serve;
-pub(crate) use waiting::refuse;
+pub(crate) use waiting::reject_while_waiting;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A client's stream of requests.
 trait Requests<T>: Stream<Item = Result<T, Status>> + Send + Unpin + 'static {}
@@ -67,7 +67,7 @@ impl Services {
     fn produce_stream<I: Requests<ProduceRequest>>(
         &self,
         request: Request<I>,
-    ) -> Result<Answers<ProduceResponse>, Status> {
+    ) -> Result<ResponseStream<ProduceResponse>, Status> {
         let session = self.session(&request);
         let active = session.begin()?;
         let stream = produce_stream::ProduceStream::new(session, request.into_inner(), active);
@@ -77,7 +77,7 @@ impl Services {
     fn fetch_stream<I: Requests<FetchRequest>>(
         &self,
         request: Request<I>,
-    ) -> Result<Answers<FetchResponse>, Status> {
+    ) -> Result<ResponseStream<FetchResponse>, Status> {
         let session = self.session(&request);
         let active = session.begin()?;
         let stream = fetch_stream::FetchStream::new(session, request.into_inner(), active);
@@ -104,7 +104,7 @@ service! {
     init_producer(InitProducerRequest) -> InitProducerResponse;
     produce_once(ProduceOnceRequest) -> ProduceOnceResponse;
     {
-        type ProduceStream = Answers<ProduceResponse>;
+        type ProduceStream = ResponseStream<ProduceResponse>;
 
         async fn produce(
             &self,
@@ -120,7 +120,7 @@ service! {
     fetch_once(FetchOnceRequest) -> FetchOnceResponse;
     list_offsets(ListOffsetsRequest) -> ListOffsetsResponse;
     {
-        type FetchStream = Answers<FetchResponse>;
+        type FetchStream = ResponseStream<FetchResponse>;
 
         async fn fetch(
             &self,
@@ -135,7 +135,7 @@ service! {
     MetadataService:
     get_metadata(GetMetadataRequest) -> GetMetadataResponse;
     {
-        type WatchMetadataStream = Answers<WatchMetadataResponse>;
+        type WatchMetadataStream = ResponseStream<WatchMetadataResponse>;
 
         async fn watch_metadata(
             &self,
@@ -170,7 +170,7 @@ service! {
     delete_offsets(DeleteOffsetsRequest) -> DeleteOffsetsResponse;
     repair_group(RepairGroupRequest) -> RepairGroupResponse;
     {
-        type JoinStream = Answers<JoinResponse>;
+        type JoinStream = ResponseStream<JoinResponse>;
 
         async fn join(
             &self,

@@ -12,7 +12,9 @@ use std::time::Instant;
 
 use futures::Stream;
 use prost::Message;
-use timberline_node::{AckSink, Active, Answer, AnswerTo, Doubt, Flow, Sending, Session};
+use timberline_node::{
+    AckSink, Active, BatchAck, Confirmation, Flow, ProduceMode, ReplyTo, Session,
+};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     GoAway, Hello, ProduceAck, ProduceBatch, ProduceFailure, ProduceHello, ProduceRequest,
@@ -41,10 +43,10 @@ enum Phase {
 }
 
 /// A batch waiting for the local metadata to be confirmed.
-struct Doubted {
+struct Recheck {
     message: ProduceBatch,
-    sending: Sending,
-    certain: Doubt,
+    sending: ProduceMode,
+    confirmation: Confirmation,
 }
 
 /// The response stream; see the module documentation.
@@ -55,7 +57,7 @@ pub(super) struct ProduceStream<I> {
     phase: Phase,
     /// Rejections are bounded by `MESSAGES_PER_POLL`, acknowledgements by the in-flight limit.
     ready: VecDeque<ProduceResponse>,
-    answers: Vec<Answer>,
+    responses: Vec<BatchAck>,
     in_flight: usize,
     in_flight_bytes: u64,
     /// When reading was paused by the in-flight limit or a quota.
@@ -64,7 +66,7 @@ pub(super) struct ProduceStream<I> {
     paused: Option<Pin<Box<Sleep>>>,
     /// A batch that fails permanently unless the local metadata is stale. Reading pauses until that
     /// is known.
-    doubted: Option<Doubted>,
+    recheck: Option<Recheck>,
     joining: Joining,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -80,12 +82,12 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             sink: Arc::new(AckSink::default()),
             phase: Phase::Handshake,
             ready: VecDeque::new(),
-            answers: Vec::new(),
+            responses: Vec::new(),
             in_flight: 0,
             in_flight_bytes: 0,
             held_since: None,
             paused: None,
-            doubted: None,
+            recheck: None,
             joining: Joining::default(),
             drained: false,
             _active: active,
@@ -99,11 +101,11 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
     }
 
     /// Converts the shards' results to responses.
-    fn collect_answers(&mut self, context: &mut Context<'_>) -> bool {
-        if self.sink.poll(context, &mut self.answers).is_pending() {
+    fn collect_results(&mut self, context: &mut Context<'_>) -> bool {
+        if self.sink.poll(context, &mut self.responses).is_pending() {
             return false;
         }
-        for answer in self.answers.drain(..) {
+        for answer in self.responses.drain(..) {
             self.in_flight -= 1;
             self.in_flight_bytes -= answer.bytes;
             self.ready.push_back(message(answer));
@@ -157,23 +159,25 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
 
     fn batch(&mut self, message: ProduceBatch) {
         self.session.count_bytes(message.batch.len(), 0);
-        let pause = self.session.pace(Flow::Produce, "", message.batch.len());
+        let pause = self
+            .session
+            .charge_quota(Flow::Produce, "", message.batch.len());
         if !pause.is_zero() {
             self.paused = Some(Box::pin(tokio::time::sleep(pause)));
         }
         if message.transactional_id.is_empty() {
-            return self.hand_over(message, Sending::InTurn, false);
+            return self.submit(message, ProduceMode::Sequential, false);
         }
         let bytes = message.batch.len() as u64;
         match self.joining.admit(&self.session, message) {
             Ok(Some((message, number))) => {
-                self.hand_over(message, Sending::InTransaction(number), false);
+                self.submit(message, ProduceMode::InTransaction(number), false);
             }
             Ok(None) => {
                 self.in_flight += 1;
                 self.in_flight_bytes += bytes;
             }
-            Err((message, why)) => self.refuse(message, &why),
+            Err((message, why)) => self.reject(message, &why),
         }
     }
 
@@ -182,15 +186,15 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         self.in_flight -= 1;
         self.in_flight_bytes -= message.batch.len() as u64;
         match number {
-            Ok(number) => self.hand_over(message, Sending::InTransaction(number), false),
-            Err(why) => self.refuse(message, &why),
+            Ok(number) => self.submit(message, ProduceMode::InTransaction(number), false),
+            Err(why) => self.reject(message, &why),
         }
     }
 
     /// Submits a batch. The flag is true if the metadata was confirmed after the batch arrived.
-    fn hand_over(&mut self, message: ProduceBatch, sending: Sending, certain: bool) {
+    fn submit(&mut self, message: ProduceBatch, sending: ProduceMode, confirmed: bool) {
         let bytes = message.batch.len() as u64;
-        let answer = AnswerTo::Stream(&self.sink, message.correlation_id);
+        let answer = ReplyTo::Stream(&self.sink, message.correlation_id);
         let batch = message.batch.clone();
         let taken =
             self.session
@@ -200,20 +204,20 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             self.in_flight_bytes += bytes;
             return;
         };
-        match self.session.doubt(&error).filter(|_| !certain) {
-            Some(certain) => {
-                self.doubted = Some(Doubted {
+        match self.session.confirm_if_stale(&error).filter(|_| !confirmed) {
+            Some(confirmed) => {
+                self.recheck = Some(Recheck {
                     message,
                     sending,
-                    certain,
+                    confirmation: confirmed,
                 });
             }
-            None => self.refuse(message, &error),
+            None => self.reject(message, &error),
         }
     }
 
-    fn refuse(&mut self, message: ProduceBatch, error: &ApiError) {
-        self.session.count_refusal(error);
+    fn reject(&mut self, message: ProduceBatch, error: &ApiError) {
+        self.session.count_rejection(error);
         tracing::debug!(%error, "batch refused");
         self.ready
             .push_back(respond(produce_response::Kind::Failure(ProduceFailure {
@@ -226,20 +230,20 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
 
     /// Retries the batch that awaits metadata confirmation. Returns false while it is still
     /// waiting.
-    fn settle_doubt(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(doubted) = &mut self.doubted else {
+    fn poll_recheck(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(recheck) = &mut self.recheck else {
             return true;
         };
-        let Poll::Ready(certain) = doubted.certain.as_mut().poll(context) else {
+        let Poll::Ready(confirmed) = recheck.confirmation.as_mut().poll(context) else {
             return false;
         };
-        if let Some(Doubted {
+        if let Some(Recheck {
             message, sending, ..
-        }) = self.doubted.take()
+        }) = self.recheck.take()
         {
-            match certain {
-                Ok(()) => self.hand_over(message, sending, true),
-                Err(unsure) => self.refuse(message, &unsure),
+            match confirmed {
+                Ok(()) => self.submit(message, sending, true),
+                Err(unsure) => self.reject(message, &unsure),
             }
         }
         true
@@ -250,7 +254,7 @@ fn respond(kind: produce_response::Kind) -> ProduceResponse {
     ProduceResponse { kind: Some(kind) }
 }
 
-fn message(answer: Answer) -> ProduceResponse {
+fn message(answer: BatchAck) -> ProduceResponse {
     let topic_id = id_bytes(answer.topic);
     respond(match answer.outcome {
         Ok(acked) => produce_response::Kind::Ack(ProduceAck {
@@ -284,7 +288,7 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                 this.session.count_bytes(0, response.encoded_len());
                 return Poll::Ready(Some(Ok(response)));
             }
-            if this.collect_answers(context) {
+            if this.collect_results(context) {
                 continue;
             }
             if !this.drained && this.draining.as_mut().poll(context).is_ready() {
@@ -297,7 +301,7 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                 }
                 continue;
             }
-            if !this.settle_doubt(context) {
+            if !this.poll_recheck(context) {
                 return Poll::Pending;
             }
             if let Poll::Ready((message, number)) = this.joining.poll(&this.session, context) {
@@ -323,8 +327,8 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                     return Poll::Pending;
                 }
                 // The user's other streams may have consumed more quota meanwhile.
-                let owed = this.session.pace(Flow::Produce, "", 0);
-                this.paused = (!owed.is_zero()).then(|| Box::pin(tokio::time::sleep(owed)));
+                let throttle = this.session.charge_quota(Flow::Produce, "", 0);
+                this.paused = (!throttle.is_zero()).then(|| Box::pin(tokio::time::sleep(throttle)));
                 continue;
             }
             if !this.may_read() {

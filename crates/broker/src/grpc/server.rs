@@ -15,8 +15,8 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use super::in_pieces::InPieces;
-use super::{Health, Services, answers, identify};
+use super::zero_copy::ZeroCopy;
+use super::{Health, Services, identify, library_errors};
 use timberline_node::{Error, Listener, Node, Phase};
 
 /// HTTP/2 frame size, chosen to fit a batch (RFC 9113 allows up to 16 MiB).
@@ -54,8 +54,8 @@ pub(crate) fn serve(
     };
     let producers = ProducerServiceServer::new(services.clone()).max_decoding_message_size(receive);
     let consumers = ConsumerServiceServer::new(services.clone()).max_decoding_message_size(receive);
-    let routes = Routes::new(InPieces::new(&services, producers, receive))
-        .add_service(InPieces::new(&services, consumers, receive))
+    let routes = Routes::new(ZeroCopy::new(&services, producers, receive))
+        .add_service(ZeroCopy::new(&services, consumers, receive))
         .add_service(
             MetadataServiceServer::new(services.clone()).max_decoding_message_size(receive),
         )
@@ -74,7 +74,7 @@ pub(crate) fn serve(
             Arc::clone(node),
             identify::identify,
         ))
-        .layer(axum::middleware::from_fn(answers::answer));
+        .layer(axum::middleware::from_fn(library_errors::translate));
     let router = Server::builder()
         .initial_stream_window_size(limits.stream_window.0 as u32)
         .initial_connection_window_size(limits.connection_window.0 as u32)

@@ -11,12 +11,12 @@ use crate::waiting::WaitingStart;
 
 /// Rejects calls whenever startup is waiting. Dropped when startup ends, which closes the
 /// connections so that clients reconnect.
-pub(crate) async fn refuse(start: WaitingStart, listener: &Listener) -> Infallible {
+pub(crate) async fn reject_while_waiting(start: WaitingStart, listener: &Listener) -> Infallible {
     loop {
         start.lifecycle.waits().await;
         let told = start.clone();
         let refused = move || {
-            let status = told.refusal().to_status();
+            let status = told.rejection().to_status();
             async move { status.into_http::<Body>() }
         };
         let connections = futures::stream::unfold(listener, |listener| async move {

@@ -9,17 +9,17 @@ use timberline_kafka::messages::{self, api_versions};
 use timberline_kafka::{Api, Code, Head, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
 
-use super::answer::{Begun, Outcome, Pending};
+use super::response::{Outcome, Pending, StartedCommit};
 use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, transactions};
 
 /// Lowest advertised `Produce` version. Old clients use it to detect compression support. Versions
 /// below 3 are rejected.
-const PRODUCE_TOLD_FROM: i16 = 0;
+const PRODUCE_ADVERTISED_MIN: i16 = 0;
 /// The transaction protocol feature, and the version in which each transaction has its own epoch.
 const TRANSACTIONS: &str = "transaction.version";
 const TRANSACTIONS_WITH_EPOCHS: i16 = 2;
 /// Rate limit for logging unsupported requests, because such clients reconnect immediately.
-const UNSERVED_EVERY: Duration = Duration::from_secs(5);
+const UNSUPPORTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 macro_rules! calls {
     ($($module:ident $from:literal to $to:literal $answer:path;)*) => {
@@ -42,7 +42,7 @@ macro_rules! calls {
                         Ok(response) => {
                             let (version, id) = (head.version, head.correlation_id);
                             let pieces = frame::response::<Request>(&response, version, id);
-                            match client.is_sent_away.load(Ordering::Relaxed) {
+                            match client.close_after_response.load(Ordering::Relaxed) {
                                 true => Outcome::Last(pieces),
                                 false => Outcome::Send(pieces),
                             }
@@ -97,7 +97,7 @@ calls! {
     create_partitions 0 to 3 admin::topics::grow;
     delete_groups 0 to 2 groups::describe::delete;
     elect_leaders 0 to 2 admin::placement::elect;
-    incremental_alter_configs 0 to 1 admin::configs::alter_some;
+    incremental_alter_configs 0 to 1 admin::configs::alter_incrementally;
     alter_partition_reassignments 0 to 1 admin::placement::alter;
     list_partition_reassignments 0 to 0 admin::placement::list;
     offset_delete 0 to 0 groups::offsets::delete;
@@ -139,7 +139,7 @@ pub(super) async fn begin(
         .get_or_init(|| count(client, &head, &message));
     if head.key == api_versions::API.key {
         let pieces = versions(&head, client.session.knows_epochs_of_transactions());
-        return Ok(Pending::Answer(Box::pin(async { Outcome::Send(pieces) })));
+        return Ok(Pending::Response(Box::pin(async { Outcome::Send(pieces) })));
     }
     let logs_in = [
         messages::sasl_handshake::API.key,
@@ -151,21 +151,21 @@ pub(super) async fn begin(
             return Err("the client has not authenticated");
         }
         // The client must reconnect and authenticate again.
-        if client.session.login_is_over() {
+        if client.session.login_has_expired() {
             client
                 .session
-                .refuse_login("the client's authentication is no longer valid");
+                .reject_login("the client's authentication is no longer valid");
             return Err("the client's authentication is no longer valid");
         }
     }
     if head.key == messages::produce::API.key {
         if !(3..=13).contains(&head.version) {
-            client.note_unserved(&head);
+            client.log_unsupported(&head);
             return Err("unsupported Produce version");
         }
         let request =
             frame::read_request(message, head.version).map_err(|_| "invalid Produce request")?;
-        return Ok(Pending::Answer(
+        return Ok(Pending::Response(
             produce::begin(client, request, &head).await,
         ));
     }
@@ -175,39 +175,39 @@ pub(super) async fn begin(
             let client = Arc::clone(client);
             Ok(match head.key == messages::offset_commit::API.key {
                 true => Pending::Commit(Box::pin(begin_commit(client, head, message))),
-                false => Pending::Answer(Box::pin(answer(client, head, message))),
+                false => Pending::Response(Box::pin(answer(client, head, message))),
             })
         }
         Some(_) => {
-            client.note_unserved(&head);
+            client.log_unsupported(&head);
             Err("unsupported API version")
         }
         None => {
-            client.note_unserved(&head);
+            client.log_unsupported(&head);
             Err("unsupported API")
         }
     }
 }
 
 /// Queues an offset commit if this broker is the coordinator.
-async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> Begun {
+async fn begin_commit(client: Arc<Client>, head: Head, message: Bytes) -> StartedCommit {
     let queued = match frame::read_request(message.clone(), head.version) {
         Ok(request) => groups::commit::queue(&client, request, &head).await,
         Err(_) => None,
     };
-    Begun {
+    StartedCommit {
         is_queued: queued.is_some(),
-        answer: queued.unwrap_or_else(|| Box::pin(answer(client, head, message))),
+        response: queued.unwrap_or_else(|| Box::pin(answer(client, head, message))),
     }
 }
 
 impl Client {
     /// Logs an unsupported request for the operator, since the client only sees its connection
     /// close.
-    fn note_unserved(&self, head: &Head) {
+    fn log_unsupported(&self, head: &Head) {
         let now = Instant::now();
-        let mut told = self.server.unserved_at.lock();
-        if told.is_some_and(|told| now.duration_since(told) < UNSERVED_EVERY) {
+        let mut told = self.server.unsupported_logged_at.lock();
+        if told.is_some_and(|told| now.duration_since(told) < UNSUPPORTED_LOG_INTERVAL) {
             return;
         }
         *told = Some(now);
@@ -252,7 +252,7 @@ pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
         min_version: *from,
         max_version: *to,
     };
-    let produce = (messages::produce::API, PRODUCE_TOLD_FROM, 13);
+    let produce = (messages::produce::API, PRODUCE_ADVERTISED_MIN, 13);
     let own = (api_versions::API, 0, 4);
     let mut keys: Vec<_> = SERVED.iter().chain([&produce, &own]).map(told).collect();
     keys.sort_by_key(|one| one.api_key);
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_version_is_told_that_has_no_messages() {
+    fn every_advertised_version_has_a_schema() {
         for (api, from, to) in SERVED {
             let (low, high) = api.versions;
             assert!(low <= *from && *to <= high, "{}", api.name);

@@ -16,7 +16,7 @@ use timberline_proto::v1::{
 };
 use uuid::Uuid;
 
-use super::answer::Answered;
+use super::response::HandlerResult;
 use super::{Client, Endpoint, error};
 
 /// Maximum topics auto-created per request.
@@ -31,7 +31,7 @@ const OF_TRANSACTIONS: i8 = 1;
 /// The endpoint type that clients request.
 const BROKERS: i8 = 1;
 /// Timeout for confirming that the metadata is current.
-const CERTAIN_WITHIN: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The operations that apply to each resource type.
 const OF_CLUSTER: [Operation; 7] = [
     Operation::Create,
@@ -75,17 +75,17 @@ pub(super) fn uuid(bytes: &[u8]) -> Uuid {
 impl Client {
     /// Returns the metadata and whether it is confirmed. Falls back to the local copy, as Kafka
     /// does, to avoid blocking later requests on the connection.
-    async fn known(
+    async fn load_metadata(
         &self,
-        asked: &GetMetadataRequest,
+        query: &GetMetadataRequest,
     ) -> Result<(GetMetadataResponse, bool), ApiError> {
-        let call = self.session.call(asked.clone());
-        match tokio::time::timeout(CERTAIN_WITHIN, call).await {
+        let call = self.session.call(query.clone());
+        match tokio::time::timeout(CONFIRM_TIMEOUT, call).await {
             Ok(Ok(known)) => Ok((known, true)),
-            Ok(Err(why)) if why.reason != Some(Reason::NoLeader) => Err(why),
+            Ok(Err(cause)) if cause.reason != Some(Reason::NoLeader) => Err(cause),
             // Close the connection, or the client would keep querying this broker.
-            Ok(Err(why)) if !self.session.follows_metadata() => Err(why),
-            Ok(Err(_)) | Err(_) => Ok((self.session.metadata_here(asked)?, false)),
+            Ok(Err(cause)) if !self.session.follows_metadata() => Err(cause),
+            Ok(Err(_)) | Err(_) => Ok((self.session.metadata_here(query)?, false)),
         }
     }
 
@@ -104,8 +104,8 @@ impl Client {
     /// The endpoints of the live brokers.
     fn live(&self, known: &GetMetadataResponse) -> Vec<Endpoint> {
         let brokers = self.session.brokers();
-        let told = known.cluster.iter().flat_map(|cluster| &cluster.brokers);
-        let live = told.filter(|one| one.live || one.broker_id == self.session.here().0);
+        let reported = known.cluster.iter().flat_map(|cluster| &cluster.brokers);
+        let live = reported.filter(|one| one.live || one.broker_id == self.session.here().0);
         live.filter_map(|one| self.endpoint(one.broker_id, brokers.get(&one.broker_id)?))
             .collect()
     }
@@ -123,7 +123,7 @@ pub(super) async fn metadata(
     client: &Client,
     request: metadata::Request,
     version: i16,
-) -> Answered<metadata::Response> {
+) -> HandlerResult<metadata::Response> {
     let wants_all = match &request.topics {
         None => true,
         Some(topics) => version == 0 && topics.is_empty(),
@@ -134,23 +134,23 @@ pub(super) async fn metadata(
         Some(name) if topic.topic_id.is_nil() => named(name),
         _ => by_id(topic.topic_id),
     };
-    let asked = GetMetadataRequest {
+    let query = GetMetadataRequest {
         topics: wanted.iter().map(reference).collect(),
         no_topics: !wants_all && wanted.is_empty(),
         partitions: 0,
     };
-    let (mut known, is_sure) = client.known(&asked).await?;
-    let mut refused = BTreeMap::new();
+    let (mut known, is_confirmed) = client.load_metadata(&query).await?;
+    let mut rejected = BTreeMap::new();
     let creates = client.session.config().kafka.auto_create_topics;
     let missing = known.unknown.iter();
     let missing = missing.filter(|one| !known.denied.contains(one));
     let missing: Vec<TopicRef> = missing.cloned().collect();
-    if creates && is_sure && request.allow_auto_topic_creation && !missing.is_empty() {
-        refused = create(client, &missing).await;
-        known = client.known(&asked).await?.0;
+    if creates && is_confirmed && request.allow_auto_topic_creation && !missing.is_empty() {
+        rejected = create(client, &missing).await;
+        known = client.load_metadata(&query).await?.0;
     }
-    if is_sure && known.topics.iter().any(elects) {
-        known = led(client, &asked, known).await?;
+    if is_confirmed && known.topics.iter().any(has_pending_election) {
+        known = wait_for_leaders(client, &query, known).await?;
     }
     let mut listed = client.live(&known);
     let controller_id = client.controller(&known, &listed);
@@ -162,7 +162,7 @@ pub(super) async fn metadata(
         listed = all.flatten().collect();
         let mut partitions = known.topics.iter().flat_map(|one| &one.partitions);
         if !known.unknown.is_empty() || partitions.any(|one| one.leader_id.is_none()) {
-            client.is_sent_away.store(true, Ordering::Relaxed);
+            client.close_after_response.store(true, Ordering::Relaxed);
         }
     }
     let mut topics: Vec<_> = known.topics.iter().map(topic).collect();
@@ -173,14 +173,14 @@ pub(super) async fn metadata(
         }
     }
     for missing in &known.unknown {
-        let mut told = unknown(missing, &refused);
+        let mut reported = unknown(missing, &rejected);
         if known.denied.contains(missing) {
-            told.error_code = Code::TopicAuthorizationFailed.number();
-        } else if !is_sure {
+            reported.error_code = Code::TopicAuthorizationFailed.number();
+        } else if !is_confirmed {
             // The topic may exist, so return a retriable error.
-            told.error_code = Code::LeaderNotAvailable.number();
+            reported.error_code = Code::LeaderNotAvailable.number();
         }
-        topics.push(told);
+        topics.push(reported);
     }
     Ok(metadata::Response {
         controller_id,
@@ -204,21 +204,21 @@ pub(super) async fn metadata(
 }
 
 /// Whether any partition is leaderless but has a majority to elect a leader.
-fn elects(topic: &TopicInfo) -> bool {
+fn has_pending_election(topic: &TopicInfo) -> bool {
     let mut partitions = topic.partitions.iter();
     partitions.any(|one| one.leader_id.is_none() && one.offline.len() * 2 < one.replicas.len())
 }
 
 /// Returns the metadata after elections finish or time out. Clients that see no leader wait a
 /// second before retrying.
-async fn led(
+async fn wait_for_leaders(
     client: &Client,
-    asked: &GetMetadataRequest,
+    query: &GetMetadataRequest,
     mut known: GetMetadataResponse,
 ) -> Result<GetMetadataResponse, ApiError> {
     let mut changes = client.session.changes();
     let until = Instant::now() + ELECTIONS_WAIT;
-    while known.topics.iter().any(elects) {
+    while known.topics.iter().any(has_pending_election) {
         let changed = tokio::time::timeout_at(until.into(), changes.changed());
         if !matches!(changed.await, Ok(Ok(()))) {
             break;
@@ -226,14 +226,14 @@ async fn led(
         // Elections tend to finish together.
         tokio::time::sleep(ELECTIONS_PAUSE).await;
         changes.mark_unchanged();
-        known = client.session.call(asked.clone()).await?;
+        known = client.session.call(query.clone()).await?;
     }
     Ok(known)
 }
 
 /// Auto-creates topics requested by name, and returns the error codes of those that failed.
 async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code> {
-    let mut refused = BTreeMap::new();
+    let mut rejected = BTreeMap::new();
     for reference in unknown.iter().take(CREATED_MAX) {
         let Some(topic_ref::Ref::Name(name)) = &reference.r#ref else {
             continue;
@@ -246,26 +246,30 @@ async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code>
         match client.session.call(new).await {
             Ok(_) => tracing::info!(topic = name, "auto-created a topic"),
             // Another client created the topic first.
-            Err(why) if why.reason == Some(Reason::TopicExists) => {}
-            Err(why) => {
-                refused.insert(name.clone(), error::code_or(&why, Code::LeaderNotAvailable));
+            Err(cause) if cause.reason == Some(Reason::TopicExists) => {}
+            Err(cause) => {
+                rejected.insert(
+                    name.clone(),
+                    error::code_or(&cause, Code::LeaderNotAvailable),
+                );
             }
         }
     }
-    refused
+    rejected
 }
 
 fn unknown(
     reference: &TopicRef,
-    refused: &BTreeMap<String, Code>,
+    rejected: &BTreeMap<String, Code>,
 ) -> metadata::MetadataResponseTopic {
     let mut topic = metadata::MetadataResponseTopic::default();
     let code = match &reference.r#ref {
         Some(topic_ref::Ref::Name(name)) => {
             topic.name = Some(name.clone());
-            let why = timberline_state::topic::name::check(name).err();
-            let why = why.map(|why| error::code(&why));
-            why.or(refused.get(name).copied())
+            let cause = timberline_state::topic::name::check(name).err();
+            let cause = cause.map(|cause| error::code(&cause));
+            cause
+                .or(rejected.get(name).copied())
                 .unwrap_or(Code::UnknownTopicOrPartition)
         }
         Some(topic_ref::Ref::Id(id)) => {
@@ -311,21 +315,21 @@ pub(super) async fn describe(
     client: &Client,
     request: describe_cluster::Request,
     _: i16,
-) -> Answered<describe_cluster::Response> {
+) -> HandlerResult<describe_cluster::Response> {
     let mut response = describe_cluster::Response::default();
     if request.endpoint_type != BROKERS {
         response.error_code = Code::MismatchedEndpointType.number();
         response.error_message = Some("controllers have no listener of their own".to_owned());
         return Ok(response);
     }
-    let asked = GetMetadataRequest {
+    let query = GetMetadataRequest {
         no_topics: true,
         ..GetMetadataRequest::default()
     };
-    let known = match client.known(&asked).await {
+    let known = match client.load_metadata(&query).await {
         Ok((known, _)) => known,
-        Err(why) => {
-            (response.error_code, response.error_message) = error::both(&why);
+        Err(cause) => {
+            (response.error_code, response.error_message) = error::code_and_message(&cause);
             return Ok(response);
         }
     };
@@ -353,12 +357,12 @@ pub(super) async fn topic_partitions(
     client: &Client,
     request: describe_topic_partitions::Request,
     _: i16,
-) -> Answered<describe_topic_partitions::Response> {
-    let asked = GetMetadataRequest {
+) -> HandlerResult<describe_topic_partitions::Response> {
+    let query = GetMetadataRequest {
         topics: request.topics.iter().map(|one| named(&one.name)).collect(),
         ..GetMetadataRequest::default()
     };
-    let (mut known, is_sure) = client.known(&asked).await?;
+    let (mut known, is_confirmed) = client.load_metadata(&query).await?;
     known.topics.sort_by(|a, b| a.name.cmp(&b.name));
     let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
     let mut room = limit.clamp(1, PARTITIONS_MAX);
@@ -381,9 +385,9 @@ pub(super) async fn topic_partitions(
             });
             break;
         }
-        let told = &rest[..rest.len().min(room)];
-        room -= told.len();
-        let partitions = told.iter().map(|one| {
+        let reported = &rest[..rest.len().min(room)];
+        room -= reported.len();
+        let partitions = reported.iter().map(|one| {
             describe_topic_partitions::DescribeTopicPartitionsResponsePartition {
                 error_code: leaderless(one),
                 partition_index: one.partition,
@@ -407,7 +411,7 @@ pub(super) async fn topic_partitions(
                 ..Default::default()
             },
         );
-        if let Some(next) = rest.get(told.len()) {
+        if let Some(next) = rest.get(reported.len()) {
             response.next_cursor = Some(describe_topic_partitions::Cursor {
                 topic_name: info.name.clone(),
                 partition_index: next.partition,
@@ -424,7 +428,7 @@ pub(super) async fn topic_partitions(
                 describe_topic_partitions::DescribeTopicPartitionsResponseTopic {
                     error_code: match known.denied.contains(missing) {
                         true => Code::TopicAuthorizationFailed.number(),
-                        false if is_sure => Code::UnknownTopicOrPartition.number(),
+                        false if is_confirmed => Code::UnknownTopicOrPartition.number(),
                         false => Code::LeaderNotAvailable.number(),
                     },
                     name: Some(name.clone()),
@@ -440,7 +444,7 @@ pub(super) async fn find_coordinator(
     client: &Client,
     request: find_coordinator::Request,
     version: i16,
-) -> Answered<find_coordinator::Response> {
+) -> HandlerResult<find_coordinator::Response> {
     if version >= 4 {
         let mut coordinators = Vec::with_capacity(request.coordinator_keys.len());
         for key in request.coordinator_keys {
@@ -471,8 +475,8 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
     };
     let coordinator = match kind {
         OF_GROUPS => {
-            let asked = FindCoordinatorRequest { group_id: key };
-            let answer = client.session.call(asked).await;
+            let query = FindCoordinatorRequest { group_id: key };
+            let answer = client.session.call(query).await;
             answer.map(|coordinator| coordinator.broker_id)
         }
         OF_TRANSACTIONS => client.session.transaction_coordinator(&key).await,
@@ -483,16 +487,16 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
     };
     let coordinator = match coordinator {
         Ok(coordinator) => coordinator,
-        Err(why) => {
-            let code = match why.reason {
+        Err(cause) => {
+            let code = match cause.reason {
                 Some(Reason::InvalidArgument) if kind == OF_GROUPS => Code::InvalidGroupId,
                 // The internal topic cannot be created yet.
                 Some(Reason::NotEnoughBrokers | Reason::InvalidReplicationFactor) => {
                     Code::CoordinatorNotAvailable
                 }
-                _ => error::code_or(&why, Code::CoordinatorNotAvailable),
+                _ => error::code_or(&cause, Code::CoordinatorNotAvailable),
             };
-            (found.error_code, found.error_message) = (code.number(), Some(why.message));
+            (found.error_code, found.error_message) = (code.number(), Some(cause.message));
             return found;
         }
     };

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use timberline_kafka::Head;
-use timberline_node::{Caller, Connection, Flow, Quiet, Session};
+use timberline_node::{Caller, Connection, Flow, LogLimiter, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::answer::{Answer, Outcome, Pending};
+use super::response::{Outcome, Pending, ResponseFuture};
 use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
@@ -26,25 +26,25 @@ pub(super) const FIRST_BYTES: usize = 4;
 /// Maximum pending responses per connection.
 const PENDING_MAX: usize = 64;
 /// Size of the read-ahead buffer. Most requests fit in one read.
-const AHEAD: usize = 1024;
+const READ_AHEAD_BYTES: usize = 1024;
 /// Larger requests count against the shared receive budget.
-const SMALL: usize = 64 << 10;
+const SMALL_REQUEST_BYTES: usize = 64 << 10;
 /// Upper bound on the buffer allocated before a request's body arrives.
-const ROOM_FIRST: usize = 1 << 20;
+const INITIAL_BUFFER_BYTES: usize = 1 << 20;
 
 /// A large request's share of the receive budget.
-type Room = Option<OwnedSemaphorePermit>;
+type ReceivePermit = Option<OwnedSemaphorePermit>;
 
 /// The reason reading stopped.
 enum End {
-    Gone(&'static str),
+    Closed(&'static str),
     /// The client uses another protocol, such as HTTP, and gets an error in that protocol.
     OtherProtocol(&'static str, &'static [u8]),
 }
 
 impl From<&'static str> for End {
     fn from(why: &'static str) -> End {
-        End::Gone(why)
+        End::Closed(why)
     }
 }
 
@@ -63,25 +63,25 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         counted: OnceLock::new(),
         fetches: tokio::sync::Mutex::new(fetch::Fetches::default()),
         login: tokio::sync::Mutex::default(),
-        says_bare: AtomicBool::new(false),
-        owes: AtomicBool::new(false),
-        is_sent_away: AtomicBool::new(false),
+        expects_raw_sasl_token: AtomicBool::new(false),
+        is_throttled: AtomicBool::new(false),
+        close_after_response: AtomicBool::new(false),
         busy: BusyTime::default(),
         unaware: parking_lot::Mutex::default(),
     });
     let (input, output) = tokio::io::split(connection);
-    let (answers, pending) = mpsc::channel(PENDING_MAX);
+    let (responses, pending) = mpsc::channel(PENDING_MAX);
     let mut frames = Frames::new(&server, input);
     let reading = async {
         let ended = tokio::select! {
-            ended = read(&client, &mut frames, &answers) => ended,
+            ended = read(&client, &mut frames, &responses) => ended,
             () = draining => Ok(()),
         };
-        drop(answers);
+        drop(responses);
         match ended {
             // Let the writer send the pending responses.
             Ok(()) => std::future::pending().await,
-            Err(End::Gone(why) | End::OtherProtocol(why, _)) => why,
+            Err(End::Closed(why) | End::OtherProtocol(why, _)) => why,
         }
     };
     let both = async {
@@ -97,14 +97,15 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
 async fn read(
     client: &Arc<Client>,
     frames: &mut Frames,
-    answers: &mpsc::Sender<(Pending, Room)>,
+    responses: &mpsc::Sender<(Pending, ReceivePermit)>,
 ) -> Result<(), End> {
     loop {
-        let (frame, permit) = match frames.next(&client.says_bare).await {
+        let (frame, permit) = match frames.next(&client.expects_raw_sasl_token).await {
             Ok(frame) => frame,
             Err(End::OtherProtocol(why, last)) => {
                 // Monitoring may probe the port all the time.
-                static LOGGED: LazyLock<Quiet<(String, String)>> = LazyLock::new(Quiet::default);
+                static LOGGED: LazyLock<LogLimiter<(String, String)>> =
+                    LazyLock::new(LogLimiter::default);
                 if let Some(left_out) = LOGGED.due((client.host.clone(), why.to_owned())) {
                     tracing::warn!(
                         peer = client.host,
@@ -113,17 +114,19 @@ async fn read(
                         "a client used another protocol on the Kafka listener"
                     );
                 }
-                let answer: Answer = Box::pin(async move { Outcome::Last(vec![last.into()]) });
-                let _ = answers.send((Pending::Answer(answer), None)).await;
+                let response: ResponseFuture =
+                    Box::pin(async move { Outcome::Last(vec![last.into()]) });
+                let _ = responses.send((Pending::Response(response), None)).await;
                 return Ok(());
             }
             Err(gone) => return Err(gone),
         };
         client.session.count_bytes(frame.len(), 0);
-        if client.says_bare.load(Ordering::Relaxed) {
-            let answer = Pending::Answer(Box::pin(login::bare(Arc::clone(client), frame)));
-            if answers.send((answer, permit)).await.is_err() {
-                return Err(End::Gone("responses can no longer be sent"));
+        if client.expects_raw_sasl_token.load(Ordering::Relaxed) {
+            let response =
+                Pending::Response(Box::pin(login::authenticate_raw(Arc::clone(client), frame)));
+            if responses.send((response, permit)).await.is_err() {
+                return Err(End::Closed("responses can no longer be sent"));
             }
             continue;
         }
@@ -131,43 +134,49 @@ async fn read(
             tracing::debug!(%error, "invalid request header");
             "invalid request header"
         })?;
-        let answer = calls::begin(client, head, message).await?;
-        if answers.send((answer, permit)).await.is_err() {
-            return Err(End::Gone("responses can no longer be sent"));
+        let response = calls::begin(client, head, message).await?;
+        if responses.send((response, permit)).await.is_err() {
+            return Err(End::Closed("responses can no longer be sent"));
         }
-        if client.owes.swap(false, Ordering::Relaxed) {
-            client.session.settle(Flow::Produce, client.name()).await;
+        if client.is_throttled.swap(false, Ordering::Relaxed) {
+            client
+                .session
+                .await_quota(Flow::Produce, client.name())
+                .await;
         }
         if !client.busy.charge(&client.session, client.name()).is_zero() {
-            client.session.settle(Flow::Requests, client.name()).await;
+            client
+                .session
+                .await_quota(Flow::Requests, client.name())
+                .await;
         }
     }
 }
 
 /// Pending responses in request order.
-struct Turns {
-    pending: mpsc::Receiver<(Pending, Room)>,
+struct ResponseQueue {
+    pending: mpsc::Receiver<(Pending, ReceivePermit)>,
     /// Requests taken from `pending`, at most [`PENDING_MAX`].
-    begun: VecDeque<(Answer, Room)>,
+    begun: VecDeque<(ResponseFuture, ReceivePermit)>,
 }
 
-impl Turns {
+impl ResponseQueue {
     /// Returns the next response to await. An offset commit also starts the commits directly after
     /// it.
-    async fn next(&mut self) -> Option<(Answer, Room)> {
+    async fn next(&mut self) -> Option<(ResponseFuture, ReceivePermit)> {
         let mut next = match self.begun.is_empty() {
             true => Some(self.pending.recv().await?),
             false => None,
         };
         while let Some((pending, room)) = next.take() {
-            let (answer, is_queued) = match pending {
-                Pending::Answer(answer) => (answer, false),
+            let (response, is_queued) = match pending {
+                Pending::Response(response) => (response, false),
                 Pending::Commit(commit) => {
                     let begun = commit.await;
-                    (begun.answer, begun.is_queued)
+                    (begun.response, begun.is_queued)
                 }
             };
-            self.begun.push_back((answer, room));
+            self.begun.push_back((response, room));
             if is_queued && self.begun.len() < PENDING_MAX {
                 next = self.pending.try_recv().ok();
             }
@@ -176,18 +185,21 @@ impl Turns {
     }
 }
 
-async fn write(pending: mpsc::Receiver<(Pending, Room)>, mut output: WriteHalf<Connection>) {
+async fn write(
+    pending: mpsc::Receiver<(Pending, ReceivePermit)>,
+    mut output: WriteHalf<Connection>,
+) {
     let begun = VecDeque::new();
-    let mut turns = Turns { pending, begun };
-    while let Some((answer, permit)) = turns.next().await {
-        let pieces = match answer.await {
+    let mut queue = ResponseQueue { pending, begun };
+    while let Some((response, permit)) = queue.next().await {
+        let pieces = match response.await {
             Outcome::Send(pieces) => pieces,
             Outcome::Last(pieces) => {
                 let _ = output.write_all_buf(&mut Pieces(pieces.into())).await;
                 let _ = output.shutdown().await;
                 return;
             }
-            Outcome::Silence => continue,
+            Outcome::NoResponse => continue,
             Outcome::Close => return,
         };
         drop(permit);
@@ -236,8 +248,8 @@ impl Buf for Pieces {
 struct Frames {
     server: Arc<Server>,
     input: ReadHalf<Connection>,
-    ahead: [u8; AHEAD],
-    have: usize,
+    ahead: [u8; READ_AHEAD_BYTES],
+    buffered: usize,
     idle: Duration,
     stall: Duration,
     largest: usize,
@@ -249,8 +261,8 @@ impl Frames {
         Frames {
             server: Arc::clone(server),
             input,
-            ahead: [0; AHEAD],
-            have: 0,
+            ahead: [0; READ_AHEAD_BYTES],
+            buffered: 0,
             idle: config.idle_timeout.duration(),
             stall: config.stall_timeout.duration(),
             largest: config.request_bytes_max.as_usize(),
@@ -259,14 +271,14 @@ impl Frames {
 
     /// Reads the next frame, without its length prefix, and reserves its memory. `bare` allows a
     /// raw SASL token, which may be shorter than a header.
-    async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, Room), End> {
-        while self.have < FIRST_BYTES {
-            let patience = match self.have {
+    async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, ReceivePermit), End> {
+        while self.buffered < FIRST_BYTES {
+            let read_timeout = match self.buffered {
                 0 => self.idle,
                 _ => self.stall,
             };
-            let read = self.input.read(&mut self.ahead[self.have..]);
-            self.have += got(timeout(patience, read).await)?;
+            let read = self.input.read(&mut self.ahead[self.buffered..]);
+            self.buffered += bytes_read(timeout(read_timeout, read).await)?;
         }
         let first = [self.ahead[0], self.ahead[1], self.ahead[2], self.ahead[3]];
         let length = usize::try_from(i32::from_be_bytes(first)).unwrap_or(usize::MAX);
@@ -274,31 +286,31 @@ impl Frames {
         if is_short || length > self.largest {
             return Err(other_protocol(first));
         }
-        let permit = match length > SMALL {
+        let permit = match length > SMALL_REQUEST_BYTES {
             // A request larger than the whole budget reserves all of it.
             true => {
                 let bytes = length.min(self.server.receive_max);
-                Some(room(Arc::clone(&self.server.receive), bytes).await?)
+                Some(reserve(Arc::clone(&self.server.receive), bytes).await?)
             }
             false => None,
         };
-        let mut frame = BytesMut::with_capacity(length.min(ROOM_FIRST));
-        let here = (self.have - FIRST_BYTES).min(length);
+        let mut frame = BytesMut::with_capacity(length.min(INITIAL_BUFFER_BYTES));
+        let here = (self.buffered - FIRST_BYTES).min(length);
         frame.extend_from_slice(&self.ahead[FIRST_BYTES..FIRST_BYTES + here]);
-        self.ahead.copy_within(FIRST_BYTES + here..self.have, 0);
-        self.have -= FIRST_BYTES + here;
+        self.ahead.copy_within(FIRST_BYTES + here..self.buffered, 0);
+        self.buffered -= FIRST_BYTES + here;
         while frame.len() < length {
             let missing = length - frame.len();
             let mut rest = (&mut self.input).take(missing as u64);
-            frame.reserve(missing.min(frame.len().max(SMALL)));
-            got(timeout(self.stall, rest.read_buf(&mut frame)).await)?;
+            frame.reserve(missing.min(frame.len().max(SMALL_REQUEST_BYTES)));
+            bytes_read(timeout(self.stall, rest.read_buf(&mut frame)).await)?;
         }
         Ok((frame.freeze(), permit))
     }
 }
 
 /// Waits until a large request may be received.
-async fn room(
+async fn reserve(
     receive: Arc<Semaphore>,
     length: usize,
 ) -> Result<OwnedSemaphorePermit, &'static str> {
@@ -308,7 +320,7 @@ async fn room(
 }
 
 /// The number of bytes read, or the reason to close the connection.
-fn got(
+fn bytes_read(
     read: Result<io::Result<usize>, tokio::time::error::Elapsed>,
 ) -> Result<usize, &'static str> {
     match read {
@@ -328,7 +340,7 @@ fn other_protocol(first: [u8; 4]) -> End {
         [0x16, 0x03, ..] => {
             End::OtherProtocol("the client speaks TLS, but this listener is plaintext", TLS)
         }
-        _ => End::Gone("invalid request length"),
+        _ => End::Closed("invalid request length"),
     }
 }
 

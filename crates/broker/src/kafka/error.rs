@@ -137,12 +137,12 @@ pub(super) fn number(error: &ApiError) -> i16 {
 }
 
 /// As [`number`], with the message.
-pub(super) fn both(error: &ApiError) -> (i16, Option<String>) {
+pub(super) fn code_and_message(error: &ApiError) -> (i16, Option<String>) {
     (number(error), Some(error.message.clone()))
 }
 
 /// The leader ID and epoch carried by an error.
-pub(super) fn leader_in(why: &ApiError) -> Option<(i32, i32)> {
-    let number = |key: &str| why.metadata.get(key)?.parse().ok();
+pub(super) fn leader_in(error: &ApiError) -> Option<(i32, i32)> {
+    let number = |key: &str| error.metadata.get(key)?.parse().ok();
     Some((number("leader_id")?, number("leader_epoch")?))
 }

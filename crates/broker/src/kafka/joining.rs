@@ -14,9 +14,9 @@ use uuid::Uuid;
 use super::error;
 
 /// The first version whose clients know `TRANSACTION_ABORTABLE`.
-const KNOWS_ABORTABLE: i16 = 11;
+const ABORTABLE_VERSION: i16 = 11;
 /// The first version that adds partitions to a transaction implicitly.
-const BEGINS_TRANSACTIONS: i16 = 12;
+const IMPLICIT_ADD_VERSION: i16 = 12;
 
 /// A number that matches no transaction. The partition rejects such a batch with a retriable error
 /// and remembers it, so that the producer's later batches cannot overtake the retry.
@@ -30,7 +30,7 @@ pub(super) struct Joining {
 
 /// The request and its result.
 pub(super) struct Joined {
-    asked: Joining,
+    request: Joining,
     /// The transaction number.
     pub(super) number: Result<i32, Code>,
 }
@@ -43,10 +43,10 @@ fn producer(header: &BatchHeader) -> ProducerIdentity {
 }
 
 impl Joining {
-    pub(super) fn one(header: &BatchHeader, place: (Uuid, i32)) -> Joining {
+    pub(super) fn one(header: &BatchHeader, partition: (Uuid, i32)) -> Joining {
         Joining {
             producer: producer(header),
-            partitions: BTreeSet::from([place]),
+            partitions: BTreeSet::from([partition]),
         }
     }
 
@@ -68,10 +68,10 @@ impl Joining {
                         .ok()?
                         .is_none()
                 {
-                    let place = (topic_id, data.index);
-                    let all = all.get_or_insert_with(|| Joining::one(&header, place));
+                    let partition = (topic_id, data.index);
+                    let all = all.get_or_insert_with(|| Joining::one(&header, partition));
                     if all.producer == producer(&header) {
-                        all.partitions.insert(place);
+                        all.partitions.insert(partition);
                     }
                 }
             }
@@ -80,22 +80,22 @@ impl Joining {
     }
 
     /// Sends the request. `version` is the Produce version.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         self,
         session: &Session,
         id: &str,
         version: i16,
         deadline: Instant,
     ) -> Joined {
-        let asked = session.transaction_in(id, self.producer, &self.partitions, epochs(version));
-        let number = match tokio::time::timeout_at(deadline, asked).await {
-            Ok(answer) => {
-                answer.or_else(|why| final_code(&why, version).map_or(Ok(UNVERIFIED), Err))
+        let request = session.transaction_in(id, self.producer, &self.partitions, epochs(version));
+        let number = match tokio::time::timeout_at(deadline, request).await {
+            Ok(result) => {
+                result.or_else(|cause| final_code(&cause, version).map_or(Ok(UNVERIFIED), Err))
             }
             Err(_) => Ok(UNVERIFIED),
         };
         Joined {
-            asked: self,
+            request: self,
             number,
         }
     }
@@ -103,32 +103,32 @@ impl Joining {
 
 impl Joined {
     /// The result, if the request covered this batch.
-    pub(super) fn answer(
+    pub(super) fn result_for(
         &self,
         header: &BatchHeader,
-        place: (Uuid, i32),
+        partition: (Uuid, i32),
     ) -> Option<Result<i32, Code>> {
-        let asked = &self.asked;
-        (asked.producer == producer(header) && asked.partitions.contains(&place))
+        let request = &self.request;
+        (request.producer == producer(header) && request.partitions.contains(&partition))
             .then_some(self.number)
     }
 }
 
 /// The transaction protocol of a Produce version.
 pub(super) fn epochs(version: i16) -> Epochs {
-    match version >= BEGINS_TRANSACTIONS {
-        true => Epochs::OfTransactions,
-        false => Epochs::OfProducers,
+    match version >= IMPLICIT_ADD_VERSION {
+        true => Epochs::PerTransaction,
+        false => Epochs::PerProducer,
     }
 }
 
 /// The code for a coordinator's error, or `None` if the client should retry.
-fn final_code(why: &ApiError, version: i16) -> Option<Code> {
-    match why.reason? {
+fn final_code(cause: &ApiError, version: i16) -> Option<Code> {
+    match cause.reason? {
         // Kafka Streams recovers from this code, and shuts down on the next two.
-        _ if why.metadata.contains_key(TIMED_OUT) => Some(Code::InvalidProducerEpoch),
+        _ if cause.metadata.contains_key(TIMED_OUT) => Some(Code::InvalidProducerEpoch),
         Reason::NotInTransaction | Reason::InvalidTransactionState => {
-            match version >= KNOWS_ABORTABLE {
+            match version >= ABORTABLE_VERSION {
                 true => Some(Code::TransactionAbortable),
                 false => Some(Code::InvalidTxnState),
             }
@@ -136,7 +136,7 @@ fn final_code(why: &ApiError, version: i16) -> Option<Code> {
         Reason::ProducerFenced
         | Reason::UnknownTransactionalId
         | Reason::PermissionDenied
-        | Reason::Unauthenticated => Some(error::code(why)),
+        | Reason::Unauthenticated => Some(error::code(cause)),
         _ => None,
     }
 }

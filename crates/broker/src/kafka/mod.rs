@@ -16,7 +16,6 @@
 //! received.
 
 mod admin;
-mod answer;
 mod calls;
 mod cluster;
 mod connection;
@@ -28,6 +27,7 @@ mod login;
 mod offsets;
 mod produce;
 mod reach;
+mod response;
 mod transactions;
 mod waiting;
 
@@ -43,7 +43,7 @@ use timberline_tls::{BrokerTls, Purpose};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-pub(crate) use waiting::refuse;
+pub(crate) use waiting::reject_while_waiting;
 
 use crate::busy::BusyTime;
 use crate::config::BrokerConfig;
@@ -69,7 +69,7 @@ impl ListenerName {
 /// The open listeners and their advertised addresses.
 pub(crate) struct OpenListeners {
     pub(crate) open: Vec<(ListenerName, Listener, SocketAddr)>,
-    pub(crate) told: KafkaAddresses,
+    pub(crate) advertised: KafkaAddresses,
 }
 
 /// Opens the listeners.
@@ -87,7 +87,7 @@ pub(crate) async fn open(
     let listen = &config.listen;
     let mut listeners = OpenListeners {
         open: Vec::new(),
-        told: KafkaAddresses::default(),
+        advertised: KafkaAddresses::default(),
     };
     let wanted = [
         (
@@ -128,10 +128,10 @@ pub(crate) async fn open(
             .with_descriptors_below(Descriptors::of_process().for_clients())
             .with_first_bytes(connection::FIRST_BYTES)
             .with_tls(takes(tls, Purpose::Kafka, config.tls.kafka));
-        let told = own_host.advertised(advertise, bound);
+        let advertised = own_host.advertised(advertise, bound);
         match name {
-            ListenerName::Main => listeners.told.main = told,
-            ListenerName::External => listeners.told.external = told,
+            ListenerName::Main => listeners.advertised.main = advertised,
+            ListenerName::External => listeners.advertised.external = advertised,
         }
         listeners.open.push((name, listener, bound));
     }
@@ -146,7 +146,7 @@ struct Server {
     receive_max: usize,
     members: groups::consumer::Members,
     /// When an unsupported request was last logged.
-    unserved_at: parking_lot::Mutex<Option<Instant>>,
+    unsupported_logged_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// Serves the listeners until the broker drains.
@@ -165,7 +165,7 @@ pub(crate) fn serve(
         receive: Arc::new(Semaphore::new(receive_max)),
         receive_max,
         members: groups::consumer::Members::default(),
-        unserved_at: parking_lot::Mutex::default(),
+        unsupported_logged_at: parking_lot::Mutex::default(),
     });
     open.into_iter().map(move |(name, listener, _)| {
         let listener = listener.with_write_timeout(stall_timeout);
@@ -201,13 +201,13 @@ struct Client {
     /// The connection's entry in the client statistics, set by the first request.
     counted: OnceLock<CountedConnection>,
     fetches: tokio::sync::Mutex<fetch::Fetches>,
-    login: tokio::sync::Mutex<login::Login>,
+    login: tokio::sync::Mutex<login::SaslState>,
     /// Whether the next frames are SASL tokens without request headers.
-    says_bare: AtomicBool,
+    expects_raw_sasl_token: AtomicBool,
     /// Whether reading must pause because the client exceeded its produce quota.
-    owes: AtomicBool,
+    is_throttled: AtomicBool,
     /// Whether to close the connection after the current response.
-    is_sent_away: AtomicBool,
+    close_after_response: AtomicBool,
     /// Request processing time used by this connection.
     busy: BusyTime,
     /// Set while the client produces to this broker.

@@ -8,8 +8,8 @@ use timberline_proto::v1::{
     ListOffsetsItem, ListOffsetsRequest, TrimPartition, TrimTopicRequest, list_offsets_item::At,
 };
 
-use super::answer::Answered;
 use super::cluster::named;
+use super::response::HandlerResult;
 use super::{Client, error};
 
 /// The `read_committed` isolation level.
@@ -23,24 +23,24 @@ const NEWEST_TIME: i64 = -3;
 /// The earliest local offset. Equal to the earliest offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
 /// The latest tiered offset, and the earliest offset pending upload.
-const ELSEWHERE: [i64; 2] = [-5, -6];
+const TIERED: [i64; 2] = [-5, -6];
 /// Each sentinel timestamp with the first version that supports it.
-const PLACES: [(i64, i16); 6] = [
+const SENTINELS: [(i64, i16); 6] = [
     (LATEST, 1),
     (EARLIEST, 1),
     (NEWEST_TIME, 7),
     (EARLIEST_LOCAL, 8),
-    (ELSEWHERE[0], 9),
-    (ELSEWHERE[1], 11),
+    (TIERED[0], 9),
+    (TIERED[1], 11),
 ];
 
 fn is_known(time: i64, version: i16) -> bool {
-    let mut places = PLACES.iter();
-    time >= 0 || places.any(|(place, from)| *place == time && version >= *from)
+    let mut sentinels = SENTINELS.iter();
+    time >= 0 || sentinels.any(|(sentinel, from)| *sentinel == time && version >= *from)
 }
 
 /// The error for a client whose leader epoch is not the current one.
-fn other_epoch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
+fn epoch_mismatch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
     let epoch = client.session.leader_epoch(topic, partition)?;
     error::of_leader_epoch(known, epoch)
 }
@@ -53,7 +53,7 @@ pub(super) async fn list(
     client: &Client,
     request: list_offsets::Request,
     version: i16,
-) -> Answered<list_offsets::Response> {
+) -> HandlerResult<list_offsets::Response> {
     // Brokers that predate transactions do not know the last stable offset.
     let read_committed = request.isolation_level == COMMITTED && client.session.has_transactions();
     let needs_bound = |timestamp| read_committed && is_by_time(timestamp);
@@ -80,7 +80,9 @@ pub(super) async fn list(
     let results = client.session.call(ListOffsetsRequest { items }).await;
     let mut results = results.map(|response| response.results.into_iter());
     let mut next_result = || {
-        let results = results.as_mut().map_err(|why| list_code(why, version))?;
+        let results = results
+            .as_mut()
+            .map_err(|cause| list_code(cause, version))?;
         let result = results.next().unwrap_or_default();
         match &result.error {
             Some(error) => Err(list_code(&ApiError::from_item(error), version)),
@@ -94,12 +96,12 @@ pub(super) async fn list(
             return Err(Code::UnsupportedVersion);
         }
         let (found, bound) = (found?, bound.transpose()?);
-        if let Some(code) = other_epoch(client, topic, index, partition.current_leader_epoch) {
+        if let Some(code) = epoch_mismatch(client, topic, index, partition.current_leader_epoch) {
             return Err(code);
         }
         let has_no_match = is_by_time(timestamp) && found.timestamp_ms.is_none()
             || bound.is_some_and(|stable| found.offset >= stable.offset)
-            || ELSEWHERE.contains(&timestamp);
+            || TIERED.contains(&timestamp);
         Ok((!has_no_match).then_some(found))
     };
     let topics = request.topics.into_iter().map(|topic| {
@@ -130,8 +132,8 @@ pub(super) async fn list(
     })
 }
 
-fn list_code(why: &ApiError, version: i16) -> Code {
-    match error::of_lookup(why) {
+fn list_code(cause: &ApiError, version: i16) -> Code {
+    match error::of_lookup(cause) {
         Code::OffsetNotAvailable if version < OFFSET_NOT_AVAILABLE_VERSION => {
             Code::LeaderNotAvailable
         }
@@ -144,39 +146,39 @@ pub(super) async fn for_epoch(
     client: &Client,
     request: offset_for_leader_epoch::Request,
     _: i16,
-) -> Answered<offset_for_leader_epoch::Response> {
+) -> HandlerResult<offset_for_leader_epoch::Response> {
     let mut response = offset_for_leader_epoch::Response::default();
     for topic in request.topics {
-        let asked = topic.partitions.iter().map(|wanted| {
+        let lookups = topic.partitions.iter().map(|wanted| {
             let (number, epoch) = (wanted.partition, wanted.leader_epoch);
             client.session.end_of_epoch(&topic.topic, number, epoch)
         });
-        let ends = join_all(asked).await;
+        let ends = join_all(lookups).await;
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for (wanted, end) in topic.partitions.iter().zip(ends) {
-            let mut told = offset_for_leader_epoch::EpochEndOffset {
+            let mut entry = offset_for_leader_epoch::EpochEndOffset {
                 partition: wanted.partition,
                 ..Default::default()
             };
             match end {
                 Ok(Some(end)) => {
-                    told.leader_epoch = end.epoch;
-                    told.end_offset = end.offset;
+                    entry.leader_epoch = end.epoch;
+                    entry.end_offset = end.offset;
                 }
                 Ok(None) => {}
-                Err(why) => told.error_code = list_code(&why, 0).number(),
+                Err(cause) => entry.error_code = list_code(&cause, 0).number(),
             }
             let known = wanted.current_leader_epoch;
-            if told.error_code == 0
-                && let Some(code) = other_epoch(client, &topic.topic, wanted.partition, known)
+            if entry.error_code == 0
+                && let Some(code) = epoch_mismatch(client, &topic.topic, wanted.partition, known)
             {
-                told = offset_for_leader_epoch::EpochEndOffset {
+                entry = offset_for_leader_epoch::EpochEndOffset {
                     partition: wanted.partition,
                     error_code: code.number(),
                     ..Default::default()
                 };
             }
-            partitions.push(told);
+            partitions.push(entry);
         }
         response
             .topics
@@ -192,7 +194,7 @@ pub(super) async fn delete_records(
     client: &Client,
     request: delete_records::Request,
     _: i16,
-) -> Answered<delete_records::Response> {
+) -> HandlerResult<delete_records::Response> {
     let mut response = delete_records::Response::default();
     for topic in request.topics {
         let partitions = topic.partitions.iter().map(|one| TrimPartition {
@@ -213,12 +215,12 @@ pub(super) async fn delete_records(
             let result = trimmed.as_ref().map(|done| done.results.get(at));
             let (code, start) = match result {
                 Ok(Some(result)) => {
-                    let why = result.error.as_ref().map(ApiError::from_item);
-                    let code = why.map_or(Code::None, |why| error::code(&why));
+                    let cause = result.error.as_ref().map(ApiError::from_item);
+                    let code = cause.map_or(Code::None, |cause| error::code(&cause));
                     (code, result.log_start_offset)
                 }
                 Ok(None) => (Code::UnknownServerError, -1),
-                Err(why) => (error::code(why), -1),
+                Err(cause) => (error::code(cause), -1),
             };
             let code = match code {
                 Code::None | Code::OffsetOutOfRange if is_protected => Code::PolicyViolation,

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{AnswerTo, Epochs, Flow, Operation, Outcome as Written, Resource, Sending};
+use timberline_node::{
+    Epochs, Flow, Operation, Outcome as Written, ProduceMode, ReplyTo, Resource,
+};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
 use timberline_record::BatchHeader;
@@ -14,37 +16,41 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::answer::{Answer, Answered, Outcome};
 use super::fetch::throttle;
 use super::joining::{Joined, Joining, epochs};
+use super::response::{HandlerResult, Outcome, ResponseFuture};
 use super::{Client, error};
 
 /// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
 const RETRY_OVERLOADED: Duration = Duration::from_millis(5);
 /// Minimum delay before a not-leader error, so that all brokers learn of a leadership transfer
 /// first. Some clients (sarama) ask any broker for the leader and fail after three stale responses.
-const LEADERS_KNOWN_AFTER: Duration = Duration::from_millis(30);
+const NOT_LEADER_DELAY: Duration = Duration::from_millis(30);
 /// Produce responses have no retry delay and some clients retry immediately, so the broker delays
 /// the error itself, up to this limit.
-const REFUSAL_WAIT_MAX: Duration = Duration::from_millis(100);
+const REJECTION_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The first version whose clients know `KAFKA_STORAGE_ERROR`.
 const STORAGE_ERROR_VERSION: i16 = 4;
 /// Upper bound on a request's timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// A partition's pending write or error.
-type Part = Result<oneshot::Receiver<Written>, Code>;
+type PartitionWrite = Result<oneshot::Receiver<Written>, Code>;
 
 /// Submits a request's batches in order. Returns when the next request may be read.
-pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head: &Head) -> Answer {
+pub(super) async fn begin(
+    client: &Arc<Client>,
+    request: produce::Request,
+    head: &Head,
+) -> ResponseFuture {
     let (version, correlation_id) = (head.version, head.correlation_id);
     let Ok(active) = client.session.begin() else {
         return Box::pin(async { Outcome::Close });
     };
-    let came = Instant::now();
+    let arrived = Instant::now();
     let wait = Duration::from_millis(request.timeout_ms.max(0) as u64).min(TIMEOUT_MAX);
-    let deadline = came + wait;
-    let refused = match request.acks {
+    let deadline = arrived + wait;
+    let rejected = match request.acks {
         -1..=1 => None,
         _ => Some(Code::InvalidRequiredAcks),
     };
@@ -53,25 +59,25 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
     let bytes = batches.filter_map(|one| Some(one.records.as_ref()?.len()));
     let pause = client
         .session
-        .pace(Flow::Produce, client.name(), bytes.sum());
+        .charge_quota(Flow::Produce, client.name(), bytes.sum());
     if !pause.is_zero() {
-        client.owes.store(true, Ordering::Relaxed);
+        client.is_throttled.store(true, Ordering::Relaxed);
     }
     let mut joined = None;
-    if let (None, Some(id)) = (refused, &request.transactional_id)
+    if let (None, Some(id)) = (rejected, &request.transactional_id)
         && let Some(joining) = Joining::all(&client.session, id, &request)
     {
-        joined = Some(Box::pin(joining.ask(&client.session, id, version, deadline)).await);
+        joined = Some(Box::pin(joining.send(&client.session, id, version, deadline)).await);
     }
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for topic in request.topic_data {
         let mut parts = Vec::with_capacity(topic.partition_data.len());
         for data in topic.partition_data {
-            let part = match (refused, data.records) {
+            let part = match (rejected, data.records) {
                 (Some(code), _) => Err(code),
                 (None, None) => Err(Code::InvalidRecord),
                 (None, Some(batch)) => {
-                    let place = BatchTarget {
+                    let target = BatchTarget {
                         name: &topic.name,
                         id: topic.topic_id,
                         partition: data.index,
@@ -79,7 +85,7 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
                         joined: joined.as_ref(),
                         version,
                     };
-                    place.hand_over(client, batch, deadline).await
+                    target.submit(client, batch, deadline).await
                 }
             };
             parts.push((data.index, part));
@@ -95,20 +101,20 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
             ..produce::Response::default()
         };
         let (mut failed, mut written_here, mut led_elsewhere) = (false, false, false);
-        let mut refused_until = came;
+        let mut delay_until = arrived;
         for (name, topic_id, parts) in topics {
-            let mut answers = Vec::with_capacity(parts.len());
+            let mut responses = Vec::with_capacity(parts.len());
             for (index, part) in parts {
                 let written = match part {
                     Ok(written) => tokio::time::timeout_at(deadline, written).await,
                     Err(code) => {
                         failed = true;
-                        answers.push(refusal(index, code, None));
+                        responses.push(error_response(index, code, None));
                         continue;
                     }
                 };
                 written_here |= matches!(written, Ok(Ok(Ok(_))));
-                answers.push(match written {
+                responses.push(match written {
                     Ok(Ok(Ok(acked))) => produce::PartitionProduceResponse {
                         index,
                         base_offset: acked.base_offset,
@@ -116,35 +122,35 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
                         log_start_offset: acked.log_start,
                         ..produce::PartitionProduceResponse::default()
                     },
-                    Ok(Ok(Err(why))) => {
+                    Ok(Ok(Err(cause))) => {
                         failed = true;
-                        if error::code(&why) == Code::NotLeaderOrFollower {
+                        if error::code(&cause) == Code::NotLeaderOrFollower {
                             led_elsewhere = true;
-                            refused_until = refused_until.max(came + refusal_wait(&why));
+                            delay_until = delay_until.max(arrived + rejection_delay(&cause));
                         }
-                        client.hint(&why, &mut response.node_endpoints);
-                        refusal(index, code(&why, version), Some(&why))
+                        client.hint(&cause, &mut response.node_endpoints);
+                        error_response(index, code(&cause, version), Some(&cause))
                     }
                     Ok(Err(_)) | Err(_) => {
                         failed = true;
-                        refusal(index, Code::RequestTimedOut, None)
+                        error_response(index, Code::RequestTimedOut, None)
                     }
                 });
             }
             response.responses.push(produce::TopicProduceResponse {
                 name,
                 topic_id,
-                partition_responses: answers,
+                partition_responses: responses,
             });
         }
         if led_elsewhere {
-            tokio::time::sleep_until(refused_until).await;
+            tokio::time::sleep_until(delay_until).await;
         }
         client.note_writing(written_here, led_elsewhere);
         match (is_silent, failed) {
             // With acks=0, closing the connection is the only way to report an error.
             (true, true) => Outcome::Close,
-            (true, false) => Outcome::Silence,
+            (true, false) => Outcome::NoResponse,
             (false, _) => Outcome::Send(frame::response::<produce::Request>(
                 &response,
                 version,
@@ -154,31 +160,35 @@ pub(super) async fn begin(client: &Arc<Client>, request: produce::Request, head:
     })
 }
 
-fn code(why: &ApiError, version: i16) -> Code {
-    match error::code(why) {
+fn code(cause: &ApiError, version: i16) -> Code {
+    match error::code(cause) {
         Code::KafkaStorageError if version < STORAGE_ERROR_VERSION => Code::NotLeaderOrFollower,
         code => code,
     }
 }
 
 /// The delay between a batch's arrival and its error response.
-fn refusal_wait(why: &ApiError) -> Duration {
+fn rejection_delay(cause: &ApiError) -> Duration {
     // Ignore the retry delay of a stopping broker.
-    let asked = why
+    let delay = cause
         .retry_after
-        .filter(|_| why.reason == Some(Reason::NoLeader));
-    asked.map_or(LEADERS_KNOWN_AFTER, |asked| {
-        asked.clamp(LEADERS_KNOWN_AFTER, REFUSAL_WAIT_MAX)
+        .filter(|_| cause.reason == Some(Reason::NoLeader));
+    delay.map_or(NOT_LEADER_DELAY, |delay| {
+        delay.clamp(NOT_LEADER_DELAY, REJECTION_DELAY_MAX)
     })
 }
 
-fn refusal(index: i32, code: Code, why: Option<&ApiError>) -> produce::PartitionProduceResponse {
+fn error_response(
+    index: i32,
+    code: Code,
+    cause: Option<&ApiError>,
+) -> produce::PartitionProduceResponse {
     produce::PartitionProduceResponse {
         index,
         error_code: code.number(),
         base_offset: -1,
-        error_message: why.map(|why| why.message.clone()),
-        current_leader: why.and_then(error::leader_in).map_or_else(
+        error_message: cause.map(|cause| cause.message.clone()),
+        current_leader: cause.and_then(error::leader_in).map_or_else(
             produce::LeaderIdAndEpoch::default,
             |(leader_id, leader_epoch)| produce::LeaderIdAndEpoch {
                 leader_id,
@@ -202,8 +212,8 @@ impl Client {
     }
 
     /// Adds the endpoint of the leader named in an error.
-    fn hint(&self, why: &ApiError, endpoints: &mut Vec<produce::NodeEndpoint>) {
-        let leader = error::leader_in(why).map(|(leader, _)| leader);
+    fn hint(&self, cause: &ApiError, endpoints: &mut Vec<produce::NodeEndpoint>) {
+        let leader = error::leader_in(cause).map(|(leader, _)| leader);
         let new = leader.filter(|id| endpoints.iter().all(|one| one.node_id != *id));
         endpoints.extend(new.and_then(|id| self.endpoint_of(id)).map(|endpoint| {
             produce::NodeEndpoint {
@@ -229,15 +239,20 @@ struct BatchTarget<'a> {
 }
 
 impl BatchTarget<'_> {
-    async fn hand_over(&self, client: &Client, batch: bytes::Bytes, deadline: Instant) -> Part {
+    async fn submit(
+        &self,
+        client: &Client,
+        batch: bytes::Bytes,
+        deadline: Instant,
+    ) -> PartitionWrite {
         let session = &client.session;
         // Authorize by name, so that errors do not reveal whether a topic exists.
         if self.id.is_nil()
-            && let Err(why) = session.allow(Operation::Write, Resource::Topic(self.name))
+            && let Err(cause) = session.allow(Operation::Write, Resource::Topic(self.name))
         {
-            return refuse(session, why);
+            return reject(session, cause);
         }
-        let mut certain = false;
+        let mut confirmed = false;
         loop {
             let id = match self.id.is_nil() {
                 true => session.topic_id(self.name).unwrap_or_default(),
@@ -245,7 +260,7 @@ impl BatchTarget<'_> {
             };
             let sending = self.sending(client, id, &batch, deadline).await?;
             let (sender, written) = oneshot::channel();
-            let answer = AnswerTo::Call(sender);
+            let answer = ReplyTo::Call(sender);
             let taken = session.produce(
                 id.as_bytes(),
                 self.partition,
@@ -253,16 +268,19 @@ impl BatchTarget<'_> {
                 sending,
                 answer,
             );
-            let Err(why) = taken else {
+            let Err(cause) = taken else {
                 return Ok(written);
             };
-            match (session.doubt(&why).filter(|_| !certain), why.reason) {
+            match (
+                session.confirm_if_stale(&cause).filter(|_| !confirmed),
+                cause.reason,
+            ) {
                 // The error is final only once the metadata is confirmed.
                 (Some(doubt), _) => {
                     if let Err(unsure) = doubt.await {
-                        return refuse(session, unsure);
+                        return reject(session, unsure);
                     }
-                    certain = true;
+                    confirmed = true;
                 }
                 // Nothing more is read from this client meanwhile.
                 (None, Some(Reason::Overloaded)) if Instant::now() < deadline => {
@@ -271,7 +289,7 @@ impl BatchTarget<'_> {
                 (_, Some(Reason::UnknownTopic)) if !self.id.is_nil() => {
                     return Err(Code::UnknownTopicId);
                 }
-                _ => return refuse(session, why),
+                _ => return reject(session, cause),
             }
         }
     }
@@ -284,27 +302,30 @@ impl BatchTarget<'_> {
         topic: Uuid,
         batch: &[u8],
         deadline: Instant,
-    ) -> Result<Sending, Code> {
+    ) -> Result<ProduceMode, Code> {
         let header = BatchHeader::decode(batch).ok();
         let header = header.filter(BatchHeader::is_transactional);
         let (Some(id), Some(header)) = (self.transaction, header) else {
-            return Ok(Sending::Ahead);
+            return Ok(ProduceMode::Pipelined);
         };
         let sending = match epochs(self.version) {
-            Epochs::OfTransactions => Sending::InTransaction,
-            Epochs::OfProducers => Sending::InTransactionV1,
+            Epochs::PerTransaction => ProduceMode::InTransaction,
+            Epochs::PerProducer => ProduceMode::InTransactionV1,
         };
-        let place = (topic, self.partition);
+        let target = (topic, self.partition);
         let session = &client.session;
         let known = session.known_transaction_of(id, topic, self.partition, &header);
         if let Ok(Some(number)) = known {
             return Ok(sending(number));
         }
-        let number = match self.joined.and_then(|joined| joined.answer(&header, place)) {
+        let number = match self
+            .joined
+            .and_then(|joined| joined.result_for(&header, target))
+        {
             Some(number) => number,
             None => {
-                let alone = Joining::one(&header, place);
-                Box::pin(alone.ask(session, id, self.version, deadline))
+                let alone = Joining::one(&header, target);
+                Box::pin(alone.send(session, id, self.version, deadline))
                     .await
                     .number
             }
@@ -314,10 +335,10 @@ impl BatchTarget<'_> {
 }
 
 /// Returns an error through the result channel, preserving its details and order.
-fn refuse(session: &timberline_node::Session, why: ApiError) -> Part {
-    session.count_refusal(&why);
+fn reject(session: &timberline_node::Session, cause: ApiError) -> PartitionWrite {
+    session.count_rejection(&cause);
     let (sender, written) = oneshot::channel();
-    let _ = sender.send(Err(Box::new(why)));
+    let _ = sender.send(Err(Box::new(cause)));
     Ok(written)
 }
 
@@ -327,15 +348,15 @@ pub(super) async fn init(
     client: &Client,
     request: init_producer_id::Request,
     version: i16,
-) -> Answered<init_producer_id::Response> {
-    let refused = |code: Code| init_producer_id::Response {
+) -> HandlerResult<init_producer_id::Response> {
+    let rejected = |code: Code| init_producer_id::Response {
         error_code: code.number(),
         producer_epoch: -1,
         ..init_producer_id::Response::default()
     };
     if let Some(id) = &request.transactional_id {
         if id.is_empty() {
-            return Ok(refused(Code::InvalidRequest));
+            return Ok(rejected(Code::InvalidRequest));
         }
         return Ok(super::transactions::init(client, id, &request, version).await);
     }
@@ -347,7 +368,7 @@ pub(super) async fn init(
                 ..init_producer_id::Response::default()
             },
             // After COORDINATOR_NOT_AVAILABLE, clients look for a coordinator that does not exist.
-            Err(why) => refused(error::code_or(&why, Code::CoordinatorLoadInProgress)),
+            Err(cause) => rejected(error::code_or(&cause, Code::CoordinatorLoadInProgress)),
         },
     )
 }

@@ -14,15 +14,15 @@ use uuid::Uuid;
 
 use super::ListenerName;
 
-const WITHIN: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 const VERSION: i16 = 3;
 /// Prefix of the problem text for an unreachable address.
-const NOBODY: &str = "no response at that address";
+const UNREACHABLE: &str = "no response at that address";
 
 /// Checks the address once and logs any problem.
 pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
     let session = Session::new(&node, Caller::client(None));
-    let told = listener.address(session.here().1).to_owned();
+    let advertised = listener.address(session.here().1).to_owned();
     let listen = &node.config().listen;
     let (key, address, advertise_key) = match listener {
         ListenerName::Main => ("listen.kafka", listen.kafka.0, "listen.kafka_advertise"),
@@ -32,16 +32,16 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
             "listen.kafka_external_advertise",
         ),
     };
-    let Some(why) = problem(&session, listener, &told, tls.as_deref()).await else {
+    let Some(why) = problem(&session, listener, &advertised, tls.as_deref()).await else {
         return;
     };
     let address = address.map_or_else(String::new, |address| address.to_string());
-    match why.starts_with(NOBODY) {
+    match why.starts_with(UNREACHABLE) {
         true => {
-            tracing::warn!(address = told, %why, "this broker does not reach itself at the address advertised to Kafka's clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
+            tracing::warn!(address = advertised, %why, "this broker does not reach itself at the address advertised to Kafka's clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
         }
         false => {
-            tracing::warn!(address = told, %why, "the address advertised to Kafka's clients is wrong; set {advertise_key} to an address at which they can reach this broker")
+            tracing::warn!(address = advertised, %why, "the address advertised to Kafka's clients is wrong; set {advertise_key} to an address at which they can reach this broker")
         }
     }
 }
@@ -50,7 +50,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
 async fn problem(
     session: &Session,
     listener: ListenerName,
-    told: &str,
+    advertised: &str,
     tls: Option<&BrokerTls>,
 ) -> Option<String> {
     let (me, _) = session.here();
@@ -58,30 +58,31 @@ async fn problem(
     let mut others = brokers
         .iter()
         .filter(|(id, _)| **id != me && session.lives(**id));
-    if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == told) {
+    if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == advertised)
+    {
         return Some(format!("broker {id} advertises the same address"));
     }
     // A unique client ID identifies this connection among the broker's clients.
     let name = format!("address check {}", Uuid::new_v4());
-    match tokio::time::timeout(WITHIN, ask(session, told, &name, tls)).await {
+    match tokio::time::timeout(TIMEOUT, reaches_self(session, advertised, &name, tls)).await {
         Ok(Ok(true)) => None,
         Ok(Ok(false)) => Some("another server responds at that address".to_owned()),
         // A server is listening but cannot be identified.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
-            tracing::warn!(address = told, %error, "Kafka's clients may refuse the certificate at the advertised address");
+            tracing::warn!(address = advertised, %error, "Kafka's clients may refuse the certificate at the advertised address");
             None
         }
         // This host has run out of ephemeral ports.
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
         // The external address need not be reachable from inside.
         _ if listener == ListenerName::External => None,
-        Ok(Err(error)) => Some(format!("{NOBODY}: {error}")),
-        Err(_) => Some(format!("{NOBODY} within {WITHIN:?}")),
+        Ok(Err(error)) => Some(format!("{UNREACHABLE}: {error}")),
+        Err(_) => Some(format!("{UNREACHABLE} within {TIMEOUT:?}")),
     }
 }
 
 /// Whether the address leads to this broker.
-async fn ask(
+async fn reaches_self(
     session: &Session,
     address: &str,
     name: &str,

@@ -7,24 +7,24 @@ use timberline_kafka::messages::{
 use timberline_node::{ProducerIdentity, TIMED_OUT, TransactionEnd};
 use timberline_proto::error::{ApiError, Reason};
 
-use super::answer::Answered;
+use super::response::HandlerResult;
 use super::{Client, error};
 
 /// The first version of these APIs whose clients know `PRODUCER_FENCED`.
-const KNOWS_FENCED: i16 = 2;
+const FENCED_VERSION: i16 = 2;
 /// The first `InitProducerId` version whose clients know `PRODUCER_FENCED`.
-const INIT_KNOWS_FENCED: i16 = 4;
+const INIT_FENCED_VERSION: i16 = 4;
 /// The first `EndTxn` version that bumps the producer epoch.
-const RAISES_EPOCH: i16 = 5;
+const EPOCH_BUMP_VERSION: i16 = 5;
 
 /// The code for a request to the transaction coordinator. A timeout fences the producer.
-pub(super) fn code(why: &ApiError, knows_fenced: bool) -> Code {
+pub(super) fn code(cause: &ApiError, knows_fenced: bool) -> Code {
     let is_fenced =
-        why.reason == Some(Reason::ProducerFenced) || why.metadata.contains_key(TIMED_OUT);
+        cause.reason == Some(Reason::ProducerFenced) || cause.metadata.contains_key(TIMED_OUT);
     match (is_fenced, knows_fenced) {
         (true, true) => Code::ProducerFenced,
         (true, false) => Code::InvalidProducerEpoch,
-        (false, _) => error::code_or(why, Code::CoordinatorNotAvailable),
+        (false, _) => error::code_or(cause, Code::CoordinatorNotAvailable),
     }
 }
 
@@ -47,10 +47,10 @@ pub(super) async fn init(
             producer_epoch: producer.epoch,
             ..init_producer_id::Response::default()
         },
-        Err(why) => init_producer_id::Response {
-            error_code: match why.reason {
+        Err(cause) => init_producer_id::Response {
+            error_code: match cause.reason {
                 Some(Reason::InvalidArgument) => Code::InvalidTransactionTimeout,
-                _ => code(&why, version >= INIT_KNOWS_FENCED),
+                _ => code(&cause, version >= INIT_FENCED_VERSION),
             }
             .number(),
             producer_epoch: -1,
@@ -63,7 +63,7 @@ pub(super) async fn add_partitions(
     client: &Client,
     request: add_partitions_to_txn::Request,
     version: i16,
-) -> Answered<add_partitions_to_txn::Response> {
+) -> HandlerResult<add_partitions_to_txn::Response> {
     let producer = ProducerIdentity {
         id: request.producer_id,
         epoch: request.producer_epoch,
@@ -75,7 +75,7 @@ pub(super) async fn add_partitions(
     let partitions: Vec<(&str, i32)> = partitions.collect();
     let id = &request.transactional_id;
     let added = client.session.add_to_transaction(id, producer, &partitions);
-    let code = |why: &ApiError| code(why, version >= KNOWS_FENCED);
+    let code = |cause: &ApiError| code(cause, version >= FENCED_VERSION);
     // Either all partitions are added or none is.
     let mut codes = match added.await {
         Ok(results) if results.iter().all(Result::is_ok) => vec![Code::None; partitions.len()],
@@ -84,7 +84,7 @@ pub(super) async fn add_partitions(
             .map(|result| result.as_ref().err())
             .map(|error| error.map_or(Code::OperationNotAttempted, code))
             .collect(),
-        Err(why) => vec![code(&why); partitions.len()],
+        Err(cause) => vec![code(&cause); partitions.len()],
     }
     .into_iter();
     let results = request.topics.iter().map(|topic| {
@@ -109,17 +109,17 @@ pub(super) async fn add_offsets(
     client: &Client,
     request: add_offsets_to_txn::Request,
     version: i16,
-) -> Answered<add_offsets_to_txn::Response> {
+) -> HandlerResult<add_offsets_to_txn::Response> {
     let producer = ProducerIdentity {
         id: request.producer_id,
         epoch: request.producer_epoch,
     };
     let (id, group) = (&request.transactional_id, &request.group_id);
     let added = client.session.add_group_to_transaction(id, producer, group);
-    let refused = added.await.err();
-    let refused = refused.map_or(Code::None, |why| code(&why, version >= KNOWS_FENCED));
+    let rejected = added.await.err();
+    let rejected = rejected.map_or(Code::None, |cause| code(&cause, version >= FENCED_VERSION));
     Ok(add_offsets_to_txn::Response {
-        error_code: refused.number(),
+        error_code: rejected.number(),
         ..add_offsets_to_txn::Response::default()
     })
 }
@@ -128,14 +128,14 @@ pub(super) async fn end(
     client: &Client,
     request: end_txn::Request,
     version: i16,
-) -> Answered<end_txn::Response> {
+) -> HandlerResult<end_txn::Response> {
     let producer = ProducerIdentity {
         id: request.producer_id,
         epoch: request.producer_epoch,
     };
     let end = TransactionEnd {
         commits: request.committed,
-        raises_epoch: version >= RAISES_EPOCH,
+        raises_epoch: version >= EPOCH_BUMP_VERSION,
         waits_for_markers: client.session.config().kafka.wait_for_markers,
     };
     let id = &request.transactional_id;
@@ -146,8 +146,8 @@ pub(super) async fn end(
             producer_epoch: producer.epoch,
             ..end_txn::Response::default()
         },
-        Err(why) => end_txn::Response {
-            error_code: code(&why, version >= KNOWS_FENCED).number(),
+        Err(cause) => end_txn::Response {
+            error_code: code(&cause, version >= FENCED_VERSION).number(),
             ..end_txn::Response::default()
         },
     })

@@ -19,10 +19,14 @@ use crate::waiting::WaitingStart;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Responds whenever the startup of broker `me` is waiting. Dropped when startup ends.
-pub(crate) async fn refuse(start: WaitingStart, listeners: &OpenListeners, me: i32) -> Infallible {
+pub(crate) async fn reject_while_waiting(
+    start: WaitingStart,
+    listeners: &OpenListeners,
+    me: i32,
+) -> Infallible {
     let mut open = Vec::new();
     for (name, listener, _) in &listeners.open {
-        let endpoint = Endpoint::new(me, name.address(&listeners.told), None);
+        let endpoint = Endpoint::new(me, name.address(&listeners.advertised), None);
         open.push(Box::pin(accept(start.clone(), *name, listener, endpoint)));
     }
     match open.is_empty() {
@@ -75,7 +79,7 @@ async fn serve(
         let Ok((head, message)) = Head::read(request.freeze(), calls::known) else {
             return Ok(());
         };
-        let Some(answer) = answer(start, me, &head, message) else {
+        let Some(answer) = respond(start, me, &head, message) else {
             return Ok(());
         };
         for piece in answer {
@@ -94,7 +98,7 @@ fn broker(endpoint: &Endpoint) -> metadata::MetadataResponseBroker {
     }
 }
 
-fn answer(
+fn respond(
     start: &WaitingStart,
     me: Option<&Endpoint>,
     head: &Head,
@@ -107,7 +111,7 @@ fn answer(
         return None;
     }
     let (version, id) = (head.version, head.correlation_id);
-    let why = Some(start.refusal().message);
+    let why = Some(start.rejection().message);
     let unavailable = Code::BrokerNotAvailable.number();
     match head.key {
         key if key == metadata::API.key => {

@@ -17,7 +17,7 @@ pub struct Input {
     bytes: Bytes,
     version: i16,
     flexible: bool,
-    room: usize,
+    budget: usize,
 }
 
 impl Input {
@@ -27,7 +27,7 @@ impl Input {
             bytes,
             version,
             flexible,
-            room: ROOM,
+            budget: ROOM,
         }
     }
 
@@ -111,8 +111,8 @@ impl Input {
         }
         let room = count
             .checked_mul(each)
-            .and_then(|taken| self.room.checked_sub(taken));
-        self.room = room.filter(|_| count <= ELEMENTS_MAX).ok_or(Error::Parts)?;
+            .and_then(|taken| self.budget.checked_sub(taken));
+        self.budget = room.filter(|_| count <= ELEMENTS_MAX).ok_or(Error::Parts)?;
         Ok(())
     }
 
@@ -135,10 +135,10 @@ impl Input {
                 bytes: self.take(len)?,
                 version: self.version,
                 flexible: self.flexible,
-                room: self.room,
+                budget: self.budget,
             };
             take(tag, &mut field)?;
-            self.room = field.room;
+            self.budget = field.budget;
         }
         Ok(())
     }

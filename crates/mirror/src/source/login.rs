@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use timberline_client::ClientTls;
 use timberline_kafka::messages::{sasl_authenticate, sasl_handshake};
-use timberline_login::{Mechanism, Prover, Refused};
+use timberline_login::{Mechanism, Prover, ScramError};
 
 use super::connection::Connection;
 use crate::Error;
@@ -117,9 +117,9 @@ async fn prove(connection: &mut Connection, login: &Login, way: Way) -> Result<(
     match (login, way) {
         (Login::Password { user, password, .. }, Way::Scram(mechanism)) => {
             let mut prover = Prover::new(mechanism, user, password);
-            let malformed = |why: Refused| Error::Login(why.to_string());
+            let malformed = |why: ScramError| Error::Login(why.to_string());
             let asked = say(connection, prover.first()).await?;
-            let answer = prover.answer(&asked).map_err(malformed)?;
+            let answer = prover.respond(&asked).map_err(malformed)?;
             let last = say(connection, answer).await?;
             prover.check(&last).map_err(malformed)
         }

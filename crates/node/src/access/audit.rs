@@ -19,9 +19,9 @@ use crate::{Error, clock};
 /// Maximum queued lines.
 const WAITING_MAX: usize = 4096;
 /// Maximum distinct denials in the broker's log per window. Each is logged once.
-const TOLD_MAX: usize = 1000;
+const LOGGED_MAX: usize = 1000;
 
-const TOLD_FOR: Duration = Duration::from_secs(3600);
+const LOG_WINDOW: Duration = Duration::from_secs(3600);
 /// Maximum failed user names logged per host, so that invented names cannot crowd out other events.
 const NAMES_OF_HOST_MAX: u32 = 20;
 /// Maximum unauthenticated connections logged per client name and host.
@@ -91,15 +91,15 @@ impl<'a> Entry<'a> {
 pub(crate) struct Audit {
     lines: Option<SyncSender<String>>,
     left_out: AtomicU64,
-    told: Mutex<Told>,
+    logged: Mutex<LoggedDenials>,
     /// User and connection pairs whose login has been audited.
     logins: Mutex<HashSet<String>>,
 }
 
 /// The denials logged in the current one-hour window.
-struct Told {
+struct LoggedDenials {
     since: Instant,
-    refusals: HashSet<String>,
+    rejections: HashSet<String>,
     /// Counts for the per-host and per-client limits.
     counts: HashMap<String, u32>,
 }
@@ -130,9 +130,9 @@ impl Audit {
         Ok(Audit {
             lines,
             left_out: AtomicU64::new(0),
-            told: Mutex::new(Told {
+            logged: Mutex::new(LoggedDenials {
                 since: Instant::now(),
-                refusals: HashSet::new(),
+                rejections: HashSet::new(),
                 counts: HashMap::new(),
             }),
             logins: Mutex::default(),
@@ -154,8 +154,8 @@ impl Audit {
     }
 
     /// Records a denial in both the audit trail and the broker's log.
-    pub(crate) fn refuse(&self, entry: &Entry<'_>) {
-        self.tell(entry);
+    pub(crate) fn record_denial(&self, entry: &Entry<'_>) {
+        self.log_once(entry);
         self.write(entry);
     }
 
@@ -174,7 +174,7 @@ impl Audit {
     }
 
     /// Logs a denial once per window. Returns true if it was logged.
-    pub(crate) fn tell(&self, entry: &Entry<'_>) -> bool {
+    pub(crate) fn log_once(&self, entry: &Entry<'_>) -> bool {
         let (user, source) = (entry.user, entry.source);
         let client = format!("{} {} {}", source.host, source.listener, source.client);
         let (key, bound) = match entry.what == LOGIN {
@@ -189,20 +189,21 @@ impl Audit {
             false => (format!("{user} {client} {}", entry.what), None),
         };
         let is_new = {
-            let mut told = self.told.lock();
-            if told.since.elapsed() > TOLD_FOR {
-                told.since = Instant::now();
-                told.refusals.clear();
-                told.counts.clear();
+            let mut logged = self.logged.lock();
+            if logged.since.elapsed() > LOG_WINDOW {
+                logged.since = Instant::now();
+                logged.rejections.clear();
+                logged.counts.clear();
             }
-            let mut is_new = told.refusals.len() < TOLD_MAX && !told.refusals.contains(&key);
+            let mut is_new =
+                logged.rejections.len() < LOGGED_MAX && !logged.rejections.contains(&key);
             if let Some((of, most)) = bound.filter(|_| is_new) {
-                let count = told.counts.entry(of).or_default();
+                let count = logged.counts.entry(of).or_default();
                 is_new = *count < most;
                 *count += u32::from(is_new);
             }
             if is_new {
-                told.refusals.insert(key);
+                logged.rejections.insert(key);
             }
             is_new
         };
@@ -225,7 +226,7 @@ impl Audit {
 
 /// Writes lines until the broker stops.
 fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receiver<String>) {
-    let mut was_well = true;
+    let mut was_ok = true;
     while let Ok(mut text) = lines.recv() {
         text.push('\n');
         for line in lines.try_iter().take(WAITING_MAX) {
@@ -240,10 +241,10 @@ fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receive
         }
         let written = file.write_all(text.as_bytes());
         if let Err(error) = &written
-            && was_well
+            && was_ok
         {
             tracing::error!(%error, "the audit trail cannot be written");
         }
-        was_well = written.is_ok();
+        was_ok = written.is_ok();
     }
 }

@@ -4,19 +4,19 @@
 //! Only `session::access` requests authorization decisions.
 
 mod audit;
-mod pace;
+mod throttle;
 mod tokens;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use timberline_login::Proven;
+use timberline_login::PasswordCache;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::access::{AccessRequest, AclIndex, Decision};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
-pub(crate) use self::pace::Paces;
+pub(crate) use self::throttle::Throttles;
 use self::tokens::Tokens;
 use crate::config::{AccessMode, BrokerConfig};
 use crate::{Error, clock};
@@ -25,12 +25,12 @@ use crate::{Error, clock};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) name: Arc<str>,
-    pub(crate) lasts: Lasts,
+    pub(crate) validity: Validity,
 }
 
 /// How long an authentication remains valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lasts {
+pub(crate) enum Validity {
     /// Valid for the lifetime of the connection.
     Connected,
     /// While the user exists in the metadata. Used for passwords.
@@ -41,13 +41,13 @@ pub(crate) enum Lasts {
 
 impl User {
     /// The reason the authentication is no longer valid, if any.
-    pub(crate) fn is_over(&self, rights: &AclIndex) -> Option<String> {
-        match self.lasts {
-            Lasts::Connected => None,
-            Lasts::Listed if rights.access().users.contains_key(&*self.name) => None,
-            Lasts::Listed => Some(format!("user {} no longer exists", self.name)),
-            Lasts::Until(until_ms) if clock::now_ms() < until_ms => None,
-            Lasts::Until(_) => Some("the token has expired".to_owned()),
+    pub(crate) fn expiry_reason(&self, rights: &AclIndex) -> Option<String> {
+        match self.validity {
+            Validity::Connected => None,
+            Validity::Listed if rights.access().users.contains_key(&*self.name) => None,
+            Validity::Listed => Some(format!("user {} no longer exists", self.name)),
+            Validity::Until(until_ms) if clock::now_ms() < until_ms => None,
+            Validity::Until(_) => Some("the token has expired".to_owned()),
         }
     }
 }
@@ -58,12 +58,12 @@ pub(crate) struct AccessControl {
     super_users: Vec<String>,
     metrics_users: Vec<String>,
     /// Recently verified passwords.
-    pub(crate) proven: Proven,
+    pub(crate) password_cache: PasswordCache,
     /// Limits concurrent password hashing (about 1 ms of CPU each), so that guessing cannot occupy
     /// every core.
     pub(crate) hashes: Semaphore,
     pub(crate) audit: Audit,
-    pub(crate) paces: Paces,
+    pub(crate) throttles: Throttles,
     pub(crate) tokens: Option<Tokens>,
 }
 
@@ -86,10 +86,10 @@ impl AccessControl {
             mode: access.mode,
             super_users: access.super_users.0.clone(),
             metrics_users: access.metrics_users.0.clone(),
-            proven: Proven::default(),
+            password_cache: PasswordCache::default(),
             hashes: Semaphore::new(1),
             audit: Audit::open(access.audit_file.0.as_deref())?,
-            paces: Paces::default(),
+            throttles: Throttles::default(),
             tokens: Tokens::load(access)?,
         })
     }
@@ -131,11 +131,11 @@ impl AccessControl {
     }
 
     /// Audits an unauthenticated caller while authentication is not enforced.
-    pub(crate) fn note_stranger(&self, source: Source<'_>) {
+    pub(crate) fn audit_unauthenticated(&self, source: Source<'_>) {
         let why = "the client does not log in";
         let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", why);
         // Deduplicate, because this happens on every request.
-        if self.audit.tell(&entry) {
+        if self.audit.log_once(&entry) {
             self.audit.write(&entry);
         }
     }
@@ -157,7 +157,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// `PERMISSION_DENIED`, unless denials are only logged.
-    pub(crate) fn note(
+    pub(crate) fn enforce(
         &self,
         question: &AccessRequest<'_>,
         source: Source<'_>,
@@ -172,7 +172,7 @@ impl AccessControl {
         };
         let what = question.to_string();
         self.audit
-            .refuse(&Entry::new(question.user, source, what, outcome, &why));
+            .record_denial(&Entry::new(question.user, source, what, outcome, &why));
         match self.is_enforced() {
             false => Ok(()),
             true => {

@@ -12,14 +12,14 @@ use crate::config::AccessSection;
 use crate::{Error, clock};
 
 /// Minimum interval between checks of the file, even if tokens name unknown keys.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Validates tokens against the current keys.
 pub(crate) struct Tokens {
     file: PathBuf,
     expected: Expected,
     keys: ArcSwap<TokenKeys>,
-    looked: Mutex<(Instant, Option<SystemTime>)>,
+    last_check: Mutex<(Instant, Option<SystemTime>)>,
 }
 
 fn read(file: &PathBuf) -> Result<TokenKeys, String> {
@@ -47,9 +47,9 @@ impl Tokens {
                 audience: access.token_audience.clone(),
             },
             keys: ArcSwap::from_pointee(keys),
-            looked: Mutex::new((Instant::now(), None)),
+            last_check: Mutex::new((Instant::now(), None)),
         };
-        tokens.looked.lock().1 = tokens.changed_at();
+        tokens.last_check.lock().1 = tokens.changed_at();
         Ok(Some(tokens))
     }
 
@@ -57,14 +57,15 @@ impl Tokens {
         std::fs::metadata(&self.file).ok()?.modified().ok()
     }
 
-    fn look(&self) {
-        let mut looked = self.looked.lock();
-        if looked.0.elapsed() < LOOK_EVERY {
+    fn reload_if_changed(&self) {
+        let mut last_check = self.last_check.lock();
+        if last_check.0.elapsed() < CHECK_INTERVAL {
             return;
         }
         let changed_at = self.changed_at();
-        let is_new = std::mem::replace(&mut *looked, (Instant::now(), changed_at)).1 != changed_at;
-        drop(looked);
+        let is_new =
+            std::mem::replace(&mut *last_check, (Instant::now(), changed_at)).1 != changed_at;
+        drop(last_check);
         if !is_new {
             return;
         }
@@ -82,7 +83,7 @@ impl Tokens {
     /// # Errors
     /// [`BadToken`].
     pub(crate) fn check(&self, token: &str) -> Result<Bearer, BadToken> {
-        self.look();
+        self.reload_if_changed();
         let now_s = clock::now_ms() / 1000;
         self.keys.load().check(token, &self.expected, now_s)
     }

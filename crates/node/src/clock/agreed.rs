@@ -28,7 +28,7 @@ const ALONE_MS: i64 = 24 * 3_600_000;
 
 /// One set of clock readings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Look<'a> {
+pub(crate) struct ClockReadings<'a> {
     /// The monotonic clock, in milliseconds.
     pub(crate) steady_ms: i64,
     /// This broker's wall clock.
@@ -53,13 +53,13 @@ pub enum Change {
 
 /// One broker's view of the agreed time.
 #[derive(Debug)]
-pub(crate) struct Agreed {
+pub(crate) struct AgreedTime {
     offset_ms: i64,
     /// A majority has agreed.
     settled: bool,
     /// A majority that includes other brokers has agreed.
     compared: bool,
-    looked_ms: i64,
+    updated_ms: i64,
     /// The offset of a pending jump, and when it was first seen.
     jump: Option<(i64, i64)>,
     jumped_ms: i64,
@@ -72,15 +72,15 @@ pub(crate) struct Agreed {
     off_ms: i64,
 }
 
-impl Agreed {
+impl AgreedTime {
     /// Starts from the local clock and the age reference time from before the restart.
-    pub(crate) fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> Agreed {
+    pub(crate) fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> AgreedTime {
         let offset_ms = own_ms - steady_ms;
-        Agreed {
+        AgreedTime {
             offset_ms,
             settled: false,
             compared: false,
-            looked_ms: steady_ms,
+            updated_ms: steady_ms,
             jump: None,
             jumped_ms: steady_ms,
             start: before.map(|before| (steady_ms + START_MS, before.now_ms - steady_ms)),
@@ -123,47 +123,49 @@ impl Agreed {
     }
 
     /// Applies new clock readings.
-    pub(crate) fn look(&mut self, look: &Look<'_>) -> Change {
-        let elapsed_ms = (look.steady_ms - self.looked_ms).max(0);
-        self.looked_ms = look.steady_ms;
-        let own_ms = look.own_ms - look.steady_ms;
-        let mut told = look.others_ms.to_vec();
-        told.push(own_ms);
-        told.sort_unstable();
-        let agreed = majority(&told, look.brokers);
+    pub(crate) fn update(&mut self, readings: &ClockReadings<'_>) -> Change {
+        let elapsed_ms = (readings.steady_ms - self.updated_ms).max(0);
+        self.updated_ms = readings.steady_ms;
+        let own_ms = readings.own_ms - readings.steady_ms;
+        let mut offsets = readings.others_ms.to_vec();
+        offsets.push(own_ms);
+        offsets.sort_unstable();
+        let agreed = majority(&offsets, readings.brokers);
         let first = agreed.is_some() && !self.settled;
-        let first_compared = agreed.is_some() && told.len() > 1 && !self.compared;
+        let first_compared = agreed.is_some() && offsets.len() > 1 && !self.compared;
         let change = match agreed {
-            Some(agreed_ms) if first || first_compared => self.jump_to(agreed_ms, look.steady_ms),
-            Some(agreed_ms) => self.follow(agreed_ms, look.steady_ms, elapsed_ms),
+            Some(agreed_ms) if first || first_compared => {
+                self.jump_to(agreed_ms, readings.steady_ms)
+            }
+            Some(agreed_ms) => self.follow(agreed_ms, readings.steady_ms, elapsed_ms),
             None if self.settled => Change::None,
-            None => self.follow(own_ms, look.steady_ms, elapsed_ms),
+            None => self.follow(own_ms, readings.steady_ms, elapsed_ms),
         };
         self.settled |= agreed.is_some();
         self.compared |= first_compared;
         // While the clocks disagree, use the earliest.
         let ages_ms = match self.settled {
             true => self.offset_ms,
-            false => self.offset_ms.min(told[0]),
+            false => self.offset_ms.min(offsets[0]),
         };
         // Records written so far keep their timestamps, even if the first majority corrects a wrong
         // time.
         if (ages_ms - self.ages_ms).abs() > JUMP_MS {
-            self.since_ms = look.steady_ms + ages_ms;
+            self.since_ms = readings.steady_ms + ages_ms;
         }
         self.ages_ms = ages_ms;
         self.off_ms = match self.settled {
             true => own_ms - self.offset_ms,
             false => {
-                let off = told.iter().map(|other| own_ms - other);
+                let off = offsets.iter().map(|other| own_ms - other);
                 off.max_by_key(|off| off.abs()).unwrap_or(0)
             }
         };
         change
     }
 
-    fn follow(&mut self, told_ms: i64, steady_ms: i64, elapsed_ms: i64) -> Change {
-        let off_ms = told_ms - self.offset_ms;
+    fn follow(&mut self, reported_ms: i64, steady_ms: i64, elapsed_ms: i64) -> Change {
+        let off_ms = reported_ms - self.offset_ms;
         if off_ms.abs() <= JUMP_MS {
             self.jump = None;
             let most_ms = elapsed_ms / CATCH_UP;
@@ -174,23 +176,23 @@ impl Agreed {
             return Change::None;
         }
         match self.jump {
-            Some((to_ms, since_ms)) if (to_ms - told_ms).abs() <= JUMP_MS => {
+            Some((to_ms, since_ms)) if (to_ms - reported_ms).abs() <= JUMP_MS => {
                 match steady_ms - since_ms >= FOLLOW_AFTER_MS {
-                    true => self.jump_to(told_ms, steady_ms),
+                    true => self.jump_to(reported_ms, steady_ms),
                     false => Change::None,
                 }
             }
             _ => {
-                self.jump = Some((told_ms, steady_ms));
+                self.jump = Some((reported_ms, steady_ms));
                 Change::Doubted(off_ms)
             }
         }
     }
 
-    fn jump_to(&mut self, told_ms: i64, steady_ms: i64) -> Change {
-        let off_ms = told_ms - self.offset_ms;
+    fn jump_to(&mut self, reported_ms: i64, steady_ms: i64) -> Change {
+        let off_ms = reported_ms - self.offset_ms;
         self.jump = None;
-        self.offset_ms = told_ms;
+        self.offset_ms = reported_ms;
         if off_ms.abs() <= JUMP_MS {
             return Change::None;
         }
@@ -200,12 +202,12 @@ impl Agreed {
 }
 
 /// The median of the sorted offsets, if a majority of brokers is close to it.
-fn majority(told_ms: &[i64], brokers: usize) -> Option<i64> {
-    let middle = told_ms[(told_ms.len() - 1) / 2];
-    let near = told_ms
+fn majority(reported_ms: &[i64], brokers: usize) -> Option<i64> {
+    let middle = reported_ms[(reported_ms.len() - 1) / 2];
+    let near = reported_ms
         .iter()
-        .filter(|told| (*told - middle).abs() <= JUMP_MS);
-    (near.count() * 2 > brokers.max(told_ms.len())).then_some(middle)
+        .filter(|offsets| (*offsets - middle).abs() <= JUMP_MS);
+    (near.count() * 2 > brokers.max(reported_ms.len())).then_some(middle)
 }
 
 #[cfg(test)]
@@ -222,7 +224,7 @@ mod tests {
 
     /// A broker that updates every second. The true time is `BEGAN` plus the monotonic clock.
     struct World {
-        agreed: Agreed,
+        agreed: AgreedTime,
         steady_ms: i64,
         brokers: usize,
         /// The errors of the local clock and of the peers' clocks.
@@ -235,7 +237,7 @@ mod tests {
         fn new(own: i64, brokers: usize, known: Option<i64>) -> World {
             let before = known.map(|known| Ages::at(BEGAN + known));
             World {
-                agreed: Agreed::new(0, BEGAN + own, before),
+                agreed: AgreedTime::new(0, BEGAN + own, before),
                 steady_ms: 0,
                 brokers,
                 own,
@@ -249,7 +251,7 @@ mod tests {
             while self.steady_ms < until {
                 self.steady_ms += SECOND;
                 let others: Vec<i64> = self.others.iter().map(|off| BEGAN + off).collect();
-                let change = self.agreed.look(&Look {
+                let change = self.agreed.update(&ClockReadings {
                     steady_ms: self.steady_ms,
                     own_ms: BEGAN + self.steady_ms + self.own,
                     others_ms: &others,
@@ -394,7 +396,7 @@ mod tests {
             world.run(10 * MINUTE);
             let before = world.agreed.ages(world.steady_ms);
             let own = BEGAN + world.steady_ms + world.own;
-            world.agreed = Agreed::new(world.steady_ms, own, Some(before));
+            world.agreed = AgreedTime::new(world.steady_ms, own, Some(before));
             assert!(!world.is_over(0, HOUR));
             since += 10 * MINUTE;
             assert_eq!(before.now_ms, BEGAN + since);
@@ -407,7 +409,7 @@ mod tests {
             now_ms: BEGAN + YEAR,
             since_ms: BEGAN + YEAR,
         };
-        let agreed = Agreed::new(0, BEGAN, Some(before));
+        let agreed = AgreedTime::new(0, BEGAN, Some(before));
         assert!(agreed.ages(HOUR + 1).is_over(BEGAN, HOUR as u64));
     }
 

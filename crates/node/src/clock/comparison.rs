@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use timberline_storage::{Ages, Log, Store};
 
-use super::agreed::{Agreed, JUMP_MS, Look};
+use super::agreed::{AgreedTime, ClockReadings, JUMP_MS};
 
 pub use super::agreed::Change;
 
 /// How long a peer's clock reading stays valid, in ms.
-const HEARD_MS: i64 = 60_000;
+const READING_VALID_MS: i64 = 60_000;
 /// Clock skew above this many ms is reported to operators.
-pub(super) const TOLD_MS: i64 = 5_000;
+pub(super) const SKEW_WARNING_MS: i64 = 5_000;
 
 /// An injected bug that the simulator must find.
 #[cfg_attr(not(feature = "simulation"), allow(dead_code))]
@@ -37,7 +37,7 @@ pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct PeerReading {
     at_ms: i64,
     /// The peer's wall clock minus the local monotonic clock. `None` if its version does not report
     /// it.
@@ -47,28 +47,33 @@ struct Heard {
 /// One broker's view of all brokers' clocks.
 #[derive(Debug)]
 pub struct Comparison {
-    agreed: Agreed,
+    agreed: AgreedTime,
     /// The latest reading from each peer.
-    heard: BTreeMap<i32, Heard>,
-    planted: Option<Bug>,
+    peer_clocks: BTreeMap<i32, PeerReading>,
+    injected_bug: Option<Bug>,
 }
 
 impl Comparison {
     /// Starts from the local clock and the result of [`ages_before`].
     pub fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> Comparison {
         Comparison {
-            agreed: Agreed::new(steady_ms, own_ms, before),
-            heard: BTreeMap::new(),
-            planted: None,
+            agreed: AgreedTime::new(steady_ms, own_ms, before),
+            peer_clocks: BTreeMap::new(),
+            injected_bug: None,
         }
     }
 
     /// Creates a comparison with an injected bug.
     #[cfg(feature = "simulation")]
-    pub fn planted(steady_ms: i64, own_ms: i64, before: Option<Ages>, bug: Bug) -> Comparison {
+    pub fn with_injected_bug(
+        steady_ms: i64,
+        own_ms: i64,
+        before: Option<Ages>,
+        bug: Bug,
+    ) -> Comparison {
         let before = before.filter(|_| bug != Bug::ForgetAges);
         Comparison {
-            planted: Some(bug),
+            injected_bug: Some(bug),
             ..Comparison::new(steady_ms, own_ms, before)
         }
     }
@@ -90,7 +95,7 @@ impl Comparison {
 
     /// The reference time for computing ages.
     pub fn ages(&self, steady_ms: i64) -> Ages {
-        match self.planted {
+        match self.injected_bug {
             Some(Bug::AgeByOwnClock) => {
                 Ages::at(steady_ms + self.offset_ms() + self.agreed.off_ms())
             }
@@ -110,32 +115,32 @@ impl Comparison {
     /// Brokers whose clock differs from the agreed time by seconds, possibly including `me`.
     pub(super) fn clocks_off(&self, me: i32) -> Vec<i32> {
         let agreed_ms = self.agreed.offset_ms();
-        let others = self.heard.iter().filter(|(_, heard)| {
+        let others = self.peer_clocks.iter().filter(|(_, heard)| {
             let off_ms = heard.offset_ms.map_or(0, |offset| offset - agreed_ms);
-            off_ms.abs() > TOLD_MS
+            off_ms.abs() > SKEW_WARNING_MS
         });
-        let mine = (self.agreed.off_ms().abs() > TOLD_MS).then_some(me);
+        let mine = (self.agreed.off_ms().abs() > SKEW_WARNING_MS).then_some(me);
         others.map(|(id, _)| *id).chain(mine).collect()
     }
 
     /// Records a peer's wall clock, read between the two monotonic times. 0 means not reported.
-    pub fn hear(&mut self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
+    pub fn record_peer_time(&mut self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
         let middle_ms = asked_ms + (answered_ms - asked_ms) / 2;
-        let heard = Heard {
+        let heard = PeerReading {
             at_ms: answered_ms,
             offset_ms: (wall_ms != 0).then_some(wall_ms - middle_ms),
         };
-        self.heard.insert(broker, heard);
+        self.peer_clocks.insert(broker, heard);
     }
 
     /// Applies a local clock reading. `brokers` is the cluster size.
-    pub fn look(&mut self, steady_ms: i64, own_ms: i64, brokers: usize) -> Change {
-        self.heard
-            .retain(|_, heard| steady_ms - heard.at_ms <= HEARD_MS);
-        let told = self.heard.values().filter_map(|one| one.offset_ms);
+    pub fn update(&mut self, steady_ms: i64, own_ms: i64, brokers: usize) -> Change {
+        self.peer_clocks
+            .retain(|_, heard| steady_ms - heard.at_ms <= READING_VALID_MS);
+        let told = self.peer_clocks.values().filter_map(|one| one.offset_ms);
         let others_ms: Vec<i64> = told.collect();
-        let mute = self.heard.len() - others_ms.len();
-        self.agreed.look(&Look {
+        let mute = self.peer_clocks.len() - others_ms.len();
+        self.agreed.update(&ClockReadings {
             steady_ms,
             own_ms,
             others_ms: &others_ms,

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use timberline_storage::{Ages, Log, Store};
 
 use self::agreed::{Change, JUMP_MS, NEAR_MS};
-use self::comparison::{Comparison, TOLD_MS};
+use self::comparison::{Comparison, SKEW_WARNING_MS};
 
 /// Milliseconds since the Unix epoch by this host's clock, or 0 if the clock is set earlier.
 pub fn now_ms() -> i64 {
@@ -44,7 +44,7 @@ struct ClockState {
     comparison: Comparison,
     /// The host's uptime when the broker started.
     booted_ms: Option<i64>,
-    told: bool,
+    skew_logged: bool,
 }
 
 impl Clock {
@@ -65,7 +65,7 @@ impl Clock {
             state: Mutex::new(ClockState {
                 comparison: Comparison::new(0, own_ms, before),
                 booted_ms: host_uptime_ms(),
-                told: false,
+                skew_logged: false,
             }),
         }
     }
@@ -103,7 +103,7 @@ impl Clock {
     }
 
     /// How far this host's clock is ahead of the agreed time.
-    pub(crate) fn off_seconds(&self) -> f64 {
+    pub(crate) fn skew_seconds(&self) -> f64 {
         self.state.lock().comparison.off_ms() as f64 / 1000.0
     }
 
@@ -114,24 +114,30 @@ impl Clock {
     }
 
     /// Records another broker's wall clock, read between the two given times. 0 means not reported.
-    pub(crate) fn hear(&self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
+    pub(crate) fn record_peer_time(
+        &self,
+        broker: i32,
+        wall_ms: i64,
+        asked_ms: i64,
+        answered_ms: i64,
+    ) {
         let mut state = self.state.lock();
         state
             .comparison
-            .hear(broker, wall_ms, asked_ms, answered_ms);
+            .record_peer_time(broker, wall_ms, asked_ms, answered_ms);
     }
 
     /// Updates the cluster time. `brokers` is the cluster size. Returns false until a majority has
     /// agreed.
-    pub(crate) fn look(&self, brokers: usize) -> bool {
+    pub(crate) fn update(&self, brokers: usize) -> bool {
         let mut state = self.state.lock();
         let state = &mut *state;
         let own_ms = now_ms();
         let expected_ms = self.steady_ms() + state.comparison.offset_ms();
         if own_ms - expected_ms > NEAR_MS {
-            self.look_for_sleep(state.booted_ms);
+            self.detect_suspend(state.booted_ms);
         }
-        let change = state.comparison.look(self.steady_ms(), own_ms, brokers);
+        let change = state.comparison.update(self.steady_ms(), own_ms, brokers);
         self.offset_ms
             .store(state.comparison.offset_ms(), Ordering::Relaxed);
         match change {
@@ -141,8 +147,8 @@ impl Clock {
             Change::Jumped(by) => tracing::warn!(by = %span(by), "the time jumped"),
         }
         let off_ms = state.comparison.off_ms();
-        let is_off = off_ms.abs() > TOLD_MS;
-        if is_off != std::mem::replace(&mut state.told, is_off) {
+        let is_off = off_ms.abs() > SKEW_WARNING_MS;
+        if is_off != std::mem::replace(&mut state.skew_logged, is_off) {
             match is_off {
                 true => tracing::warn!(off = %span(off_ms),
                     "this host's clock differs from the cluster time"),
@@ -153,7 +159,7 @@ impl Clock {
     }
 
     /// Detects a suspend by comparing the host's uptime with this process's running time.
-    fn look_for_sleep(&self, booted_ms: Option<i64>) {
+    fn detect_suspend(&self, booted_ms: Option<i64>) {
         let (Some(booted_ms), Some(up_ms)) = (booted_ms, host_uptime_ms()) else {
             return;
         };

@@ -12,9 +12,9 @@ use crate::core::Core;
 use crate::peer::Peers;
 
 /// Interval between clock updates.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of updates per poll of the peers, once a majority has agreed.
-const ASK_EVERY: u32 = 10;
+const UPDATES_PER_POLL: u32 = 10;
 /// Bounds, in seconds, on how often the time is saved; the interval is derived from
 /// `log.housekeeping_interval`. After a restart, retention and compaction resume from the last
 /// saved time.
@@ -24,12 +24,12 @@ const SAVE_EVERY_MAX: u64 = 600;
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Polls the seeds once, before this broker leads any partition.
-pub(crate) async fn ask_seeds(clock: &Clock, peers: &Peers, seeds: &[String], me: i32) {
-    let asked = seeds
+pub(crate) async fn poll_seeds(clock: &Clock, peers: &Peers, seeds: &[String], me: i32) {
+    let requests = seeds
         .iter()
-        .map(|seed| ask(clock, me, peers.status(seed, pb::StatusRequest::default())));
-    futures::future::join_all(asked).await;
-    clock.look(seeds.len().max(2));
+        .map(|seed| poll_peer(clock, me, peers.status(seed, pb::StatusRequest::default())));
+    futures::future::join_all(requests).await;
+    clock.update(seeds.len().max(2));
 }
 
 /// Updates the cluster time until the broker drains.
@@ -41,49 +41,54 @@ pub(crate) async fn run(core: Arc<Core>) {
     let save_every = housekeeping_s.clamp(SAVE_EVERY_MIN, SAVE_EVERY_MAX) as u32;
     let mut saved = Ages::default();
     for round in 0u32.. {
-        if !settled || round.is_multiple_of(ASK_EVERY) {
-            ask_all(&core).await;
+        if !settled || round.is_multiple_of(UPDATES_PER_POLL) {
+            poll_peers(&core).await;
         }
         // During bootstrap, brokers register one at a time.
         let brokers = core.cluster.brokers().len();
         settled = core
             .clock
-            .look(brokers.max(core.config.cluster.seeds.0.len()));
+            .update(brokers.max(core.config.cluster.seeds.0.len()));
         let ages = core.clock.ages();
         if round.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
             core.store.save_ages(ages);
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(UPDATE_INTERVAL) => {}
             () = &mut draining => return,
         }
     }
 }
 
-async fn ask_all(core: &Core) {
+async fn poll_peers(core: &Core) {
     let Some(peers) = core.cluster.peers() else {
         return;
     };
     let me = core.cluster.me();
     let others = core.cluster.connected_brokers().into_iter();
-    let asked = others.filter(|id| *id != me).map(|id| {
+    let requests = others.filter(|id| *id != me).map(|id| {
         let status = peers.status_of(id, pb::StatusRequest::default());
-        ask(&core.clock, me, status)
+        poll_peer(&core.clock, me, status)
     });
-    futures::future::join_all(asked).await;
+    futures::future::join_all(requests).await;
 }
 
-async fn ask(
+async fn poll_peer(
     clock: &Clock,
     me: i32,
     status: impl Future<Output = Result<pb::StatusResponse, ApiError>>,
 ) {
     let asked_ms = clock.steady_ms();
-    let Ok(Ok(answer)) = tokio::time::timeout(TIMEOUT, status).await else {
+    let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, status).await else {
         return;
     };
-    if let Some(other) = answer.answerer.filter(|other| other.broker_id != me) {
-        clock.hear(other.broker_id, answer.wall_ms, asked_ms, clock.steady_ms());
+    if let Some(other) = response.answerer.filter(|other| other.broker_id != me) {
+        clock.record_peer_time(
+            other.broker_id,
+            response.wall_ms,
+            asked_ms,
+            clock.steady_ms(),
+        );
     }
 }

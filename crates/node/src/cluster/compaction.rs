@@ -63,12 +63,12 @@ struct CompactedReplica {
 
 /// State kept between passes.
 #[derive(Default)]
-pub(crate) struct Rounds {
+pub(crate) struct CompactionPasses {
     /// The last fully compared result of each local replica.
     compared: HashMap<ReplicaId, Reached>,
 }
 
-impl Rounds {
+impl CompactionPasses {
     /// Runs one pass.
     pub(crate) async fn run(&mut self, core: &Arc<Core>) {
         let replicas = compacted(core);
@@ -94,7 +94,7 @@ impl Rounds {
         }
         let asked = wanted
             .iter()
-            .map(|(broker, replicas)| reports::ask(core, *broker, replicas));
+            .map(|(broker, replicas)| reports::fetch(core, *broker, replicas));
         let reports: Reports = join_all(asked).await.into_iter().flatten().collect();
         for one in &replicas {
             let own = one.partition.log.compaction_report();
@@ -155,7 +155,7 @@ impl CompactedReplica {
         }
         if is_outvoted {
             self.partition.log.quarantine_compacted();
-            core.damage.meet(self.partition.replica);
+            core.damage.record(self.partition.replica);
         }
         is_final
     }

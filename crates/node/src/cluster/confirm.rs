@@ -7,10 +7,10 @@
 //!
 //! - **Metadata.** [`Core::confirm`] completes when the local table has everything committed before
 //!   the call. Destructive actions and "not found" responses require a [`Confirmed`].
-//! - **End offsets.** [`Core::confirm_leads`] checks with the voters of partitions that this broker
-//!   leads (`terms`).
+//! - **End offsets.** [`Core::confirm_leadership`] checks with the voters of partitions that this
+//!   broker leads (`terms`).
 //! - **Elections.** A replica stands for election only if the local metadata was confirmed recently
-//!   (`Currency::is_current`).
+//!   (`MetadataFreshness::is_current`).
 //!
 //! Existing leaders are not affected: they need only their own majority, not a controller.
 
@@ -21,11 +21,11 @@ use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
-use super::terms::{self, ANSWER_WAIT, is_older};
+use super::terms::{self, RESPONSE_TIMEOUT, is_older};
 use crate::core::Core;
 use crate::leadership::Confirmed;
 use crate::partition::{METADATA, Partition};
-use crate::peer::question;
+use crate::peer::internal_request;
 
 /// Internal RPC that requests a majority-confirmed metadata revision from the controller.
 pub(crate) const CONFIRM: &str = "internal.Confirm";
@@ -41,7 +41,7 @@ const TABLE_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for peers to report this broker's registration status.
 const STANDING_WAIT: Duration = Duration::from_secs(1);
 /// Retry interval. A cluster state change triggers an earlier retry.
-const AGAIN_EVERY: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Core {
     /// Waits, up to the given timeout, until the local metadata has everything committed before
@@ -49,9 +49,9 @@ impl Core {
     ///
     /// # Errors
     /// `NO_LEADER`: the metadata cannot be confirmed now.
-    pub(crate) async fn confirm(&self, patience: Duration) -> Result<Confirmed, ApiError> {
+    pub(crate) async fn confirm(&self, timeout: Duration) -> Result<Confirmed, ApiError> {
         let mut changes = self.cluster.changes();
-        let mut why = ApiError::new(Reason::NoLeader, "the controller has not responded yet");
+        let mut cause = ApiError::new(Reason::NoLeader, "the controller has not responded yet");
         let confirmed = async {
             loop {
                 match self
@@ -61,13 +61,13 @@ impl Core {
                     .await
                 {
                     Ok(confirmed) => return confirmed,
-                    Err(error) => why = error,
+                    Err(error) => cause = error,
                 }
-                let _ = tokio::time::timeout(AGAIN_EVERY, changes.changed()).await;
+                let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
             }
         };
-        let confirmed = tokio::time::timeout(patience, confirmed).await;
-        confirmed.map_err(|_| unsure(&why))
+        let confirmed = tokio::time::timeout(timeout, confirmed).await;
+        confirmed.map_err(|_| unconfirmed_error(&cause))
     }
 
     async fn ask_controller(&self) -> Result<u64, ApiError> {
@@ -80,9 +80,13 @@ impl Core {
         } else {
             self.ask_other_controller().await?
         };
-        match self.metadata.shows_within(revision, TABLE_WAIT).await {
+        match self
+            .metadata
+            .reaches_revision_within(revision, TABLE_WAIT)
+            .await
+        {
             true => {
-                self.judge_start();
+                self.verify_boot();
                 self.admit_directory();
                 Ok(revision)
             }
@@ -99,17 +103,19 @@ impl Core {
         let (Some(controller), Some(peers)) = (controller, self.cluster.peers()) else {
             return Err(ApiError::new(Reason::NoLeader, "no controller is known"));
         };
-        let request = question(CONFIRM, bytes::Bytes::new());
-        let answer = peers.forward(controller, request, 2 * ANSWER_WAIT).await?;
-        match answer.outcome {
+        let request = internal_request(CONFIRM, bytes::Bytes::new());
+        let response = peers
+            .forward(controller, request, 2 * RESPONSE_TIMEOUT)
+            .await?;
+        match response.outcome {
             Some(pb::forward_response::Outcome::Error(error)) => {
                 let error = ApiError::from_item(&error);
                 match is_older(&error) {
-                    true => Ok(answer.revision),
+                    true => Ok(response.revision),
                     false => Err(error),
                 }
             }
-            _ => Ok(answer.revision),
+            _ => Ok(response.revision),
         }
     }
 
@@ -127,8 +133,15 @@ impl Core {
             self.cluster.not_leader(topic, number, Some(lead))
         })?;
         let revision = metadata.log.commit_index();
-        match self.confirm_leads(&[metadata]).await.as_slice() {
-            [true] if self.metadata.shows_within(revision, TABLE_WAIT).await => Ok(revision),
+        match self.confirm_leadership(&[metadata]).await.as_slice() {
+            [true]
+                if self
+                    .metadata
+                    .reaches_revision_within(revision, TABLE_WAIT)
+                    .await =>
+            {
+                Ok(revision)
+            }
             _ => Err(ApiError::new(
                 Reason::NoLeader,
                 "no majority has confirmed that this broker is the controller",
@@ -138,8 +151,8 @@ impl Core {
 
     /// For each partition, whether a majority confirms that this broker was its leader at the time
     /// of the call.
-    pub(crate) async fn confirm_leads(&self, partitions: &[Arc<Partition>]) -> Vec<bool> {
-        terms::confirm_leads(&self.cluster, partitions).await
+    pub(crate) async fn confirm_leadership(&self, partitions: &[Arc<Partition>]) -> Vec<bool> {
+        terms::confirm_leadership(&self.cluster, partitions).await
     }
 
     /// Confirms the metadata periodically, so that elections need not wait for a confirmation.
@@ -151,14 +164,14 @@ impl Core {
                 .confirm_once(self.ask_controller())
                 .await
                 .is_ok();
-            let pause = if renewed { RENEW_EVERY } else { AGAIN_EVERY };
+            let pause = if renewed { RENEW_EVERY } else { RETRY_INTERVAL };
             tokio::time::sleep(pause).await;
         }
     }
 }
 
 /// The registration status of a data directory.
-pub(crate) enum Standing {
+pub(crate) enum RegistrationStatus {
     /// The directory is registered to this broker.
     Registered,
     /// Another directory is registered to this broker.
@@ -166,40 +179,46 @@ pub(crate) enum Standing {
     /// The broker was removed.
     Removed(String),
     /// The status cannot be confirmed now.
-    Unsure,
+    Unconfirmed,
     /// The peers do not support the request, or the local metadata lists no peers yet.
-    Untold,
+    Unavailable,
 }
 
 const REPLACED: &str = "another data directory has taken this broker's place in the cluster";
 const REMOVED: &str = "this broker was removed from the cluster";
 
 /// Requests this data directory's status from all peers. The first confirmed response wins.
-pub(crate) async fn standing(core: &Core, me: &pb::PeerIdentity) -> Standing {
+pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> RegistrationStatus {
     let Some(peers) = core.cluster.peers() else {
-        return Standing::Registered;
+        return RegistrationStatus::Registered;
     };
     let brokers = core.cluster.brokers();
     let others = brokers.keys().filter(|broker| **broker != me.broker_id);
     let me: bytes::Bytes = me.encode_to_vec().into();
-    let asked: Vec<_> = others
+    let requests: Vec<_> = others
         .map(|broker| {
-            Box::pin(peers.ask_within(*broker, question(REGISTERED, me.clone()), STANDING_WAIT))
+            Box::pin(peers.request_within(
+                *broker,
+                internal_request(REGISTERED, me.clone()),
+                STANDING_WAIT,
+            ))
         })
         .collect();
-    let told = match asked.is_empty() {
-        true => return Standing::Untold,
-        false => futures::future::select_ok(asked).await,
+    let result = match requests.is_empty() {
+        true => return RegistrationStatus::Unavailable,
+        false => futures::future::select_ok(requests).await,
     };
-    let why_not = match told {
+    let why_not = match result {
         Ok((why_not, _)) => String::from_utf8_lossy(&why_not).into_owned(),
-        Err(error) if error.reason == Some(Reason::NotSupported) => return Standing::Untold,
-        Err(_) => return Standing::Unsure,
+        Err(error) if error.reason == Some(Reason::NotSupported) => {
+            return RegistrationStatus::Unavailable;
+        }
+        Err(_) => return RegistrationStatus::Unconfirmed,
     };
     match why_not.as_str() {
-        "" => Standing::Registered,
-        REMOVED => Standing::Removed(why_not),
-        _ => Standing::Replaced(why_not),
+        "" => RegistrationStatus::Registered,
+        REMOVED => RegistrationStatus::Removed(why_not),
+        _ => RegistrationStatus::Replaced(why_not),
     }
 }
 
@@ -208,11 +227,11 @@ pub(crate) async fn standing(core: &Core, me: &pb::PeerIdentity) -> Standing {
 ///
 /// # Errors
 /// `NO_LEADER`: the metadata cannot be confirmed now.
-pub(crate) async fn answer_registered(
+pub(crate) async fn handle_registered(
     core: &Core,
     asker: &pb::PeerIdentity,
 ) -> Result<&'static str, ApiError> {
-    core.confirm(ANSWER_WAIT).await?;
+    core.confirm(RESPONSE_TIMEOUT).await?;
     let table = core.metadata.table();
     Ok(match table.brokers().get(&asker.broker_id) {
         Some(known) if known.directory.as_bytes()[..] == asker.directory_id[..] => "",
@@ -221,10 +240,10 @@ pub(crate) async fn answer_registered(
     })
 }
 
-fn unsure(why: &ApiError) -> ApiError {
+fn unconfirmed_error(cause: &ApiError) -> ApiError {
     let message = format!(
         "this broker does not know yet whether its metadata are current: {}",
-        why.message
+        cause.message
     );
-    ApiError::new(Reason::NoLeader, message).with_retry_after(2 * AGAIN_EVERY)
+    ApiError::new(Reason::NoLeader, message).with_retry_after(2 * RETRY_INTERVAL)
 }

@@ -14,15 +14,15 @@ use timberline_storage::ReplicaId;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::confirm::{self, Standing};
+use super::bootstrap::{self, REFUSED_FOR};
+use super::cleanup::Cleanup;
+use super::confirm::{self, RegistrationStatus};
 use super::controller;
-use super::found::{self, REFUSED_FOR};
 use super::identity::Identity;
 use super::links::Links;
 use super::members;
 use super::reach::Reach;
 use super::reassign::{idle, reassign_led, view};
-use super::tidy::Tidy;
 use crate::core::Core;
 use crate::partition::{METADATA, METADATA_REPLICA};
 use crate::shard::Work;
@@ -33,9 +33,9 @@ use timberline_state::metadata::moves;
 use timberline_state::metadata::table::{DEFAULTS, Table};
 
 /// Maximum interval between passes. A state change triggers an earlier pass.
-const ROUND_EVERY: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay that lets one pass handle a burst of changes.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const RECONCILE_DELAY: Duration = Duration::from_millis(100);
 /// Interval between leadership transfers to preferred leaders.
 const LEADERS_EVERY: Duration = Duration::from_secs(3);
 /// A replica on disk that is missing from the metadata for this long is logged once.
@@ -52,31 +52,31 @@ pub(crate) async fn run(core: Arc<Core>, node: Arc<Identity>) {
     let seeds = core.config.cluster.seeds.0.clone();
     let mut changes = core.cluster.changes();
     let mut revisions = core.metadata.revisions();
-    let mut state = Rounds {
+    let mut state = Reconciler {
         was_known: node.was_registered(),
-        ..Rounds::default()
+        ..Reconciler::default()
     };
     let draining = core.lifecycle.reached(crate::lifecycle::Phase::Draining);
     tokio::pin!(draining);
     loop {
-        state.round(&core, &node, &seeds).await;
+        state.reconcile(&core, &node, &seeds).await;
         let sooner = async {
             tokio::select! {
                 _ = changes.changed() => {}
                 _ = revisions.changed() => {}
             }
-            tokio::time::sleep(ROUND_PAUSE).await;
+            tokio::time::sleep(RECONCILE_DELAY).await;
         };
         tokio::select! {
             () = sooner => {}
-            () = tokio::time::sleep(ROUND_EVERY) => {}
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             () = &mut draining => return,
         }
     }
 }
 
 #[derive(Default)]
-struct Rounds {
+struct Reconciler {
     /// When each missing broker was first seen disconnected. Tracked only on the controller.
     missing_since: BTreeMap<i32, Instant>,
     leaders_at: Option<Instant>,
@@ -89,22 +89,22 @@ struct Rounds {
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
     reach: Reach,
     links: Links,
-    tidy: Tidy,
+    tidy: Cleanup,
     /// Leadership transfers in progress.
     transfers: JoinSet<()>,
 }
 
-impl Rounds {
-    async fn round(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
+impl Reconciler {
+    async fn reconcile(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         self.links.follow(core, node, seeds);
-        core.metadata.carry_out(&core.store).await;
-        self.tell_unknown(core);
-        self.reach.look(core);
-        let judged = core.judged.load(Ordering::Relaxed) || !node.tells_boot();
-        if self.is_out(core) {
+        core.metadata.delete_obsolete(&core.store).await;
+        self.log_unknown_replicas(core);
+        self.reach.check(core);
+        let judged = core.boot_verified.load(Ordering::Relaxed) || !node.reports_boot();
+        if self.is_removed_or_replaced(core) {
             // A removed broker does not register again.
         } else if node.is_replaced() {
-            self.end_or_come_back(core, node, seeds).await;
+            self.stop_or_rejoin(core, node, seeds).await;
         } else if judged && !controller::is_registered(core, &node.identity()) {
             register_self(core, &node.identity()).await;
         }
@@ -120,24 +120,24 @@ impl Rounds {
             return;
         }
         if core.metadata.table().cluster().is_none() {
-            if let Err(error) = found_cluster(core, node).await {
+            if let Err(error) = bootstrap_cluster(core, node).await {
                 tracing::debug!(%error, "the cluster is not bootstrapped yet");
             }
             return;
         }
-        let voters = members::look_after(core).await;
+        let voters = members::reconcile(core).await;
         if let Some(voters) = voters {
             self.control(core, &voters).await;
         }
     }
 
-    fn tell_unknown(&mut self, core: &Core) {
+    fn log_unknown_replicas(&mut self, core: &Core) {
         let unknown = core.metadata.quarantined();
         self.unknown.retain(|replica, _| unknown.contains(replica));
         for replica in unknown {
             let new = (Instant::now(), false);
-            let (since, told) = self.unknown.entry(replica).or_insert(new);
-            if since.elapsed() < UNKNOWN_FOR || std::mem::replace(told, true) {
+            let (since, logged) = self.unknown.entry(replica).or_insert(new);
+            if since.elapsed() < UNKNOWN_FOR || std::mem::replace(logged, true) {
                 continue;
             }
             if let Some(log) = core.store.log(replica) {
@@ -150,7 +150,7 @@ impl Rounds {
 
     /// Whether this broker was removed, or replaced by another data directory while running but
     /// disconnected.
-    fn is_out(&mut self, core: &Core) -> bool {
+    fn is_removed_or_replaced(&mut self, core: &Core) -> bool {
         let known = core.cluster.brokers().contains_key(&core.cluster.me());
         let was_removed = self.was_known && !known;
         self.was_known |= known;
@@ -168,23 +168,25 @@ impl Rounds {
 
     /// Handles a peer that does not recognize this broker or its data directory. Either side's
     /// metadata may be stale, so only confirmed metadata decides.
-    async fn end_or_come_back(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
+    async fn stop_or_rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         // If already admitted, the broker was hung or disconnected. Otherwise it was stopped.
         let was_here = core.metadata.is_admitted();
-        match confirm::standing(core, &node.identity()).await {
-            Standing::Registered => node.set_replaced(false),
-            Standing::Removed(why) => core.lifecycle.give_up(&why),
-            Standing::Replaced(why) if was_here => core.lifecycle.give_up(&why),
-            Standing::Untold if was_here => {}
+        match confirm::registration_status(core, &node.identity()).await {
+            RegistrationStatus::Registered => node.set_replaced(false),
+            RegistrationStatus::Removed(reason) => core.lifecycle.give_up(&reason),
+            RegistrationStatus::Replaced(reason) if was_here => core.lifecycle.give_up(&reason),
+            RegistrationStatus::Unavailable if was_here => {}
             // The next pass retries.
-            Standing::Unsure => {}
-            Standing::Replaced(_) | Standing::Untold => self.come_back(core, node, seeds).await,
+            RegistrationStatus::Unconfirmed => {}
+            RegistrationStatus::Replaced(_) | RegistrationStatus::Unavailable => {
+                self.rejoin(core, node, seeds).await
+            }
         }
     }
 
     /// Rejoins after this broker ID was used with another data directory that is no longer running.
     /// That directory's data is lost, and this one joins as if new. Peers ignore it until then.
-    async fn come_back(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
+    async fn rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         let me = node.without_start();
         // The local metadata may list no brokers yet.
         let brokers = core.cluster.brokers();
@@ -197,7 +199,7 @@ impl Rounds {
             None => return,
         };
         tracing::debug!(%error, "this data directory has not been admitted yet");
-        if !found::is_hopeless(&error) {
+        if !bootstrap::is_permanent(&error) {
             self.refused_since = None;
         } else if self
             .refused_since
@@ -221,7 +223,7 @@ impl Rounds {
             // A damaged replica must not lead, whatever it has acknowledged.
             let in_sync = |topic: Uuid, number: i32| {
                 let mut brokers = core.cluster.in_sync(topic, number);
-                brokers.retain(|broker| !core.damage.is_told(topic, number, *broker));
+                brokers.retain(|broker| !core.damage.is_reported(topic, number, *broker));
                 brokers
             };
             let soft = SoftState {
@@ -249,7 +251,7 @@ impl Rounds {
         for action in actions {
             self.act(core, &action, now_ms).await;
         }
-        core.keep_topics().await;
+        core.raise_level_for_topics().await;
         let better = core.cluster.better_controller().filter(|_| is_free);
         transfers.extend(better.map(|to| LeaderMove {
             topic: METADATA.0,
@@ -258,7 +260,8 @@ impl Rounds {
             to,
         }));
         if !transfers.is_empty() {
-            self.transfers.spawn(hand_over(Arc::clone(core), transfers));
+            self.transfers
+                .spawn(transfer_leaderships(Arc::clone(core), transfers));
         }
     }
 
@@ -287,7 +290,7 @@ impl Rounds {
 }
 
 /// Transfers leadership in the background, so that a hung broker does not delay reconciliation.
-async fn hand_over(core: Arc<Core>, transfers: Vec<LeaderMove>) {
+async fn transfer_leaderships(core: Arc<Core>, transfers: Vec<LeaderMove>) {
     let core = &core;
     for some in transfers.chunks(TRANSFERS_AT_ONCE) {
         let all = some.iter().map(|one| async move {
@@ -345,7 +348,7 @@ async fn join_anywhere(
 
 /// Proposes the bootstrap command once all initial brokers are registered. From then on, only
 /// brokers in the metadata are members.
-async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError> {
+async fn bootstrap_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError> {
     for founder in node.trusted() {
         controller::register(core, &founder).await?;
     }
@@ -369,7 +372,7 @@ async fn found_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError
     let found = Command::FoundCluster(pb::FoundCluster {
         cluster_id: core.cluster_id.clone(),
         founded_at_ms: core.clock.now_ms(),
-        feature_level: super::level::at_founding(
+        feature_level: super::level::at_bootstrap(
             &core.metadata.table(),
             core.config.cluster.founding_level,
         ),

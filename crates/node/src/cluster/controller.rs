@@ -12,12 +12,12 @@ use uuid::Uuid;
 
 use crate::core::Core;
 use crate::partition::METADATA;
-use crate::peer::{KNOWS_KAFKA, question};
+use crate::peer::{KNOWS_KAFKA, internal_request};
 
 /// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
 /// The levels assumed for brokers newer than the first release that do not report any.
-const FEATURES_UNSAID: (u32, u32) = (FEATURE_LEVEL_MIN, KEPT_LEVEL);
+const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, KEPT_LEVEL);
 
 /// Registers a broker in the metadata.
 pub(crate) const REGISTER: &str = "internal.Register";
@@ -38,7 +38,7 @@ fn features_of(core: &Core, identity: &pb::PeerIdentity) -> (u32, u32) {
     };
     match is_of_first_release {
         true => (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MIN),
-        false => FEATURES_UNSAID,
+        false => FEATURES_UNREPORTED,
     }
 }
 
@@ -100,7 +100,7 @@ impl Core {
         method: &str,
         payload: Bytes,
     ) -> Result<Bytes, ApiError> {
-        self.at_controller(question(method, payload)).await
+        self.at_controller(internal_request(method, payload)).await
     }
 
     /// Like [`Core::to_controller`], for a forwarded request.
@@ -117,24 +117,24 @@ impl Core {
         let controller = controller.filter(|broker| *broker != self.cluster.me());
         let peers = self.cluster.peers();
         let controller =
-            controller.filter(|id| peers.and_then(|p| p.state(*id)).is_some_and(|s| s.prompt));
+            controller.filter(|id| peers.and_then(|p| p.state(*id)).is_some_and(|s| s.priority));
         let (Some(controller), Some(peers)) = (controller, peers) else {
             let error = self.cluster.not_leader(topic, number, Some(lead));
             return Err(self.poisoned_first(error));
         };
         let (payload, revision) = tokio::select! {
-            answer = peers.ask(controller, request) => answer?,
-            () = self.controls_no_more(controller) => {
+            answer = peers.request(controller, request) => answer?,
+            () = self.controller_lost(controller) => {
                 let why = format!("broker {controller} is no longer the controller; whether it made the change is unknown");
                 return Err(ApiError::new(Reason::PeerUnreachable, why));
             }
         };
-        self.metadata.shows(revision).await;
+        self.metadata.wait_for_revision(revision).await;
         Ok(payload)
     }
 
     /// Completes when the controller changes or disconnects. A hung controller would never respond.
-    async fn controls_no_more(&self, controller: i32) {
+    async fn controller_lost(&self, controller: i32) {
         let mut changes = self.cluster.changes();
         let gone = |_: &u64| {
             let known = self.cluster.controller();

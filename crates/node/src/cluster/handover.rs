@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::core::Core;
 use crate::leadership::leadership;
 use crate::partition::Partition;
-use crate::peer::question;
+use crate::peer::internal_request;
 use crate::refusals;
 use crate::shard::Work;
 
@@ -39,7 +39,7 @@ impl Core {
             if to == self.cluster.me() {
                 return Ok(());
             }
-            return self.hand_over(hosted, to).await;
+            return self.transfer_local_leadership(hosted, to).await;
         }
         let leader = self.cluster.leader_of(topic, partition);
         let (Some((_, leader)), Some(peers)) = (leader, self.cluster.peers()) else {
@@ -49,8 +49,8 @@ impl Core {
             return Ok(());
         }
         let wanted = leadership((topic, partition), 0, to, Vec::new());
-        let request = question(TRANSFER, wanted.encode_to_vec().into());
-        peers.ask(leader, request).await.map(drop)
+        let request = internal_request(TRANSFER, wanted.encode_to_vec().into());
+        peers.request(leader, request).await.map(drop)
     }
 
     /// Handles another broker's request to transfer leadership.
@@ -64,14 +64,15 @@ impl Core {
         let hosted = hosted.filter(|hosted| hosted.lead().is_local);
         let hosted =
             hosted.ok_or_else(|| self.cluster.not_leader(topic, wanted.partition, None))?;
-        self.hand_over(hosted, wanted.broker_id).await
+        self.transfer_local_leadership(hosted, wanted.broker_id)
+            .await
     }
 
     /// Transfers leadership from this broker to broker `to`.
     ///
     /// # Errors
     /// See [`Core::transfer`].
-    pub(crate) async fn hand_over(
+    pub(crate) async fn transfer_local_leadership(
         &self,
         partition: Arc<Partition>,
         to: i32,

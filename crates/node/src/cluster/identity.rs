@@ -26,9 +26,9 @@ pub(crate) struct Identity {
     /// This broker's replica of the metadata group.
     metadata_node: AtomicU64,
     cluster: Arc<Cluster>,
-    found: RwLock<Option<OwnCluster>>,
+    own_cluster: RwLock<Option<OwnCluster>>,
     /// The data directory's cluster history. `None` until it has been read.
-    past: watch::Sender<Option<Past>>,
+    past: watch::Sender<Option<DirectoryHistory>>,
     /// Whether a peer does not know this broker, or has a different data directory registered under
     /// its ID.
     is_replaced: AtomicBool,
@@ -40,7 +40,7 @@ pub(crate) struct Identity {
     /// them.
     trusted: RwLock<BTreeMap<i32, pb::PeerIdentity>>,
     /// Addresses advertised on inbound connections and not processed yet.
-    told: Mutex<BTreeMap<i32, PeerInfo>>,
+    advertised: Mutex<BTreeMap<i32, PeerInfo>>,
     /// The configured seed addresses through which brokers have reached this broker.
     own_seeds: Mutex<BTreeSet<String>>,
 }
@@ -50,12 +50,12 @@ pub(crate) struct Identity {
 pub(crate) struct OwnCluster {
     pub(crate) cluster_id: String,
     /// The bootstrap entry. Empty if the broker joined later.
-    pub(crate) founding: bytes::Bytes,
+    pub(crate) bootstrap_entry: bytes::Bytes,
 }
 
 /// Whether a data directory has belonged to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Past {
+pub(crate) enum DirectoryHistory {
     /// The directory is new.
     New,
     /// The directory belongs to a known cluster.
@@ -76,13 +76,13 @@ impl Identity {
             boot,
             metadata_node: AtomicU64::new(metadata_node(directory)),
             cluster,
-            found: RwLock::default(),
+            own_cluster: RwLock::default(),
             past: watch::Sender::new(None),
             is_replaced: AtomicBool::new(false),
             was_registered: AtomicBool::new(false),
             metadata: OnceLock::new(),
             trusted: RwLock::default(),
-            told: Mutex::default(),
+            advertised: Mutex::default(),
             own_seeds: Mutex::default(),
         })
     }
@@ -115,25 +115,29 @@ impl Identity {
         })
     }
 
-    pub(crate) fn set_found(&self, found: OwnCluster) {
+    pub(crate) fn set_own_cluster(&self, found: OwnCluster) {
         if let Some(peers) = self.cluster.peers() {
             peers.set_cluster(&found.cluster_id);
         }
-        *self.found.write() = Some(found);
+        *self.own_cluster.write() = Some(found);
     }
 
-    /// Sets the directory's history, once. For a known cluster, call [`Identity::set_found`] first.
-    pub(crate) fn set_past(&self, past: Past) {
+    /// Sets the directory's history, once. For a known cluster, call [`Identity::set_own_cluster`]
+    /// first.
+    pub(crate) fn set_past(&self, past: DirectoryHistory) {
         self.past.send_replace(Some(past));
     }
 
     /// Waits until the directory's history has been read. Reporting "no cluster" earlier could let
     /// other seeds bootstrap one.
-    pub(crate) async fn past(&self) -> Past {
+    pub(crate) async fn past(&self) -> DirectoryHistory {
         let mut past = self.past.subscribe();
         let known = past.wait_for(Option::is_some).await;
         // The sender lives as long as `self`.
-        known.ok().and_then(|past| *past).unwrap_or(Past::Hidden)
+        known
+            .ok()
+            .and_then(|past| *past)
+            .unwrap_or(DirectoryHistory::Hidden)
     }
 
     /// Records a peer's report of whether it recognizes this broker and its data directory.
@@ -174,8 +178,8 @@ impl Identity {
     }
 
     /// Takes the addresses that peers have advertised since the last call.
-    pub(crate) fn take_told(&self) -> BTreeMap<i32, PeerInfo> {
-        std::mem::take(&mut *self.told.lock())
+    pub(crate) fn take_advertised(&self) -> BTreeMap<i32, PeerInfo> {
+        std::mem::take(&mut *self.advertised.lock())
     }
 
     /// Identifies the current boot of the data directory.
@@ -184,7 +188,7 @@ impl Identity {
     }
 
     /// Whether to report the boot number. An older controller would never register it.
-    pub(crate) fn tells_boot(&self) -> bool {
+    pub(crate) fn reports_boot(&self) -> bool {
         let versions = self.cluster.peers().map(Peers::versions);
         versions.is_some_and(|versions| versions.common >= KNOWS_BOOTS)
     }
@@ -200,8 +204,8 @@ impl Identity {
     }
 
     pub(crate) fn identity(&self) -> pb::PeerIdentity {
-        let found = self.found.read();
-        let boot = match self.tells_boot() {
+        let found = self.own_cluster.read();
+        let boot = match self.reports_boot() {
             true => self.boot,
             false => Boot::default(),
         };
@@ -221,8 +225,8 @@ impl Identity {
     }
 
     /// The cluster that this broker belongs to, once it has one.
-    pub(crate) fn found(&self) -> Option<OwnCluster> {
-        self.found.read().clone()
+    pub(crate) fn own_cluster(&self) -> Option<OwnCluster> {
+        self.own_cluster.read().clone()
     }
 
     /// The metadata log, once it is open.
@@ -231,8 +235,8 @@ impl Identity {
     }
 
     /// Records the address advertised on an inbound connection.
-    pub(crate) fn tell(&self, broker: i32, info: PeerInfo) {
-        self.told.lock().insert(broker, info);
+    pub(crate) fn record_address(&self, broker: i32, info: PeerInfo) {
+        self.advertised.lock().insert(broker, info);
         self.cluster.changed();
     }
 

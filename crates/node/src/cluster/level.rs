@@ -19,28 +19,28 @@ pub(crate) const RAISE: &str = "internal.RaiseLevel";
 /// Timeout for raising the level.
 const RAISED_WITHIN: Duration = Duration::from_secs(2);
 /// Retry interval while some broker does not support the level.
-const AGAIN_EVERY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-fn is_kept(topic: &Topic) -> bool {
+fn is_compact_only(topic: &Topic) -> bool {
     let mut config = topic.config.iter();
     config.any(|(name, value)| keeps_all(name, value))
 }
 
 /// Whether a broker of the first release could delete data that must be retained.
 pub(crate) fn outdates_first_release(table: &Table) -> bool {
-    table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_kept(topic))
+    table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_compact_only(topic))
 }
 
 /// The feature level of a new cluster: `wanted`, unless an initial broker is too old, or topics
 /// exist because only the bootstrap command was lost.
-pub(crate) fn at_founding(table: &Table, wanted: u32) -> u32 {
+pub(crate) fn at_bootstrap(table: &Table, wanted: u32) -> u32 {
     let is_new = table.topic_count() == 0 && plan::raise_feature_level(table, wanted).is_ok();
     if is_new { wanted } else { 0 }
 }
 
 impl Core {
     /// Whether the feature level excludes brokers of the first release.
-    pub(crate) fn keeps_for_good(&self) -> bool {
+    pub(crate) fn excludes_first_release(&self) -> bool {
         self.metadata.table().feature_level() >= KEPT_LEVEL
     }
 
@@ -71,15 +71,15 @@ impl Core {
 
     /// Raises the level for a classic group. If that fails, members must rejoin after a coordinator
     /// change.
-    pub(crate) async fn keep_groups(&self) {
-        if self.keeps_for_good() {
+    pub(crate) async fn raise_level_for_groups(&self) {
+        if self.excludes_first_release() {
             return;
         }
         // One attempt at a time is enough. Other callers do not wait for it.
         let Ok(mut tried) = self.level_tried.try_lock() else {
             return;
         };
-        if tried.is_some_and(|at| at.elapsed() < AGAIN_EVERY) {
+        if tried.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
             return;
         }
         *tried = Some(tokio::time::Instant::now());
@@ -98,7 +98,7 @@ impl Core {
     }
 
     /// Raises the level for topics created before that was possible. Runs on the controller.
-    pub(crate) async fn keep_topics(&self) {
+    pub(crate) async fn raise_level_for_topics(&self) {
         let is_due = {
             let table = self.metadata.table();
             table.feature_level() < KEPT_LEVEL

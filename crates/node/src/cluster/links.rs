@@ -13,14 +13,14 @@ use timberline_state::metadata::table::Generation;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::found;
+use super::bootstrap;
 use super::identity::Identity;
 use crate::core::Core;
 use crate::leadership::Cluster;
 use crate::peer::{PeerInfo, Peers};
 
 /// Interval between polls of the seeds.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Links {
@@ -28,8 +28,8 @@ pub(super) struct Links {
     /// registered address changes.
     found: BTreeMap<i32, (PeerInfo, String)>,
     /// Pending seed requests, in separate tasks so that a hung seed blocks nothing.
-    asked: JoinSet<Option<pb::StatusResponse>>,
-    asked_at: Option<Instant>,
+    status_requests: JoinSet<Option<pb::StatusResponse>>,
+    requested_at: Option<Instant>,
 }
 
 impl Links {
@@ -54,7 +54,7 @@ impl Links {
             })
             .collect();
         let trusted = node.trusted().into_iter();
-        for founder in trusted.filter(|one| !gave_up(&generation, one)) {
+        for founder in trusted.filter(|one| !is_abandoned(&generation, one)) {
             known.entry(founder.broker_id).or_insert(PeerInfo {
                 address: founder.peer_address,
                 rack: founder.rack,
@@ -63,7 +63,7 @@ impl Links {
         let registered = |id: &i32| brokers.get(id).map_or("", |broker| broker.peer.as_str());
         self.found
             .retain(|id, (_, before)| registered(id) == before.as_str());
-        for (id, info) in node.take_told() {
+        for (id, info) in node.take_advertised() {
             // A broker that moved is unreachable, so it cannot learn which controller could
             // register its new address.
             match known.get(&id) {
@@ -73,14 +73,14 @@ impl Links {
         }
         let live = core.cluster.connected_brokers();
         let mine = node.identity();
-        while let Some(answer) = self.asked.try_join_next() {
+        while let Some(answer) = self.status_requests.try_join_next() {
             let answer = answer.ok().flatten();
             let answer = answer.filter(|answer| {
                 let answerer = answer.answerer.as_ref();
                 answer.founded == mine.cluster_id
-                    && !answerer.is_some_and(|one| gave_up(&generation, one))
+                    && !answerer.is_some_and(|one| is_abandoned(&generation, one))
             });
-            for (id, info) in found::addresses(&answer) {
+            for (id, info) in bootstrap::addresses(&answer) {
                 if !live.contains(&id) {
                     self.found.insert(id, (info, registered(&id).to_owned()));
                 }
@@ -91,9 +91,11 @@ impl Links {
         }
         let is_missing = known.keys().any(|id| !live.contains(id)) || known.is_empty();
         peers.set_known(known);
-        let is_due = self.asked_at.is_none_or(|at| at.elapsed() > ASK_EVERY);
-        if is_missing && is_due && self.asked.is_empty() {
-            self.asked_at = Some(Instant::now());
+        let is_due = self
+            .requested_at
+            .is_none_or(|at| at.elapsed() > POLL_INTERVAL);
+        if is_missing && is_due && self.status_requests.is_empty() {
+            self.requested_at = Some(Instant::now());
             for seed in seeds {
                 self.ask(&core.cluster, peers, seed, &mine);
             }
@@ -106,7 +108,7 @@ impl Links {
             asker: Some(me.clone()),
             seed: seed.clone(),
         };
-        self.asked.spawn(async move {
+        self.status_requests.spawn(async move {
             let answer = peers.status(&seed, request).await.ok();
             cluster.changed();
             answer
@@ -115,6 +117,6 @@ impl Links {
 }
 
 /// Whether the broker's data directory was abandoned.
-fn gave_up(generation: &Generation, broker: &pb::PeerIdentity) -> bool {
+fn is_abandoned(generation: &Generation, broker: &pb::PeerIdentity) -> bool {
     Uuid::from_slice(&broker.directory_id).is_ok_and(|directory| generation.is_abandoned(directory))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use timberline_consensus::{Change, Member, NodeId, View};
 
-use super::found::{VOTERS, VOTERS_MANY};
+use super::bootstrap::{VOTERS, VOTERS_MANY};
 use super::reassign::{change_members, has, view};
 use crate::core::Core;
 use crate::partition::METADATA;
@@ -24,7 +24,7 @@ struct Seat {
 
 /// Reconciles the membership: three or five brokers vote, and the rest are learners. Returns the
 /// brokers whose votes count, or `None` if this broker is no longer the controller.
-pub(super) async fn look_after(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
+pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let view = view(core, METADATA_REPLICA).await?;
     let generation = core.metadata.table().generation().clone();
     let seat = |broker: &Broker| Seat {

@@ -10,23 +10,23 @@
 //!   segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
 
+pub(crate) mod bootstrap;
+pub(crate) mod cleanup;
 pub(crate) mod clocks;
 pub(crate) mod compaction;
 pub(crate) mod confirm;
 pub(crate) mod control;
 pub(crate) mod controller;
-pub(crate) mod found;
 pub(crate) mod handover;
 pub(crate) mod identity;
 pub(crate) mod level;
 mod links;
 mod members;
-pub(crate) mod mend;
 mod reach;
 pub(crate) mod reassign;
+pub(crate) mod repair;
 pub(crate) mod rollback;
 mod seeds;
 pub(crate) mod survivor;
 pub(crate) mod terms;
-pub(crate) mod tidy;
 pub(crate) mod transfer;

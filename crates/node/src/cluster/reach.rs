@@ -13,7 +13,7 @@ use crate::warnings::WarningSubject;
 /// Connected peers are expected to connect back within this time.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);
 /// Interval between log messages about being unreachable.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// State kept between checks.
 #[derive(Default)]
@@ -23,8 +23,8 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    pub(super) fn look(&mut self, core: &Core) {
-        self.look_for_inbound_streams(core);
+    pub(super) fn check(&mut self, core: &Core) {
+        self.check_inbound_streams(core);
         let (me, brokers) = (core.cluster.me(), core.cluster.brokers());
         let live = core.cluster.live_brokers();
         let others = || {
@@ -48,7 +48,7 @@ impl Reach {
         warnings.set(WarningSubject::KafkaAddress, text);
     }
 
-    fn look_for_inbound_streams(&mut self, core: &Core) {
+    fn check_inbound_streams(&mut self, core: &Core) {
         let has_inbound = core
             .cluster
             .peers()
@@ -61,7 +61,7 @@ impl Reach {
         let now = Instant::now();
         let due = self.unreached_at.get_or_insert(now + UNREACHED_AFTER);
         if now >= *due {
-            *due = now + TOLD_EVERY;
+            *due = now + LOG_INTERVAL;
             core.is_unreached.store(true, Ordering::Relaxed);
             tracing::warn!("{UNREACHED}");
         }
@@ -71,14 +71,14 @@ impl Reach {
 /// The scope from which an address is reachable.
 #[derive(Debug, PartialEq, PartialOrd)]
 enum Scope {
-    Nobody,
+    Unreachable,
     SameHost,
     Network,
 }
 
 fn scope(address: &str) -> Scope {
     match address.parse::<SocketAddr>() {
-        _ if address.is_empty() => Scope::Nobody,
+        _ if address.is_empty() => Scope::Unreachable,
         Ok(address) if address.ip().is_loopback() => Scope::SameHost,
         _ if address.starts_with("localhost:") => Scope::SameHost,
         _ => Scope::Network,

@@ -111,7 +111,9 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
         match next_step(&view, hosted.replica.0, &partition) {
             Step::Wait => {}
             Step::HandOver(broker) => {
-                let handed = core.hand_over(Arc::clone(&hosted), broker).await;
+                let handed = core
+                    .transfer_local_leadership(Arc::clone(&hosted), broker)
+                    .await;
                 tracing::info!(%topic, partition = number, broker, ?handed, "transferring leadership before replica removal");
             }
             Step::Change(changes) => {
@@ -310,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_goes_hands_over_to_one_that_stays_before_it_goes() {
+    fn a_leader_transfers_leadership_before_its_removal() {
         let change = Step::Change(vec![Change::AddVoter(member(4)), Change::Remove(1)]);
         assert_eq!(next_step(&group(&[]), 2, &to(&[4, 2, 3])), change);
         let step = |behind: &[u64]| next_step(&group(behind), 1, &to(&[4, 2, 3]));

@@ -35,8 +35,8 @@ const REFUSED: &str =
 
 impl Core {
     /// Checks this boot against freshly confirmed metadata, once.
-    pub(crate) fn judge_start(&self) {
-        if self.judged.load(Ordering::Relaxed) {
+    pub(crate) fn verify_boot(&self) {
+        if self.boot_verified.load(Ordering::Relaxed) {
             return;
         }
         let known = {
@@ -54,7 +54,7 @@ impl Core {
             tracing::error!(why, "{OLDER_COPY}");
             self.cluster.peers().map(Peers::note_older);
             let why: Arc<str> = why.into();
-            self.metadata.doubt(&why);
+            self.metadata.mark_possibly_stale(&why);
             // Skip the metadata replica, which was just confirmed to have all committed entries.
             let logs = self.store.logs().into_iter();
             for log in logs.filter(|log| log.spec().replica != METADATA_REPLICA) {
@@ -65,7 +65,7 @@ impl Core {
             self.serve_only_replicas();
         }
         self.shards.submit_all(|| Work::MayVote);
-        self.judged.store(true, Ordering::Relaxed);
+        self.boot_verified.store(true, Ordering::Relaxed);
     }
 
     /// Makes partitions without another replica read-only, because their lost entries cannot be

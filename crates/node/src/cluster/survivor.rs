@@ -11,7 +11,7 @@ use timberline_storage::{FramesOutcome, Log, ReplicaId};
 use uuid::Uuid;
 
 use crate::core::Core;
-use crate::peer::question;
+use crate::peer::internal_request;
 use timberline_state::metadata::plan::SurvivingReplica;
 use timberline_state::metadata::table::{Partition, id_bytes};
 
@@ -20,7 +20,7 @@ pub(crate) const SURVIVOR: &str = "internal.Survivor";
 /// Time limit for verifying a log. The response reports how far the check got.
 const CHECK_TIME: Duration = Duration::from_secs(15);
 /// Response timeout.
-const ANSWER_WITHIN: Duration = Duration::from_secs(25);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Bytes read at a time.
 const CHECK_BYTES: usize = 1 << 20;
 /// Maximum hash chain values per request.
@@ -30,7 +30,7 @@ const INDEXES_MAX: usize = 64;
 ///
 /// # Errors
 /// `NO_SURVIVOR` if there is none.
-pub(crate) async fn answer(
+pub(crate) async fn respond(
     core: &Arc<Core>,
     wanted: pb::SurvivorRequest,
 ) -> Result<pb::Survivor, ApiError> {
@@ -150,7 +150,7 @@ async fn ask(
     request: pb::SurvivorRequest,
 ) -> Result<pb::Survivor, ApiError> {
     if broker == core.cluster.me() {
-        return answer(core, request).await;
+        return respond(core, request).await;
     }
     let Some(peers) = core.cluster.peers() else {
         return Err(ApiError::new(
@@ -158,8 +158,10 @@ async fn ask(
             "there is no other broker",
         ));
     };
-    let request = question(SURVIVOR, request.encode_to_vec().into());
-    let payload = peers.ask_within(broker, request, ANSWER_WITHIN).await?;
+    let request = internal_request(SURVIVOR, request.encode_to_vec().into());
+    let payload = peers
+        .request_within(broker, request, RESPONSE_TIMEOUT)
+        .await?;
     pb::Survivor::decode(payload)
         .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))
 }

@@ -18,19 +18,22 @@ use uuid::Uuid;
 
 use crate::leadership::{Cluster, leadership};
 use crate::partition::Partition;
-use crate::peer::{Peers, question};
+use crate::peer::{Peers, internal_request};
 
 /// Internal RPC that fetches the Raft terms of replicas.
 pub(crate) const TERMS: &str = "internal.Terms";
 
 /// Timeout for one broker's response.
-pub(super) const ANSWER_WAIT: Duration = Duration::from_millis(500);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum partitions per request.
 const PARTITIONS_MAX: usize = 10_000;
 
 /// For each partition, whether a majority confirms that this broker was its leader at the time of
 /// the call.
-pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition>]) -> Vec<bool> {
+pub(crate) async fn confirm_leadership(
+    cluster: &Cluster,
+    partitions: &[Arc<Partition>],
+) -> Vec<bool> {
     let mut asked: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
     let mut polls = Vec::with_capacity(partitions.len());
     for partition in partitions {
@@ -45,7 +48,7 @@ pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition
     let Some(peers) = cluster.peers() else {
         return polls.iter().map(Option::is_some).collect();
     };
-    let questions = asked.into_iter().flat_map(|(broker, places)| {
+    let requests = asked.into_iter().flat_map(|(broker, places)| {
         let pieces = places.chunks(PARTITIONS_MAX).map(<[_]>::to_vec);
         let pieces: Vec<Vec<pb::Leadership>> = pieces.collect();
         pieces
@@ -53,7 +56,7 @@ pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition
             .map(move |places| terms_of(peers, broker, places))
     });
     let mut terms: BTreeMap<(i32, Uuid, i32), u64> = BTreeMap::new();
-    let mut questions: FuturesUnordered<_> = questions.collect();
+    let mut requests: FuturesUnordered<_> = requests.collect();
     loop {
         let confirmed = partitions.iter().zip(&polls).map(|(partition, poll)| {
             let term_at = |broker| terms.get(&(broker, partition.topic, partition.number));
@@ -62,22 +65,22 @@ pub(crate) async fn confirm_leads(cluster: &Cluster, partitions: &[Arc<Partition
         let confirmed: Vec<Option<bool>> = confirmed.collect();
         // A majority is enough, so do not wait for an unresponsive broker.
         let is_open = confirmed.contains(&Some(false));
-        let Some((broker, told)) = (match is_open {
-            true => questions.next().await,
+        let Some((broker, reported)) = (match is_open {
+            true => requests.next().await,
             false => None,
         }) else {
             return confirmed.into_iter().map(|one| one == Some(true)).collect();
         };
-        for told in told {
-            if let Ok(topic) = Uuid::from_slice(&told.topic_id) {
-                terms.insert((broker, topic, told.partition), told.term);
+        for reported in reported {
+            if let Ok(topic) = Uuid::from_slice(&reported.topic_id) {
+                terms.insert((broker, topic, reported.partition), reported.term);
             }
         }
     }
 }
 
 /// Returns the terms of the local replicas to their leader.
-pub(crate) fn answer_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb::PartitionTerms {
+pub(crate) fn handle_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb::PartitionTerms {
     let known = asked.partitions.iter().filter_map(|place| {
         let topic = Uuid::from_slice(&place.topic_id).ok()?;
         let hosted = cluster.hosted(topic, place.partition)?;
@@ -148,15 +151,17 @@ async fn terms_of(
     partitions: Vec<pb::Leadership>,
 ) -> (i32, Vec<pb::Leadership>) {
     let asked = pb::PartitionTerms { partitions };
-    let request = question(TERMS, asked.encode_to_vec().into());
-    let answer = peers.ask_within(broker, request, ANSWER_WAIT).await;
-    let told = match answer {
-        Ok(payload) => pb::PartitionTerms::decode(payload).map(|told| told.partitions),
+    let request = internal_request(TERMS, asked.encode_to_vec().into());
+    let response = peers
+        .request_within(broker, request, RESPONSE_TIMEOUT)
+        .await;
+    let reported = match response {
+        Ok(payload) => pb::PartitionTerms::decode(payload).map(|reported| reported.partitions),
         // Rely on heartbeat responses instead: the leader steps down without them.
         Err(error) if is_older(&error) => Ok(asked.partitions),
         Err(_) => Ok(Vec::new()),
     };
-    (broker, told.unwrap_or_default())
+    (broker, reported.unwrap_or_default())
 }
 
 /// Whether the peer is too old to support the request.

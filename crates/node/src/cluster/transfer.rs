@@ -33,7 +33,7 @@ const PIECES_AHEAD: usize = 4;
 /// A pull without a request for this long is abandoned.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
 /// Interval for notifying the leader's shard that a pull is still active.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// How much unused time the rate limiter may make up for.
 const SLACK_MAX: Duration = Duration::from_millis(100);
 /// Up to this many bytes after a snapshot are replicated as entries.
@@ -111,13 +111,13 @@ impl Pull {
     async fn pull(&mut self) -> Result<Install, ApiError> {
         let peers = self.cluster.peers().ok_or_else(refusals::gone)?;
         let segments = peers.segments(self.broker).await?;
-        let answer = segments
-            .ask(pb::SnapshotRequest {
+        let response = segments
+            .request(pb::SnapshotRequest {
                 newest: (self.mark.index == 0).then_some(true),
                 ..self.request()
             })
             .await?;
-        let manifest = answer.manifest.as_ref().and_then(manifest_from);
+        let manifest = response.manifest.as_ref().and_then(manifest_from);
         let manifest = manifest.ok_or_else(|| {
             ApiError::new(Reason::MalformedMessage, "the snapshot has no manifest")
         })?;
@@ -128,12 +128,12 @@ impl Pull {
         // Fetch data written during the transfer the same way, while there is enough of it.
         // Replicating entries costs the leader far more.
         for _ in 0..FURTHER_MAX {
-            let further = segments.ask(pb::SnapshotRequest {
+            let further = segments.request(pb::SnapshotRequest {
                 further: Some(true),
                 ..self.request()
             });
-            let answer = further.await.ok().and_then(|answer| answer.manifest);
-            let Some(manifest) = answer.as_ref().and_then(manifest_from) else {
+            let response = further.await.ok().and_then(|response| response.manifest);
+            let Some(manifest) = response.as_ref().and_then(manifest_from) else {
                 break;
             };
             let end = manifest.last().index;
@@ -149,7 +149,7 @@ impl Pull {
             .await
             .map_err(|_| refusals::gone())?
             .map_err(storage)?;
-        let ended = segments.ask(pb::SnapshotRequest {
+        let ended = segments.request(pb::SnapshotRequest {
             ended: Some(true),
             ..self.request()
         });
@@ -166,17 +166,17 @@ impl Pull {
             if missing.iter().all(|segment| segment.ranges.is_empty()) {
                 return Ok(install);
             }
-            let asked = missing.into_iter().flat_map(pieces);
-            let asked = asked.map(|piece| async move {
-                let answer = segments.ask(pb::SnapshotRequest {
+            let requests = missing.into_iter().flat_map(pieces);
+            let requests = requests.map(|piece| async move {
+                let response = segments.request(pb::SnapshotRequest {
                     segment: Some(piece.segment as u32),
                     position: piece.position,
                     length: piece.length as u32,
                     ..self.request()
                 });
-                answer.await.map(|answer| (piece, answer.data))
+                response.await.map(|response| (piece, response.data))
             });
-            let mut coming = futures::stream::iter(asked).buffered(PIECES_AHEAD);
+            let mut coming = futures::stream::iter(requests).buffered(PIECES_AHEAD);
             while let Some(came) = coming.next().await {
                 let (piece, data) = came?;
                 if data.is_empty() {
@@ -224,12 +224,12 @@ struct Send {
     replica: ReplicaId,
     used: Instant,
     /// When the leader's shard was last notified.
-    told: Instant,
+    notified_at: Instant,
 }
 
 /// The snapshots that this broker sends.
 pub(crate) struct Sends {
-    under_way: Mutex<HashMap<(u64, NodeId), Send>>,
+    in_progress: Mutex<HashMap<(u64, NodeId), Send>>,
     /// The earliest time at which the next byte may be sent.
     next: Mutex<Instant>,
     bytes_per_second: u64,
@@ -240,7 +240,7 @@ impl Sends {
     pub(crate) fn new(bytes_per_second: u64, metrics: Arc<Metrics>) -> Sends {
         Sends {
             metrics,
-            under_way: Mutex::default(),
+            in_progress: Mutex::default(),
             next: Mutex::new(Instant::now()),
             bytes_per_second: bytes_per_second.max(1),
         }
@@ -250,14 +250,14 @@ impl Sends {
     ///
     /// # Errors
     /// `NOT_LEADER` if the snapshot no longer exists, `OVERLOADED`, or any read error.
-    pub(crate) async fn answer(
+    pub(crate) async fn respond(
         &self,
         log: Arc<Log>,
         request: pb::SnapshotRequest,
     ) -> Result<pb::SnapshotResponse, ApiError> {
         let key = (request.group, request.to);
         if request.ended.is_some() {
-            self.under_way.lock().remove(&key);
+            self.in_progress.lock().remove(&key);
             return Ok(pb::SnapshotResponse::default());
         }
         let Some(segment) = request.segment else {
@@ -276,7 +276,7 @@ impl Sends {
             });
         };
         let snapshot = {
-            let mut under_way = self.under_way.lock();
+            let mut under_way = self.in_progress.lock();
             let send = under_way.get_mut(&key);
             let send = send.filter(|send| send.index == request.index);
             let send = send.ok_or_else(gone)?;
@@ -303,7 +303,7 @@ impl Sends {
         index: u64,
     ) -> Result<Arc<Snapshot>, ApiError> {
         {
-            let mut under_way = self.under_way.lock();
+            let mut under_way = self.in_progress.lock();
             // A restarted transfer releases the old one first.
             under_way.remove(&key);
             if under_way.len() >= SENDS_MAX {
@@ -325,9 +325,9 @@ impl Sends {
             snapshot: Arc::clone(&snapshot),
             replica,
             used: Instant::now(),
-            told: Instant::now(),
+            notified_at: Instant::now(),
         };
-        self.under_way.lock().insert(key, send);
+        self.in_progress.lock().insert(key, send);
         Ok(snapshot)
     }
 
@@ -347,24 +347,24 @@ impl Sends {
     }
 
     /// Whether it is time to notify the leader's shard that this pull is still active.
-    pub(crate) fn is_to_be_told(&self, group: u64, to: NodeId) -> bool {
-        let mut under_way = self.under_way.lock();
+    pub(crate) fn should_notify(&self, group: u64, to: NodeId) -> bool {
+        let mut under_way = self.in_progress.lock();
         let send = under_way.get_mut(&(group, to));
-        let due = send.filter(|send| send.told.elapsed() > TOLD_EVERY);
-        due.map(|send| send.told = Instant::now()).is_some()
+        let due = send.filter(|send| send.notified_at.elapsed() > NOTIFY_INTERVAL);
+        due.map(|send| send.notified_at = Instant::now()).is_some()
     }
 
     /// Releases abandoned transfers and returns the replicas that may get a new offer.
     pub(crate) fn sweep(&self) -> Vec<(ReplicaId, NodeId)> {
-        let mut given_up = Vec::new();
-        self.under_way.lock().retain(|(_, node), send| {
+        let mut abandoned = Vec::new();
+        self.in_progress.lock().retain(|(_, node), send| {
             let silent = send.used.elapsed() > SILENT_AFTER;
             if silent {
-                given_up.push((send.replica, *node));
+                abandoned.push((send.replica, *node));
             }
             !silent
         });
-        given_up
+        abandoned
     }
 }
 
@@ -396,7 +396,7 @@ fn gone() -> ApiError {
     ApiError::new(Reason::NotLeader, "the snapshot is no longer available")
 }
 
-fn place_to(place: &EntryPosition) -> pb::EntryPlace {
+fn encode_position(place: &EntryPosition) -> pb::EntryPlace {
     pb::EntryPlace {
         index: place.index,
         term: place.term,
@@ -406,7 +406,7 @@ fn place_to(place: &EntryPosition) -> pb::EntryPlace {
     }
 }
 
-fn place_from(place: &pb::EntryPlace) -> EntryPosition {
+fn decode_position(place: &pb::EntryPlace) -> EntryPosition {
     EntryPosition {
         index: place.index,
         term: place.term,
@@ -418,8 +418,8 @@ fn place_from(place: &pb::EntryPlace) -> EntryPosition {
 
 fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
     let segment = |segment: &SegmentManifest| pb::SnapshotSegment {
-        first: Some(place_to(&segment.first)),
-        last: Some(place_to(&segment.last)),
+        first: Some(encode_position(&segment.first)),
+        last: Some(encode_position(&segment.last)),
         frames_end: segment.frames_end,
         footer_length: segment.footer_len,
         footer_crc: segment.footer_crc,
@@ -440,8 +440,8 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
 fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
     let segment = |segment: &pb::SnapshotSegment| {
         Some(SegmentManifest {
-            first: place_from(segment.first.as_ref()?),
-            last: place_from(segment.last.as_ref()?),
+            first: decode_position(segment.first.as_ref()?),
+            last: decode_position(segment.last.as_ref()?),
             frames_end: segment.frames_end,
             footer_len: segment.footer_length,
             footer_crc: segment.footer_crc,

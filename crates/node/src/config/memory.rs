@@ -17,7 +17,7 @@ const BUSY_CONNECTIONS: u64 = 100;
 /// The smallest window advertised, which is the HTTP/2 default.
 const WINDOW_MIN: u64 = 64 << 10;
 /// A request's overhead in addition to its batch.
-const BESIDE_A_BATCH: u64 = 1 << 20;
+const REQUEST_OVERHEAD: u64 = 1 << 20;
 
 /// The process's memory limit in bytes, if any: the lowest limit among its cgroups.
 pub fn memory_limit() -> Option<u64> {
@@ -82,7 +82,7 @@ impl BrokerConfig {
             ),
         ];
         // Always leave room for the largest batch that a topic can accept.
-        let least = limits.message_bytes_max.0 + BESIDE_A_BATCH;
+        let least = limits.message_bytes_max.0 + REQUEST_OVERHEAD;
         let bounds = bounds.map(|(key, value, share)| (key, value, share.max(least)));
         let windows = [
             ("limits.stream_window", &mut limits.stream_window, window),

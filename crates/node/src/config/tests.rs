@@ -17,7 +17,7 @@ fn refused(text: &str, expected: &[&str]) {
 }
 
 #[test]
-fn errors_name_key_place_and_nearest_key() {
+fn errors_name_the_key_its_location_and_the_nearest_key() {
     refused(
         "[broker]\nid = 1\nrak = 'a'\n",
         &["broker.toml:3", "broker.rak", "broker.rack"],
@@ -174,7 +174,7 @@ fn every_printed_value_parses_to_itself() {
 }
 
 #[test]
-fn variables_with_one_underscore_are_told() {
+fn variables_with_one_underscore_are_reported() {
     let names = [
         "TIMBERLINE_STORAGE_DATA_DIR",
         "TIMBERLINE_STORAGE__DATA_DIR",

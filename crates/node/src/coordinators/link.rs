@@ -27,19 +27,19 @@ struct Shared {
 }
 
 /// The coordinator's end. Dropping it ends the stream after the queued messages.
-pub(crate) struct Teller(Arc<Shared>);
+pub(crate) struct LinkSender(Arc<Shared>);
 
 /// The receiving half, held by the member's stream.
-pub(crate) struct Told(Arc<Shared>);
+pub(crate) struct LinkReceiver(Arc<Shared>);
 
-pub(crate) fn link() -> (Teller, Told) {
+pub(crate) fn link() -> (LinkSender, LinkReceiver) {
     let shared = Arc::new(Shared::default());
-    (Teller(Arc::clone(&shared)), Told(shared))
+    (LinkSender(Arc::clone(&shared)), LinkReceiver(shared))
 }
 
-impl Teller {
+impl LinkSender {
     /// Queues a message. Returns false if the queue is full or closed.
-    pub(super) fn tell(&self, message: Message) -> bool {
+    pub(super) fn send(&self, message: Message) -> bool {
         {
             let mut queue = self.0.queue.lock();
             if queue.closed || queue.messages.len() >= QUEUE_MAX {
@@ -52,14 +52,14 @@ impl Teller {
     }
 }
 
-impl Drop for Teller {
+impl Drop for LinkSender {
     fn drop(&mut self) {
         self.0.queue.lock().closed = true;
         self.0.waker.wake();
     }
 }
 
-impl Told {
+impl LinkReceiver {
     /// The next message; `None` once the queue is closed and empty.
     pub(crate) async fn next(&mut self) -> Option<Message> {
         std::future::poll_fn(|context| self.poll(context)).await
@@ -81,7 +81,7 @@ impl Told {
     }
 }
 
-impl Drop for Told {
+impl Drop for LinkReceiver {
     fn drop(&mut self) {
         let mut queue = self.0.queue.lock();
         queue.closed = true;
@@ -95,21 +95,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_queue_is_bounded_and_ends_after_what_is_in_it() {
-        let (teller, mut told) = link();
+        let (sender, mut receiver) = link();
         for _ in 0..QUEUE_MAX {
-            assert!(teller.tell(Message::Beat));
+            assert!(sender.send(Message::Beat));
         }
-        assert!(!teller.tell(Message::Beat));
-        assert_eq!(told.next().await, Some(Message::Beat));
-        assert!(teller.tell(Message::Left));
-        drop(teller);
+        assert!(!sender.send(Message::Beat));
+        assert_eq!(receiver.next().await, Some(Message::Beat));
+        assert!(sender.send(Message::Left));
+        drop(sender);
         for _ in 1..QUEUE_MAX {
-            assert_eq!(told.next().await, Some(Message::Beat));
+            assert_eq!(receiver.next().await, Some(Message::Beat));
         }
-        assert_eq!(told.next().await, Some(Message::Left));
-        assert_eq!(told.next().await, None);
-        let (teller, told) = link();
-        drop(told);
-        assert!(!teller.tell(Message::Beat));
+        assert_eq!(receiver.next().await, Some(Message::Left));
+        assert_eq!(receiver.next().await, None);
+        let (sender, receiver) = link();
+        drop(receiver);
+        assert!(!sender.send(Message::Beat));
     }
 }

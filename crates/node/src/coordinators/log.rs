@@ -7,7 +7,7 @@ use timberline_state::groups::limits::Settings;
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topic::{PARTITIONS, TOPIC, config};
 
-use crate::machines::{self, MachineTopic};
+use crate::state_machines::{self, MachineTopic};
 
 /// The internal topic that stores groups.
 pub(crate) const GROUPS_TOPIC: MachineTopic = MachineTopic {
@@ -23,7 +23,7 @@ pub(super) struct GroupReplay {
     /// Bytes of the records after the last snapshot.
     pub(super) bytes: u64,
     /// Bytes of that snapshot.
-    pub(super) image_bytes: u64,
+    pub(super) snapshot_bytes: u64,
     partition: i32,
     partition_count: i32,
 }
@@ -33,16 +33,16 @@ impl GroupReplay {
         GroupReplay {
             state: Replay::new(settings),
             bytes: 0,
-            image_bytes: 0,
+            snapshot_bytes: 0,
             partition,
             partition_count,
         }
     }
 }
 
-impl machines::Replay for GroupReplay {
+impl state_machines::Replay for GroupReplay {
     fn apply(&mut self, bytes: &[u8]) {
-        let (record, in_image) = match Record::read(bytes) {
+        let (record, in_snapshot) = match Record::read(bytes) {
             Ok((Record::Unread { group, .. }, _))
                 if MachineTopic::partition_of(&group, self.partition_count) != self.partition =>
             {
@@ -52,13 +52,13 @@ impl machines::Replay for GroupReplay {
             Err(_) => return self.skip("a record cannot be decoded"),
         };
         if matches!(record, Record::ImageBegin) {
-            (self.bytes, self.image_bytes) = (0, 0);
+            (self.bytes, self.snapshot_bytes) = (0, 0);
         }
-        match in_image {
-            true => self.image_bytes += bytes.len() as u64,
+        match in_snapshot {
+            true => self.snapshot_bytes += bytes.len() as u64,
             false => self.bytes += bytes.len() as u64,
         }
-        self.state.apply(record, in_image);
+        self.state.apply(record, in_snapshot);
     }
 
     fn skip(&mut self, cause: &'static str) {

@@ -18,11 +18,13 @@ use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
 use tokio::sync::oneshot;
 
-pub(crate) use self::link::{Teller, Told, link};
+pub(crate) use self::link::{LinkReceiver, LinkSender, link};
 pub(crate) use self::log::GROUPS_TOPIC;
 use self::view::View;
 use crate::core::Core;
-use crate::machines::{self, Coordinator, Location, MachineTopic, Running, keep, leads, moving};
+use crate::state_machines::{
+    self, Coordinator, Location, MachineTopic, Running, leads, moving, supervise,
+};
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::GroupResponse;
 use timberline_state::groups::limits::Settings;
@@ -32,7 +34,7 @@ use timberline_state::groups::topics::Topics;
 #[derive(Default)]
 pub(crate) enum Reply {
     /// The sender for a newly opened member stream.
-    Link(Teller),
+    Link(LinkSender),
     Call(oneshot::Sender<GroupResponse>),
     #[default]
     Nowhere,
@@ -50,8 +52,8 @@ impl Coordinator for Groups {
     const OF: &'static str = "the group";
 }
 
-pub(crate) type Ask = machines::Ask<Groups>;
-pub(crate) type Handle = machines::Handle<Groups>;
+pub(crate) type Envelope = state_machines::Envelope<Groups>;
+pub(crate) type Handle = state_machines::Handle<Groups>;
 
 /// All coordinators of this broker.
 pub(crate) struct Coordinators {
@@ -66,7 +68,7 @@ pub(crate) struct Coordinators {
 
 /// Problems with the groups that this broker coordinates.
 #[derive(Default)]
-pub(crate) struct Troubles {
+pub(crate) struct GroupProblems {
     /// Partitions of the group topic whose log cannot be read. Their groups have no coordinator.
     pub(crate) broken: Vec<i32>,
     /// Groups that wait for a repair.
@@ -86,8 +88,8 @@ impl Coordinators {
     }
 
     /// Problems to report to operators.
-    pub(crate) fn troubles(&self) -> Troubles {
-        Troubles {
+    pub(crate) fn problems(&self) -> GroupProblems {
+        GroupProblems {
             broken: self.running.unreadable().into_keys().collect(),
             damaged: {
                 let damaged = self.damaged.lock();
@@ -99,7 +101,7 @@ impl Coordinators {
         }
     }
 
-    fn tell_damaged(&self, number: i32, groups: Vec<Arc<str>>) {
+    fn set_damaged(&self, number: i32, groups: Vec<Arc<str>>) {
         let mut damaged = self.damaged.lock();
         match groups.is_empty() {
             true => damaged.remove(&number),
@@ -142,7 +144,7 @@ impl Coordinators {
         let partition = topic.and_then(|(topic, _)| core.cluster.hosted(topic, number));
         match partition {
             Some(partition) => {
-                let confirmed = core.confirm_leads(&[Arc::clone(&partition)]).await;
+                let confirmed = core.confirm_leadership(&[Arc::clone(&partition)]).await;
                 confirmed == [true] && leads(&partition, term)
             }
             None => false,
@@ -178,5 +180,5 @@ impl Coordinators {
 
 /// Runs a coordinator for each groups topic partition that this broker leads.
 pub(crate) async fn run(coordinators: Arc<Coordinators>) {
-    keep::<task::GroupService>(coordinators).await;
+    supervise::<task::GroupService>(coordinators).await;
 }

@@ -11,12 +11,12 @@ use timberline_state::machine::Runner;
 use tokio::sync::oneshot;
 
 use super::log::GroupReplay;
-use super::{Ask, Coordinators, GROUPS_TOPIC, Handle, Reply, Teller};
+use super::{Coordinators, Envelope, GROUPS_TOPIC, Handle, LinkSender, Reply};
 use crate::core::Core;
-use crate::machines::{Driver, MachineTopic, Running, Service, now};
+use crate::state_machines::{Driver, MachineTopic, Running, Service, now};
 
 /// Logs inconsistencies found during replay. Returns whether there were any.
-fn tell_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
+fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
     let (first, count) = replay.inconsistencies();
     for one in first {
         let group = one.group.as_deref();
@@ -35,7 +35,7 @@ pub(super) struct GroupService {
     coordinators: Arc<Coordinators>,
     topics: Arc<Topics>,
     /// Streams of members.
-    links: HashMap<u64, Teller>,
+    links: HashMap<u64, LinkSender>,
     /// Pending calls.
     calls: HashMap<u64, oneshot::Sender<GroupResponse>>,
 }
@@ -70,11 +70,11 @@ impl Service for GroupService {
         replay: GroupReplay,
         _: Handle,
     ) -> (GroupService, Runner<Groups>) {
-        let is_inconsistent = tell_inconsistencies(&shared.core, partition, &replay.state);
+        let is_inconsistent = log_inconsistencies(&shared.core, partition, &replay.state);
         let topics = shared.topics();
         let groups = replay.state.finish(now(&shared.core), Arc::clone(&topics));
-        shared.tell_damaged(partition, groups.damaged());
-        let mut runner = Runner::new(groups, replay.bytes, replay.image_bytes);
+        shared.set_damaged(partition, groups.damaged());
+        let mut runner = Runner::new(groups, replay.bytes, replay.snapshot_bytes);
         if is_inconsistent {
             runner.force_snapshot();
         }
@@ -92,8 +92,11 @@ impl Service for GroupService {
     }
 
     fn refresh(&mut self, driver: &mut Driver<Groups>) {
-        let keeps_rounds = driver.core.keeps_for_good();
-        driver.runner.machine().persist_generations(keeps_rounds);
+        let keeps_generations = driver.core.excludes_first_release();
+        driver
+            .runner
+            .machine()
+            .persist_generations(keeps_generations);
         let topics = self.coordinators.topics();
         if !Arc::ptr_eq(&topics, &self.topics) {
             self.topics = Arc::clone(&topics);
@@ -101,8 +104,8 @@ impl Service for GroupService {
         }
     }
 
-    fn handle(&mut self, driver: &mut Driver<Groups>, ask: Ask) {
-        match (ask.reply, &ask.input) {
+    fn handle(&mut self, driver: &mut Driver<Groups>, request: Envelope) {
+        match (request.reply, &request.input) {
             (Reply::Link(stream), Input::Join { link, .. } | Input::Resume { link, .. }) => {
                 self.links.insert(*link, stream);
             }
@@ -113,17 +116,20 @@ impl Service for GroupService {
             }
             _ => {}
         }
-        if let Input::Broken { link } = &ask.input {
+        if let Input::Broken { link } = &request.input {
             self.links.remove(link);
         }
         let upgrades = driver.core.cluster.knows_upgrades();
         driver.runner.machine().allow_upgrades(upgrades);
-        let mends = matches!(ask.input, Input::Repair { .. } | Input::DeleteGroup { .. });
-        driver.input(ask.input);
-        if mends {
+        let repairs = matches!(
+            request.input,
+            Input::Repair { .. } | Input::DeleteGroup { .. }
+        );
+        driver.input(request.input);
+        if repairs {
             let damaged = driver.runner.machine().damaged();
             self.coordinators
-                .tell_damaged(driver.partition.number, damaged);
+                .set_damaged(driver.partition.number, damaged);
         }
     }
 
@@ -140,7 +146,7 @@ impl Service for GroupService {
                     let Some(stream) = self.links.get(&link) else {
                         continue;
                     };
-                    if !stream.tell(message) && !last {
+                    if !stream.send(message) && !last {
                         slow.push(link);
                     }
                     if last {

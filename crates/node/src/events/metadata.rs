@@ -31,10 +31,10 @@ impl Followed {
     }
 
     /// Records events for the changes since the last check.
-    pub(crate) fn look(&mut self, table: &Table, events: &Events) {
+    pub(crate) fn record_changes(&mut self, table: &Table, events: &Events) {
         let now = Followed::of(table);
         if now.states != self.states {
-            self.look_at_brokers(&now.states, events);
+            self.record_broker_changes(&now.states, events);
         }
         if now.operations != self.operations {
             for one in table.operations().iter() {
@@ -53,7 +53,7 @@ impl Followed {
         *self = now;
     }
 
-    fn look_at_brokers(&self, now: &BTreeMap<i32, BrokerState>, events: &Events) {
+    fn record_broker_changes(&self, now: &BTreeMap<i32, BrokerState>, events: &Events) {
         for (&broker, state) in now {
             // A new broker gets a separate event when it connects.
             let before = self.states.get(&broker).copied().unwrap_or_default();

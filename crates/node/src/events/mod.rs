@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_kept_in_order_and_what_is_missing_shows() {
+    fn the_newest_events_are_retained_in_order_and_gaps_are_detectable() {
         let events = Events::default();
         let none = Since {
             events: Vec::new(),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken_by_the_next_one() {
+    async fn the_next_event_wakes_waiters() {
         let events = std::sync::Arc::new(Events::default());
         let mut newest = events.newest();
         let recorder = std::sync::Arc::clone(&events);

@@ -4,7 +4,7 @@ use timberline_storage::disk::FaultDisk;
 use timberline_storage::{HardState, LogConfig};
 
 use super::*;
-use crate::metadata::group::{found_group, metadata_spec};
+use crate::metadata::group::{bootstrap_group, metadata_spec};
 use crate::partition::metadata_node;
 
 const DIR: &str = "/data";
@@ -51,7 +51,7 @@ fn written() -> FaultDisk {
         node: metadata_node(directory(id)),
         broker: id,
     });
-    found_group(&log, voters.collect(), 0).unwrap();
+    bootstrap_group(&log, voters.collect(), 0).unwrap();
     let mut commands = vec![Command::FoundCluster(pb::FoundCluster {
         cluster_id: "c".into(),
         ..Default::default()
@@ -108,7 +108,7 @@ fn written() -> FaultDisk {
     disk
 }
 
-fn look(disk: &FaultDisk) -> MetadataReplica {
+fn inspect_test_disk(disk: &FaultDisk) -> MetadataReplica {
     inspect(disk_of(disk), Path::new(DIR)).unwrap()
 }
 
@@ -124,9 +124,9 @@ fn voters(disk: &FaultDisk) -> (Vec<u64>, HardState) {
 }
 
 #[test]
-fn a_directory_says_what_it_has_and_goes_on() {
+fn a_directory_is_inspected_and_recovered() {
     let disk = written();
-    let before = look(&disk);
+    let before = inspect_test_disk(&disk);
     assert_eq!((before.broker_id, before.generation), (Some(1), 0));
     assert_eq!((before.last_index, before.commit_index), (7, 6));
     assert_eq!((before.last_term, before.term), (3, 4));
@@ -140,7 +140,7 @@ fn a_directory_says_what_it_has_and_goes_on() {
     assert_eq!(voting, [1, 2, 3]);
     // Neither inspection nor a dry run writes anything.
     let tried = force_recover(disk_of(&disk), Path::new(DIR), &[2, 3], true).unwrap();
-    assert_eq!(look(&disk), before);
+    assert_eq!(inspect_test_disk(&disk), before);
     let done = recover(&disk, &[3, 2]).unwrap();
     assert_eq!(done, tried);
     assert_eq!((&done.lost[..], &done.others[..]), (&[2, 3][..], &[4][..]));
@@ -151,7 +151,7 @@ fn a_directory_says_what_it_has_and_goes_on() {
         (2, 0)
     );
     disk.power_loss();
-    let after = look(&disk);
+    let after = inspect_test_disk(&disk);
     assert_eq!((after.last_index, after.commit_index), (9, 9));
     assert_eq!((after.generation, after.last_term), (1, done.term));
     let (voters, hard) = voters(&disk);
@@ -164,9 +164,9 @@ fn a_directory_says_what_it_has_and_goes_on() {
 }
 
 #[test]
-fn what_need_not_be_forced_is_not() {
+fn unnecessary_recovery_is_rejected() {
     let disk = written();
-    let before = look(&disk);
+    let before = inspect_test_disk(&disk);
     for lost in [&[][..], &[2], &[4], &[1, 2], &[2, 3, 9]] {
         let refused = recover(&disk, lost);
         assert!(
@@ -174,7 +174,7 @@ fn what_need_not_be_forced_is_not() {
             "{lost:?}: {refused:?}"
         );
     }
-    assert_eq!(look(&disk), before);
+    assert_eq!(inspect_test_disk(&disk), before);
     // A running broker holds the directory lock.
     let store = Store::open(disk_of(&disk), Path::new(DIR), StoreOptions::default());
     let running = store.unwrap();
@@ -195,9 +195,9 @@ fn what_need_not_be_forced_is_not() {
 }
 
 #[test]
-fn whenever_the_power_goes_all_of_it_is_there_or_nothing() {
+fn recovery_is_atomic_under_power_loss() {
     let whole = written();
-    let before = look(&whole);
+    let before = inspect_test_disk(&whole);
     let (mut nothing, mut all) = (0, 0);
     for point in (0..).step_by(7) {
         let disk = whole.fork(point);
@@ -206,7 +206,7 @@ fn whenever_the_power_goes_all_of_it_is_there_or_nothing() {
         let crashed = disk.crashed();
         assert!(done.is_ok() || crashed, "{done:?}");
         disk.power_loss();
-        let after = look(&disk);
+        let after = inspect_test_disk(&disk);
         match after.generation {
             0 => {
                 nothing += 1;
@@ -215,7 +215,7 @@ fn whenever_the_power_goes_all_of_it_is_there_or_nothing() {
                 assert_eq!(facts(&after), facts(&before), "at {point}");
                 assert_eq!(voters(&disk).0.len(), 3);
                 recover(&disk, &[2, 3]).unwrap();
-                assert_eq!(look(&disk).generation, 1);
+                assert_eq!(inspect_test_disk(&disk).generation, 1);
             }
             _ => {
                 all += 1;

@@ -16,7 +16,7 @@ pub(super) struct Connections {
     /// Brokers that this one is connected to, itself included.
     here: BTreeSet<i32>,
     /// The connections that each peer last reported. Older brokers report none.
-    told: BTreeMap<i32, BTreeSet<i32>>,
+    reported: BTreeMap<i32, BTreeSet<i32>>,
     /// When each pair of otherwise reachable brokers became disconnected. The lower ID comes first.
     cut: BTreeMap<(i32, i32), Instant>,
     /// `here` plus the brokers that are connected only to peers.
@@ -28,7 +28,7 @@ impl Connections {
         Connections {
             me,
             here: BTreeSet::from([me]),
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             cut: BTreeMap::new(),
             live: BTreeSet::from([me]),
         }
@@ -41,27 +41,32 @@ impl Connections {
             false => self.here.remove(&broker),
         };
         if !is_there {
-            self.told.remove(&broker);
+            self.reported.remove(&broker);
         }
-        self.look(now);
+        self.refresh(now);
         changed
     }
 
     /// Records a peer's connections. Returns whether the set of live brokers changed.
-    pub(super) fn hear(&mut self, from: i32, connected: BTreeSet<i32>, now: Instant) -> bool {
+    pub(super) fn record_report(
+        &mut self,
+        from: i32,
+        connected: BTreeSet<i32>,
+        now: Instant,
+    ) -> bool {
         if self.here.contains(&from) && from != self.me {
-            self.told.insert(from, connected);
+            self.reported.insert(from, connected);
         }
-        self.look(now)
+        self.refresh(now)
     }
 
     /// Recomputes the set of live brokers and returns whether it changed.
-    pub(super) fn look(&mut self, now: Instant) -> bool {
-        let known: BTreeSet<i32> = self.told.values().flatten().copied().collect();
+    pub(super) fn refresh(&mut self, now: Instant) -> bool {
+        let known: BTreeSet<i32> = self.reported.values().flatten().copied().collect();
         let known: BTreeSet<i32> = known.union(&self.here).copied().collect();
         let mut cut = BTreeMap::new();
         let mine = (self.me, &self.here);
-        let all = self.told.iter().map(|(id, others)| (*id, others));
+        let all = self.reported.iter().map(|(id, others)| (*id, others));
         for (id, others) in all.chain([mine]) {
             for other in known.difference(others).filter(|other| **other != id) {
                 let pair = (id.min(*other), id.max(*other));
@@ -106,7 +111,7 @@ impl Connections {
 
     /// The member of `brokers` with the most connections, if it has more than this broker.
     pub(super) fn best_connected(&self, brokers: &[i32]) -> Option<i32> {
-        let count = |id: &i32| self.told.get(id).map_or(0, BTreeSet::len);
+        let count = |id: &i32| self.reported.get(id).map_or(0, BTreeSet::len);
         let best = brokers.iter().copied().max_by_key(count)?;
         (self.live != self.here && count(&best) > self.here.len()).then_some(best)
     }
@@ -122,25 +127,25 @@ mod tests {
         let mut one = Connections::new(1);
         for other in [2, 3] {
             one.set(other, true, now);
-            one.hear(other, BTreeSet::from([1, 2, 3]), now);
+            one.record_report(other, BTreeSet::from([1, 2, 3]), now);
         }
         assert_eq!(one.cut(now + LATER).count(), 0);
         one
     }
 
     #[test]
-    fn who_is_cut_off_from_here_alone_lives() {
+    fn a_broker_connected_only_to_peers_is_live() {
         let began = Instant::now();
         let mut one = three(began);
         one.set(3, false, began);
         assert_eq!(one.live(), &BTreeSet::from([1, 2]), "it may be dead");
-        assert!(one.look(began + LATER));
+        assert!(one.refresh(began + LATER));
         assert_eq!(one.live(), &BTreeSet::from([1, 2, 3]));
         assert_eq!(one.here(), &BTreeSet::from([1, 2]));
         assert_eq!(one.cut(began + LATER).collect::<Vec<_>>(), [(1, 3)]);
         assert_eq!(one.best_connected(&[1, 2]), Some(2));
         // Broker 3 eventually fails, and broker 2 notices.
-        assert!(one.hear(2, BTreeSet::from([1, 2]), began + LATER));
+        assert!(one.record_report(2, BTreeSet::from([1, 2]), began + LATER));
         assert_eq!(one.live(), &BTreeSet::from([1, 2]));
         assert_eq!(one.best_connected(&[1, 2]), None);
     }
@@ -149,36 +154,36 @@ mod tests {
     fn others_that_are_cut_off_from_each_other_are_known() {
         let began = Instant::now();
         let mut one = three(began);
-        one.hear(2, BTreeSet::from([1, 2]), began);
+        one.record_report(2, BTreeSet::from([1, 2]), began);
         assert!(one.cut_off_from(2, began).is_empty(), "it may just be new");
-        one.hear(3, BTreeSet::from([1, 3]), began);
+        one.record_report(3, BTreeSet::from([1, 3]), began);
         assert_eq!(one.cut_off_from(2, began + LATER), [3]);
         assert_eq!(one.cut_off_from(3, began + LATER), [2]);
         assert_eq!(one.best_connected(&[2, 3]), None);
         // The first report of a reconnection counts, because the other broker's report is older.
-        one.hear(2, BTreeSet::from([1, 2, 3]), began + LATER);
-        one.hear(3, BTreeSet::from([1, 2, 3]), began + LATER);
+        one.record_report(2, BTreeSet::from([1, 2, 3]), began + LATER);
+        one.record_report(3, BTreeSet::from([1, 2, 3]), began + LATER);
         assert_eq!(one.cut(began + LATER * 2).count(), 0);
     }
 
     #[test]
-    fn who_is_gone_for_all_is_gone() {
+    fn a_broker_disconnected_from_all_is_dead() {
         let began = Instant::now();
         let mut one = three(began);
         one.set(3, false, began);
-        one.hear(2, BTreeSet::from([1, 2]), began);
-        assert!(!one.look(began + LATER * 9));
+        one.record_report(2, BTreeSet::from([1, 2]), began);
+        assert!(!one.refresh(began + LATER * 9));
         assert_eq!(one.live(), &BTreeSet::from([1, 2]));
     }
 
     #[test]
-    fn brokers_that_say_nothing_are_cut_off_from_nobody() {
+    fn brokers_that_send_no_reports_are_not_considered_disconnected() {
         let began = Instant::now();
         let mut one = Connections::new(1);
         one.set(2, true, began);
         one.set(3, true, began);
         one.set(3, false, began);
-        one.look(began + LATER * 9);
+        one.refresh(began + LATER * 9);
         assert_eq!(one.live(), &BTreeSet::from([1, 2]));
         assert_eq!(one.cut(began + LATER * 9).count(), 0);
     }

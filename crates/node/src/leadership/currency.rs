@@ -11,10 +11,10 @@ const CURRENT_FOR: Duration = Duration::from_secs(5);
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 /// Evidence that the local metadata included everything committed at `requested_at`. Created only
-/// by [`Currency::confirm_once`].
+/// by [`MetadataFreshness::confirm_once`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Confirmed {
-    asked_at: Instant,
+    requested_at: Instant,
     /// The confirmed metadata revision.
     pub(crate) revision: u64,
 }
@@ -23,23 +23,23 @@ impl Confirmed {
     /// Whether the confirmation is recent enough to justify a destructive action. The process may
     /// have stalled since obtaining it.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.asked_at.elapsed() < FRESH_FOR
+        self.requested_at.elapsed() < FRESH_FOR
     }
 }
 
 /// Tracks when the local metadata was last confirmed to be current.
 #[derive(Default)]
-pub(crate) struct Currency {
+pub(crate) struct MetadataFreshness {
     confirmed: Mutex<Option<Confirmed>>,
     /// Allows one request at a time. Callers that arrive meanwhile share the next one.
     asking: tokio::sync::Mutex<Option<(Instant, Result<Confirmed, ApiError>)>>,
 }
 
-impl Currency {
+impl MetadataFreshness {
     /// Whether local replicas may take over leadership.
     pub(crate) fn is_current(&self) -> bool {
         let confirmed = *self.confirmed.lock();
-        confirmed.is_some_and(|confirmed| confirmed.asked_at.elapsed() < CURRENT_FOR)
+        confirmed.is_some_and(|confirmed| confirmed.requested_at.elapsed() < CURRENT_FOR)
     }
 
     /// Runs `ask`, or reuses the result of a request started after this call. `ask` returns a
@@ -59,7 +59,10 @@ impl Currency {
             return answer.clone();
         }
         let asked_at = Instant::now();
-        let answer = ask.await.map(|revision| Confirmed { asked_at, revision });
+        let answer = ask.await.map(|revision| Confirmed {
+            requested_at: asked_at,
+            revision,
+        });
         if let Ok(confirmed) = answer {
             *self.confirmed.lock() = Some(confirmed);
         }

@@ -9,7 +9,7 @@
 
 mod connections;
 mod currency;
-mod telling;
+mod gossip;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::connections::Connections;
-pub(crate) use self::currency::{Confirmed, Currency};
+pub(crate) use self::currency::{Confirmed, MetadataFreshness};
 use crate::events::{Events, Kind};
 use crate::partition::{Directory, LeaderState, METADATA, Partition, ReadHere};
 use crate::peer::{KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, Peers};
@@ -60,7 +60,7 @@ pub(crate) struct Cluster {
     /// Incremented whenever a claim or a broker changes.
     changes: watch::Sender<u64>,
     connections: RwLock<Connections>,
-    /// When [`Cluster::keep_telling`] first noticed that no controller is known.
+    /// When [`Cluster::run_gossip`] first noticed that no controller is known.
     controller_missed_at: Mutex<Option<Instant>>,
     /// `None` for a standalone broker.
     peers: Option<Peers>,
@@ -69,7 +69,7 @@ pub(crate) struct Cluster {
     /// immediately.
     metadata: OnceLock<(Arc<Partition>, ReadHere)>,
     events: Arc<Events>,
-    currency: Currency,
+    currency: MetadataFreshness,
     /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
 }
@@ -88,7 +88,7 @@ impl Cluster {
             directory,
             metadata: OnceLock::new(),
             events: Arc::default(),
-            currency: Currency::default(),
+            currency: MetadataFreshness::default(),
             leaving: AtomicBool::new(false),
         })
     }
@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// Tracks when the local metadata was last confirmed to be current.
-    pub(crate) fn currency(&self) -> &Currency {
+    pub(crate) fn currency(&self) -> &MetadataFreshness {
         &self.currency
     }
 
@@ -219,7 +219,7 @@ impl Cluster {
     /// Records that a peer's priority connection opened or closed.
     pub(crate) fn set_live(&self, broker: i32, lives: bool) {
         let changed = self.connections.write().set(broker, lives, Instant::now());
-        self.tell_connected();
+        self.report_connected();
         if changed {
             self.events.record(match lives {
                 true => Kind::BrokerUp { broker },
@@ -230,9 +230,9 @@ impl Cluster {
     }
 
     /// Records which brokers a peer is connected to.
-    pub(crate) fn hear_connected(&self, from: i32, brokers: BTreeSet<i32>) {
+    pub(crate) fn record_connected(&self, from: i32, brokers: BTreeSet<i32>) {
         let now = Instant::now();
-        if self.connections.write().hear(from, brokers, now) {
+        if self.connections.write().record_report(from, brokers, now) {
             self.changed();
         }
     }
@@ -255,19 +255,19 @@ impl Cluster {
         let Some(peers) = &self.peers else {
             return;
         };
-        let (entries, has_more) = entries(peers.room(broker, shard));
+        let (entries, has_more) = entries(peers.send_capacity(broker, shard));
         if !entries.is_empty() {
             peers.send_entries(broker, shard, entries);
         }
         if has_more {
-            peers.want_room(broker, shard);
+            peers.request_capacity(broker, shard);
         }
     }
 
     /// Records a local shard's heartbeat.
-    pub(crate) fn shard_beat(&self, shard: u16) {
+    pub(crate) fn shard_heartbeat(&self, shard: u16) {
         if let Some(peers) = &self.peers {
-            peers.shard_beat(shard);
+            peers.shard_heartbeat(shard);
         }
     }
 
@@ -361,7 +361,7 @@ impl Cluster {
     }
 
     /// Applies a peer's claims and relays them to brokers that are disconnected from it.
-    pub(crate) fn hear(&self, from: i32, leaderships: Vec<pb::Leadership>) {
+    pub(crate) fn receive_claims(&self, from: i32, leaderships: Vec<pb::Leadership>) {
         let cut_off = self.connections.read().cut_off_from(from, Instant::now());
         if let (Some(peers), false) = (&self.peers, cut_off.is_empty()) {
             let its_own = leaderships.iter().filter(|one| one.broker_id == from);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn who_steps_down_is_forgotten_and_unseats_no_successor() {
+fn stepping_down_clears_the_leader_but_not_its_successor() {
     let place = (Uuid::from_u128(7), 0);
     let cluster = Cluster::new(3, None, Arc::default());
     cluster.set_live(1, true);
@@ -13,23 +13,23 @@ fn who_steps_down_is_forgotten_and_unseats_no_successor() {
         stepped_down: true,
         ..leads(4, 1)
     };
-    cluster.hear(1, vec![leads(4, 1)]);
+    cluster.receive_claims(1, vec![leads(4, 1)]);
     assert_eq!(cluster.leader_of(place.0, place.1), Some((4, 1)));
-    cluster.hear(1, vec![ended.clone()]);
+    cluster.receive_claims(1, vec![ended.clone()]);
     assert_eq!(cluster.leader_of(place.0, place.1), None);
     // The two announcements may arrive in any order, even at a broker that interprets the first as
     // a leadership claim.
-    cluster.hear(1, vec![leads(5, 2), ended, leads(4, 1)]);
+    cluster.receive_claims(1, vec![leads(5, 2), ended, leads(4, 1)]);
     assert_eq!(cluster.leader_of(place.0, place.1), Some((5, 2)));
 }
 
 #[test]
-fn where_nobody_leads_only_brokers_that_live_are_in_sync() {
+fn without_a_leader_only_live_brokers_are_in_sync() {
     let place = (Uuid::from_u128(7), 0);
     let cluster = Cluster::new(3, None, Arc::default());
     cluster.set_live(1, true);
     cluster.set_live(2, true);
-    cluster.hear(1, vec![leadership(place, 4, 1, vec![1, 2, 3, 4])]);
+    cluster.receive_claims(1, vec![leadership(place, 4, 1, vec![1, 2, 3, 4])]);
     let replica = |broker| table::Replica {
         id: broker as u64,
         broker,

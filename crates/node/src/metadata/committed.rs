@@ -11,7 +11,7 @@ use timberline_storage::free_memory::{self, RETURN_EVERY};
 use timberline_storage::{ReplicaId, Store};
 use tokio::sync::{oneshot, watch};
 
-use super::images::Images;
+use super::snapshots::Snapshots;
 use super::waiting::Waiting;
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::table::Table;
@@ -27,14 +27,14 @@ pub(crate) struct Committed {
     /// Replicas found on disk that are not (yet) in the metadata table. They are left untouched.
     pub(crate) quarantined: Mutex<HashSet<ReplicaId>>,
     /// The applied snapshots.
-    pub(crate) images: Mutex<Images>,
+    pub(crate) snapshots: Mutex<Snapshots>,
     /// Work to retry.
     pub(crate) waiting: Waiting,
     /// Entries were permanently lost, so the table's retention settings may be wrong.
     pub(super) lacks_entries: AtomicBool,
     /// If set, missing replicas may have been lost, for this reason, and must not be treated as
     /// new.
-    doubt: Mutex<Option<Arc<str>>>,
+    possible_loss: Mutex<Option<Arc<str>>>,
     inbox: Mutex<Inbox>,
     filled: Condvar,
 }
@@ -44,7 +44,7 @@ struct Inbox {
     /// The last reported commit index of the log.
     committed: u64,
     /// Pending liveness pings.
-    asked: Vec<oneshot::Sender<()>>,
+    pings: Vec<oneshot::Sender<()>>,
     /// See [`Committed::admit`].
     admitted: bool,
     stop: bool,
@@ -57,10 +57,10 @@ impl Committed {
             rights: ArcSwap::default(),
             applied: watch::Sender::new(0),
             quarantined: Mutex::default(),
-            images: Mutex::default(),
+            snapshots: Mutex::default(),
             waiting: Waiting::default(),
             lacks_entries: AtomicBool::new(false),
-            doubt: Mutex::default(),
+            possible_loss: Mutex::default(),
             inbox: Mutex::default(),
             filled: Condvar::new(),
         })
@@ -73,10 +73,10 @@ impl Committed {
     }
 
     /// Pings the backend thread. The sender is dropped if the thread has stopped.
-    pub(crate) fn ask(&self, turned: oneshot::Sender<()>) {
+    pub(crate) fn ping(&self, turned: oneshot::Sender<()>) {
         let mut inbox = self.inbox.lock();
         if !inbox.stop {
-            inbox.asked.push(turned);
+            inbox.pings.push(turned);
             self.filled.notify_one();
         }
     }
@@ -97,20 +97,20 @@ impl Committed {
 
     /// Records that the directory may have lost replicas with acknowledged entries. Call before
     /// admission.
-    pub(crate) fn doubt(&self, why: Arc<str>) {
-        self.doubt.lock().get_or_insert(why);
+    pub(crate) fn mark_possibly_stale(&self, why: Arc<str>) {
+        self.possible_loss.lock().get_or_insert(why);
     }
 
-    pub(super) fn doubted(&self) -> Option<Arc<str>> {
-        self.doubt.lock().clone()
+    pub(super) fn stale_reason(&self) -> Option<Arc<str>> {
+        self.possible_loss.lock().clone()
     }
 
     /// Deletes obsolete replicas found at startup. Blocking. Requires confirmed metadata.
-    pub(crate) fn carry_out(&self, store: &Store) {
+    pub(crate) fn delete_obsolete(&self, store: &Store) {
         let mut due: Vec<ReplicaId> = self.quarantined.lock().iter().copied().collect();
         due.retain(|replica| self.may_delete(store, *replica));
         for replica in due {
-            bury(store, self, replica);
+            delete_replica(store, self, replica);
         }
     }
 
@@ -134,7 +134,7 @@ impl Committed {
     }
 
     /// Up to `max` of the broker's tombstones whose replicas are durably deleted.
-    pub(crate) fn buried(&self, broker: i32, store: &Store, max: usize) -> Vec<u64> {
+    pub(crate) fn deleted_replicas(&self, broker: i32, store: &Store, max: usize) -> Vec<u64> {
         let mut dead: Vec<u64> = {
             let table = self.table.read();
             let mine = table.tombstones().iter().filter(|(_, of)| **of == broker);
@@ -160,7 +160,7 @@ impl Committed {
     pub(super) fn wait(&self, next: u64, was_admitted: bool, until: Option<Instant>) -> bool {
         let mut inbox = self.inbox.lock();
         loop {
-            for turned in inbox.asked.drain(..) {
+            for turned in inbox.pings.drain(..) {
                 // The caller may have stopped waiting.
                 let _ = turned.send(());
             }
@@ -178,7 +178,7 @@ impl Committed {
 }
 
 /// Deletes a replica.
-pub(super) fn bury(store: &Store, committed: &Committed, replica: ReplicaId) {
+pub(super) fn delete_replica(store: &Store, committed: &Committed, replica: ReplicaId) {
     let removed = match store.log(replica) {
         Some(_) => store.remove_replica(replica),
         // The replica was lost with a disk, or never created.

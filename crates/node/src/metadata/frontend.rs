@@ -22,7 +22,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use uuid::Uuid;
 
 use super::committed::Committed;
-use super::images;
+use super::snapshots;
 use crate::clock;
 use crate::leadership::Cluster;
 use crate::partition::Directory;
@@ -54,7 +54,7 @@ pub(crate) struct Frontend {
     shards: Arc<Shards>,
     directory: Arc<Directory>,
     pub(crate) bounds: Bounds,
-    image_commands: usize,
+    snapshot_commands: usize,
     pipeline: Mutex<Pipeline>,
     /// Signaled whenever a change completes.
     ended: Notify,
@@ -65,7 +65,7 @@ pub(crate) struct Frontend {
 struct Pipeline {
     /// The committed table with all pending proposals applied.
     ahead: Table,
-    under_way: usize,
+    in_progress: usize,
     /// Set when a proposal was rejected: the table of pending proposals is invalid until rebuilt.
     stale: bool,
     /// The term in which the table of pending proposals was built. Other leaders may have proposed
@@ -91,10 +91,10 @@ impl Frontend {
             shards,
             directory,
             bounds,
-            image_commands: image_commands as usize,
+            snapshot_commands: image_commands as usize,
             pipeline: Mutex::new(Pipeline {
                 ahead,
-                under_way: 0,
+                in_progress: 0,
                 stale: false,
                 term: 0,
             }),
@@ -105,8 +105,8 @@ impl Frontend {
     }
 
     /// Pings the metadata thread.
-    pub(crate) fn ask(&self, turned: oneshot::Sender<()>) {
-        self.committed.ask(turned);
+    pub(crate) fn ping(&self, turned: oneshot::Sender<()>) {
+        self.committed.ping(turned);
     }
 
     /// The committed table. Hold the guard only briefly.
@@ -124,9 +124,9 @@ impl Frontend {
         self.committed.is_admitted()
     }
 
-    /// See [`Committed::doubt`].
-    pub(crate) fn doubt(&self, why: &Arc<str>) {
-        self.committed.doubt(Arc::clone(why));
+    /// See [`Committed::mark_possibly_stale`].
+    pub(crate) fn mark_possibly_stale(&self, why: &Arc<str>) {
+        self.committed.mark_possibly_stale(Arc::clone(why));
     }
 
     /// The committed ACLs.
@@ -146,25 +146,25 @@ impl Frontend {
     }
 
     /// Waits, up to a timeout, until the committed table reaches `revision`.
-    pub(crate) async fn shows(&self, revision: u64) {
-        self.shows_within(revision, SHOW_TIMEOUT).await;
+    pub(crate) async fn wait_for_revision(&self, revision: u64) {
+        self.reaches_revision_within(revision, SHOW_TIMEOUT).await;
     }
 
     /// Returns whether the committed table reaches this revision within the timeout.
-    pub(crate) async fn shows_within(&self, revision: u64, patience: Duration) -> bool {
+    pub(crate) async fn reaches_revision_within(&self, revision: u64, timeout: Duration) -> bool {
         let mut applied = self.committed.applied.subscribe();
         let wait = applied.wait_for(|index| *index >= revision);
-        matches!(tokio::time::timeout(patience, wait).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(timeout, wait).await, Ok(Ok(_)))
     }
 
     /// Deletes tombstoned replicas found at startup, if the metadata is confirmed to be current.
-    pub(crate) async fn carry_out(&self, store: &Store) {
+    pub(crate) async fn delete_obsolete(&self, store: &Store) {
         let current = self.cluster.currency().is_current();
         if !current || self.committed.quarantined.lock().is_empty() {
             return;
         }
         let (committed, store) = (Arc::clone(&self.committed), store.clone());
-        let _ = tokio::task::spawn_blocking(move || committed.carry_out(&store)).await;
+        let _ = tokio::task::spawn_blocking(move || committed.delete_obsolete(&store)).await;
     }
 
     /// Replicas on disk but not in the metadata. Empty without a controller, because the metadata
@@ -177,13 +177,14 @@ impl Frontend {
     }
 
     /// Up to `max` of this broker's tombstones whose replicas are durably deleted.
-    pub(crate) fn buried(&self, store: &Store, max: usize) -> Vec<u64> {
-        self.committed.buried(self.cluster.me(), store, max)
+    pub(crate) fn deleted_replicas(&self, store: &Store, max: usize) -> Vec<u64> {
+        self.committed
+            .deleted_replicas(self.cluster.me(), store, max)
     }
 
     /// Whether the metadata log is long enough to be trimmed.
     pub(crate) fn is_long(&self) -> bool {
-        images::is_long(&self.log)
+        snapshots::is_long(&self.log)
     }
 
     /// Number of replicas assigned to this broker that currently cannot participate in replication.
@@ -262,7 +263,7 @@ impl Frontend {
             }
             if self.pipeline.lock().term != lead.term {
                 // Plans in a new term must build on everything committed in earlier terms.
-                self.shows(self.log.commit_index()).await;
+                self.wait_for_revision(self.log.commit_index()).await;
                 let mut pipeline = self.pipeline.lock();
                 pipeline.stale |= pipeline.term != lead.term;
                 pipeline.term = lead.term;
@@ -270,16 +271,20 @@ impl Frontend {
             let ended = self.ended.notified();
             let reply = {
                 let mut pipeline = self.pipeline.lock();
-                let image_due = self.committed.images.lock().is_due(self.image_commands);
-                let drained = pipeline.under_way == 0;
+                let snapshot_due = self
+                    .committed
+                    .snapshots
+                    .lock()
+                    .is_due(self.snapshot_commands);
+                let drained = pipeline.in_progress == 0;
                 if drained && pipeline.stale {
                     pipeline.ahead = self.committed.table.read().clone();
                     pipeline.stale = false;
                 }
-                if drained && image_due {
-                    self.propose_image(&mut pipeline);
+                if drained && snapshot_due {
+                    self.propose_snapshot(&mut pipeline);
                 }
-                if !drained && (pipeline.stale || image_due)
+                if !drained && (pipeline.stale || snapshot_due)
                     || pipeline.ahead.applied_request(request).is_some()
                 {
                     if let Some(topic) = self.committed.table.read().applied_request(request) {
@@ -329,34 +334,34 @@ impl Frontend {
 
     /// Takes a worthwhile snapshot while idle. Otherwise only a change would trigger one, and every
     /// startup would replay the same commands.
-    pub(crate) fn tidy(self: &Arc<Self>) {
+    pub(crate) fn snapshot_if_idle(self: &Arc<Self>) {
         let lead = self.cluster.metadata_lead();
         let mut pipeline = self.pipeline.lock();
         // The first change in a term ensures that all earlier entries are applied.
         let is_at_rest = lead.is_local
             && lead.committed_in_term
             && pipeline.term == lead.term
-            && pipeline.under_way == 0
+            && pipeline.in_progress == 0
             && !pipeline.stale;
-        if is_at_rest && self.committed.images.lock().is_welcome(&self.log) {
-            self.propose_image(&mut pipeline);
+        if is_at_rest && self.committed.snapshots.lock().is_worthwhile(&self.log) {
+            self.propose_snapshot(&mut pipeline);
         }
     }
 
     /// Proposes a snapshot of the committed table. The pipeline must be empty.
-    fn propose_image(self: &Arc<Self>, pipeline: &mut Pipeline) {
-        self.committed.images.lock().proposed();
-        let image = pb::MetadataImage {
+    fn propose_snapshot(self: &Arc<Self>, pipeline: &mut Pipeline) {
+        self.committed.snapshots.lock().proposed();
+        let snapshot = pb::MetadataImage {
             lacks_entries: Some(self.committed.lacks_entries.load(Ordering::Relaxed)),
             ..self.committed.table.read().snapshot()
         };
-        let image = pb::MetadataCommand {
-            command: Some(Command::Image(image)),
+        let snapshot = pb::MetadataCommand {
+            command: Some(Command::Image(snapshot)),
             request_id: String::new(),
         };
         // The broker's own snapshot should apply. If not, the next change rebuilds the table.
-        pipeline.stale |= pipeline.ahead.apply(INDEX_UNKNOWN, &image).is_err();
-        drop(self.submit(pipeline, &image));
+        pipeline.stale |= pipeline.ahead.apply(INDEX_UNKNOWN, &snapshot).is_err();
+        drop(self.submit(pipeline, &snapshot));
     }
 
     /// Submits the command to the log. A separate task completes it even if the caller is
@@ -377,13 +382,13 @@ impl Frontend {
                 reply,
             },
         );
-        pipeline.under_way += 1;
+        pipeline.in_progress += 1;
         let this = Arc::clone(self);
         tokio::spawn(async move {
             let result = this.see_through(committed).await;
             {
                 let mut pipeline = this.pipeline.lock();
-                pipeline.under_way -= 1;
+                pipeline.in_progress -= 1;
                 pipeline.stale |= result.is_err();
             }
             let _ = done.send(result);

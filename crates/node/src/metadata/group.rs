@@ -15,7 +15,11 @@ use timberline_replica::LogGroup;
 ///
 /// # Errors
 /// The append failed.
-pub(crate) fn found_group(log: &Arc<Log>, founders: Vec<Member>, now_ms: i64) -> Result<(), Error> {
+pub(crate) fn bootstrap_group(
+    log: &Arc<Log>,
+    founders: Vec<Member>,
+    now_ms: i64,
+) -> Result<(), Error> {
     if log.last_membership().0 > 0 {
         return Ok(());
     }

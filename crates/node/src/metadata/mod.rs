@@ -16,9 +16,9 @@ pub(crate) mod backend;
 pub(crate) mod committed;
 pub(crate) mod frontend;
 pub(crate) mod group;
-pub(crate) mod images;
 pub(crate) mod recover;
 mod regain;
 #[cfg(feature = "simulation")]
 pub mod simulated;
+pub(crate) mod snapshots;
 pub(crate) mod waiting;

@@ -107,7 +107,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::metadata::group::found_group;
+    use crate::metadata::group::bootstrap_group;
 
     #[test]
     fn a_recovery_is_begun_once_wherever_the_replica_went_since() {
@@ -125,7 +125,7 @@ mod tests {
         let log = store.store.create_replica(spec, LogConfig::default());
         let log = log.unwrap();
         let member = |node, broker| Member { node, broker };
-        found_group(&log, vec![member(1, 1), member(2, 2)], 0).unwrap();
+        bootstrap_group(&log, vec![member(1, 1), member(2, 2)], 0).unwrap();
         let recovery = Recovery {
             survivor: 1,
             replica: 9,

@@ -20,7 +20,7 @@ use timberline_state::metadata::table::{Table, id_bytes};
 type Logs = BTreeMap<i32, Arc<Log>>;
 
 /// A snapshot of the table plus the missing partitions. `None` if none are missing.
-pub(super) fn image(
+pub(super) fn rebuild_snapshot(
     table: &Table,
     on_disk: &HashMap<ReplicaId, Arc<Log>>,
     broker: i32,
@@ -137,6 +137,9 @@ mod tests {
 
     #[test]
     fn a_table_that_lacks_nothing_stays_as_it_is() {
-        assert_eq!(image(&Table::default(), &HashMap::new(), 1), None);
+        assert_eq!(
+            rebuild_snapshot(&Table::default(), &HashMap::new(), 1),
+            None
+        );
     }
 }

@@ -17,7 +17,7 @@ use crate::leadership::Cluster;
 use crate::partition::{Directory, Partition};
 use crate::shard::{LogGroup, OnCommit};
 
-pub use super::backend::planted::Bug;
+pub use super::backend::injected::Bug;
 
 /// Settings of the metadata log.
 pub fn metadata_config() -> LogConfig {
@@ -53,7 +53,7 @@ pub fn next_step(view: &View, leader: NodeId, partition: &Replicas) -> Step {
 }
 
 /// A request from the backend to the shards.
-pub enum Asked {
+pub enum ShardRequest {
     /// Start this replica.
     Adopt(ReplicaId, Box<LogGroup>),
     /// Stop this replica, then run the callback.
@@ -61,16 +61,16 @@ pub enum Asked {
 }
 
 #[derive(Default)]
-struct Shards(Mutex<Vec<Asked>>);
+struct Shards(Mutex<Vec<ShardRequest>>);
 
 impl Hosts for Shards {
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, _: Option<OnCommit>) {
-        let asked = Asked::Adopt(partition.replica, Box::new(group));
+        let asked = ShardRequest::Adopt(partition.replica, Box::new(group));
         self.0.lock().push(asked);
     }
 
     fn release(&self, replica: ReplicaId, then: Box<dyn FnOnce() + Send>) {
-        self.0.lock().push(Asked::Release(replica, then));
+        self.0.lock().push(ShardRequest::Release(replica, then));
     }
 }
 
@@ -111,8 +111,8 @@ impl Follower {
             jumps: false,
             joining: None,
             is_admitted: false,
-            doubt: None,
-            planted,
+            possible_loss: None,
+            injected_bug: planted,
         };
         let recovered = backend.recover(others);
         recovered.map_err(|error| error.to_string())?;
@@ -138,7 +138,7 @@ impl Follower {
             self.backend.committed.admit();
             self.backend.make_missing();
         }
-        self.backend.committed.carry_out(&self.backend.store);
+        self.backend.committed.delete_obsolete(&self.backend.store);
     }
 
     /// Trims the metadata log regardless of its size.
@@ -150,11 +150,11 @@ impl Follower {
     pub fn buried(&self) -> Vec<u64> {
         let backend = &self.backend;
         let committed = &backend.committed;
-        committed.buried(backend.broker_id, &backend.store, usize::MAX)
+        committed.deleted_replicas(backend.broker_id, &backend.store, usize::MAX)
     }
 
     /// Takes the pending requests to the shards.
-    pub fn asked(&self) -> Vec<Asked> {
+    pub fn take_requests(&self) -> Vec<ShardRequest> {
         std::mem::take(&mut self.shards.0.lock())
     }
 

@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_what_the_code_says() {
+    fn the_metrics_reference_matches_the_code() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
         let page = reference_markdown();
         if std::env::var_os("UPDATE_DOCS").is_some() {

@@ -210,7 +210,7 @@ impl Metrics {
     }
 
     /// Records a completed request.
-    pub(crate) fn answered(&self, api: &str, code: Code, took: Duration) {
+    pub(crate) fn record_request(&self, api: &str, code: Code, took: Duration) {
         self.requests
             .with_label_values(&[api, code_name(code)])
             .observe(took.as_secs_f64());
@@ -223,7 +223,7 @@ impl Metrics {
             self.produced_ok.observe(seconds);
             self.commit.observe(seconds);
         } else {
-            self.answered("Produce", code, took);
+            self.record_request("Produce", code, took);
         }
     }
 

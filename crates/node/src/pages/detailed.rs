@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Pages;
-use super::groups::CurrentRound;
+use super::groups::CurrentSample;
 use super::replicas;
 use super::text::{Number, Text};
 use crate::core::Core;
@@ -55,7 +55,7 @@ pub(super) fn detailed(pages: &Pages) -> String {
             lags.add(&[&one.topic, &one.number, &broker.to_string()], records);
         }
     }
-    if let Some(found) = pages.figures.found() {
+    if let Some(found) = pages.figures.latest() {
         pairs(&mut text, &found);
     }
     text.finish()
@@ -73,7 +73,7 @@ fn column<N: Number>(
     }
 }
 
-fn pairs(text: &mut Text, found: &CurrentRound) {
+fn pairs(text: &mut Text, found: &CurrentSample) {
     let groups = found.groups();
     let mut samples = text.metric(&PAIR_LAG_RECORDS);
     for group in &groups {

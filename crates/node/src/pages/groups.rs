@@ -19,7 +19,7 @@ use uuid::Uuid;
 use crate::coordinators::Coordinators;
 use crate::core::Core;
 use crate::lifecycle::Phase;
-use crate::positions::{Question, ask};
+use crate::positions::{PositionQuery, fetch_positions};
 use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 
 /// How long updates continue after a scrape.
@@ -48,14 +48,14 @@ pub(crate) struct Pair {
 
 /// The metrics of one consumer group.
 #[derive(Clone, Debug)]
-pub(crate) struct GroupFigure {
+pub(crate) struct GroupMetrics {
     pub(crate) id: Arc<str>,
     pub(crate) members: usize,
     pub(crate) rebalances: u64,
     pub(crate) pairs: Vec<Pair>,
 }
 
-impl GroupFigure {
+impl GroupMetrics {
     /// Total lag over all partitions, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_records(&self) -> Option<i64> {
         let records = self.pairs.iter().map(|pair| Some(pair.lag?.records));
@@ -70,21 +70,21 @@ impl GroupFigure {
 }
 
 /// One coordinator's results in a pass.
-struct OfCoordinator {
+struct CoordinatorMetrics {
     term: u64,
-    groups: Vec<GroupFigure>,
+    groups: Vec<GroupMetrics>,
     left_out: usize,
     /// Omitted groups that have members.
     busy_left_out: usize,
 }
 
-struct Round {
+struct LagSample {
     at: Instant,
     /// Keyed by partition of the consumer groups topic.
-    coordinators: HashMap<i32, OfCoordinator>,
+    coordinators: HashMap<i32, CoordinatorMetrics>,
 }
 
-impl Round {
+impl LagSample {
     fn busy_left_out(&self) -> usize {
         let coordinators = self.coordinators.values();
         coordinators.map(|one| one.busy_left_out).sum()
@@ -92,20 +92,20 @@ impl Round {
 }
 
 /// The collected metrics of the groups that this broker coordinates.
-pub(crate) struct CurrentRound {
-    round: Arc<Round>,
+pub(crate) struct CurrentSample {
+    round: Arc<LagSample>,
     /// Partitions of the consumer groups topic whose coordinator has not changed since collection.
     valid: Vec<i32>,
 }
 
-impl CurrentRound {
-    fn coordinators(&self) -> impl Iterator<Item = &OfCoordinator> {
+impl CurrentSample {
+    fn coordinators(&self) -> impl Iterator<Item = &CoordinatorMetrics> {
         let valid = self.valid.iter();
         valid.filter_map(|number| self.round.coordinators.get(number))
     }
 
     /// The groups, sorted by name.
-    pub(crate) fn groups(&self) -> Vec<&GroupFigure> {
+    pub(crate) fn groups(&self) -> Vec<&GroupMetrics> {
         let mut groups: Vec<_> = self.coordinators().flat_map(|one| &one.groups).collect();
         groups.sort_by(|a, b| a.id.cmp(&b.id));
         groups
@@ -120,17 +120,17 @@ impl CurrentRound {
 }
 
 /// The background updater and its latest result.
-pub(crate) struct GroupFigures {
+pub(crate) struct GroupLagMonitor {
     coordinators: Arc<Coordinators>,
-    last: Mutex<Option<Arc<Round>>>,
+    last: Mutex<Option<Arc<LagSample>>>,
     /// The time of the last scrape.
     wanted_at: Mutex<Option<Instant>>,
     wanted: Notify,
 }
 
-impl GroupFigures {
-    pub(crate) fn new(coordinators: &Arc<Coordinators>) -> Arc<GroupFigures> {
-        Arc::new(GroupFigures {
+impl GroupLagMonitor {
+    pub(crate) fn new(coordinators: &Arc<Coordinators>) -> Arc<GroupLagMonitor> {
+        Arc::new(GroupLagMonitor {
             coordinators: Arc::clone(coordinators),
             last: Mutex::default(),
             wanted_at: Mutex::default(),
@@ -139,7 +139,7 @@ impl GroupFigures {
     }
 
     /// The latest result, unless it has expired. Keeps the updates running.
-    pub(crate) fn found(&self) -> Option<CurrentRound> {
+    pub(crate) fn latest(&self) -> Option<CurrentSample> {
         *self.wanted_at.lock() = Some(Instant::now());
         self.wanted.notify_one();
         let round = self.last.lock().clone()?;
@@ -158,7 +158,7 @@ impl GroupFigures {
             let known = round.coordinators.get(number);
             known.is_some_and(|known| known.term == handle.term)
         });
-        Some(CurrentRound {
+        Some(CurrentSample {
             valid: valid.map(|(number, _)| number).collect(),
             round,
         })
@@ -180,7 +180,7 @@ impl GroupFigures {
                 while !self.is_wanted() {
                     self.wanted.notified().await;
                 }
-                let round = look(&self.coordinators).await;
+                let round = sample_lag(&self.coordinators).await;
                 let left_out = round.busy_left_out();
                 let before = self.last.lock().replace(Arc::new(round));
                 if wants_some
@@ -203,7 +203,7 @@ impl GroupFigures {
 }
 
 /// Runs one pass.
-async fn look(served: &Coordinators) -> Round {
+async fn sample_lag(served: &Coordinators) -> LagSample {
     let core = &served.core;
     let config = &core.config.metrics;
     let mut coordinators = HashMap::new();
@@ -221,7 +221,7 @@ async fn look(served: &Coordinators) -> Round {
         }) = handle.call(input).await
         {
             asked.extend(groups.into_iter().map(|group| (number, group)));
-            let known = OfCoordinator {
+            let known = CoordinatorMetrics {
                 term: handle.term,
                 groups: Vec::new(),
                 left_out,
@@ -252,23 +252,23 @@ async fn look(served: &Coordinators) -> Round {
             known.groups.push(figure);
         }
     }
-    Round {
+    LagSample {
         at: Instant::now(),
         coordinators,
     }
 }
 
-async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupFigure> {
+async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupMetrics> {
     let offsets = asked.iter().flat_map(|(_, group)| &group.offsets);
-    let questions: Vec<Question> = offsets
-        .map(|(tp, committed)| Question {
+    let questions: Vec<PositionQuery> = offsets
+        .map(|(tp, committed)| PositionQuery {
             topic: Uuid::from_u128(tp.topic.0),
             partition: tp.partition as i32,
             age_of: Some(*committed),
             time_ms: None,
         })
         .collect();
-    let mut answers = ask(core, &questions).await.into_iter();
+    let mut answers = fetch_positions(core, &questions).await.into_iter();
     let mut names: HashMap<Uuid, Option<Arc<str>>> = HashMap::new();
     let mut name_of = |topic: Uuid| {
         let known = names.entry(topic).or_insert_with(|| {
@@ -301,7 +301,7 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupFigure
                 }),
             });
         }
-        GroupFigure {
+        GroupMetrics {
             id: Arc::clone(&group.group),
             members: group.members,
             rebalances: group.rebalances,
@@ -315,14 +315,14 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupFigure
 mod tests {
     use super::*;
 
-    fn figure(lags: &[Option<(i64, f64)>]) -> GroupFigure {
+    fn figure(lags: &[Option<(i64, f64)>]) -> GroupMetrics {
         let pair = |lag: &Option<(i64, f64)>| Pair {
             topic: "t".into(),
             number: "0".to_owned(),
             committed: 3,
             lag: lag.map(|(records, seconds)| Lag { records, seconds }),
         };
-        GroupFigure {
+        GroupMetrics {
             id: "g".into(),
             members: 1,
             rebalances: 0,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Pages;
-use super::groups::{CurrentRound, GroupFigure};
+use super::groups::{CurrentSample, GroupMetrics};
 use super::text::{Number, Text};
 use crate::core::Core;
 use crate::metrics::catalog::{
@@ -43,7 +43,7 @@ pub(super) fn kafka(pages: &Pages) -> String {
     column(&mut text, &K_IN_SYNC, &led, |one| one.in_sync);
     column(&mut text, &K_REPLICAS, &led, |one| one.replicas);
     column(&mut text, &K_UNDER, &led, |one| !one.whole);
-    if let Some(found) = pages.figures.found() {
+    if let Some(found) = pages.figures.latest() {
         groups(core, &mut text, &found);
     }
     text.finish()
@@ -99,7 +99,7 @@ fn column<N: Number>(text: &mut Text, spec: &Spec, led: &[Led], value: impl Fn(&
     }
 }
 
-fn groups(core: &Core, text: &mut Text, found: &CurrentRound) {
+fn groups(core: &Core, text: &mut Text, found: &CurrentSample) {
     let groups = found.groups();
     let partitions = partitions(core);
     let offsets: usize = groups.iter().map(|group| group.pairs.len()).sum();
@@ -156,7 +156,7 @@ fn partitions(core: &Core) -> BTreeMap<String, usize> {
 /// Partitions without a committed offset, in topics where the group has committed offsets for other
 /// partitions.
 fn uncommitted<'a>(
-    group: &'a GroupFigure,
+    group: &'a GroupMetrics,
     partitions: &'a BTreeMap<String, usize>,
 ) -> impl Iterator<Item = (&'a str, usize)> {
     let mut committed: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
@@ -173,7 +173,7 @@ fn uncommitted<'a>(
 
 /// Per-topic sums, for topics in which every partition has a value.
 fn sums(
-    group: &GroupFigure,
+    group: &GroupMetrics,
     value: impl Fn(&super::groups::Pair) -> Option<i64>,
 ) -> impl Iterator<Item = (&str, i64)> {
     let mut sums: BTreeMap<&str, Option<i64>> = BTreeMap::new();

@@ -24,7 +24,7 @@ use crate::coordinators::Coordinators;
 use crate::core::Core;
 use crate::transactions::Transactions;
 
-use groups::GroupFigures;
+use groups::GroupLagMonitor;
 
 /// Renders a metrics page.
 type Render = fn(&Pages) -> String;
@@ -44,13 +44,13 @@ pub(crate) struct Pages {
     coordinators: Arc<Coordinators>,
     transactions: Arc<Transactions>,
     /// Consumer group metrics.
-    pub(crate) figures: Arc<GroupFigures>,
-    turns: Turns,
+    pub(crate) figures: Arc<GroupLagMonitor>,
+    renderer: Renderer,
 }
 
 /// Serializes rendering and shares the results.
 #[derive(Default)]
-struct Turns {
+struct Renderer {
     /// Held while any page is rendered, even if its request was cancelled.
     turn: Arc<tokio::sync::Mutex<()>>,
     slots: Arc<parking_lot::Mutex<[Slot; 4]>>,
@@ -58,7 +58,7 @@ struct Turns {
 
 /// A metrics endpoint.
 #[derive(Clone, Copy)]
-pub enum Which {
+pub enum MetricsPage {
     /// `/metrics`
     Broker,
     /// `/metrics` without consumer group names.
@@ -69,13 +69,13 @@ pub enum Which {
     Kafka,
 }
 
-impl Which {
+impl MetricsPage {
     fn render(self) -> Render {
         match self {
-            Which::Broker => scrape::scrape,
-            Which::Nameless => scrape::nameless,
-            Which::Detailed => detailed::detailed,
-            Which::Kafka => kafka::kafka,
+            MetricsPage::Broker => scrape::scrape,
+            MetricsPage::Nameless => scrape::nameless,
+            MetricsPage::Detailed => detailed::detailed,
+            MetricsPage::Kafka => kafka::kafka,
         }
     }
 }
@@ -89,23 +89,23 @@ impl Pages {
             core: Arc::clone(&coordinators.core),
             coordinators: Arc::clone(coordinators),
             transactions: Arc::clone(transactions),
-            figures: GroupFigures::new(coordinators),
-            turns: Turns::default(),
+            figures: GroupLagMonitor::new(coordinators),
+            renderer: Renderer::default(),
         })
     }
 
     /// A page rendered after this call began. `None` if the broker is stopping.
-    pub(crate) async fn get(self: &Arc<Self>, which: Which) -> Option<Bytes> {
+    pub(crate) async fn get(self: &Arc<Self>, which: MetricsPage) -> Option<Bytes> {
         let (render, pages) = (which.render(), Arc::clone(self));
         let make = move || render(&pages);
-        self.turns.get(which, make).await
+        self.renderer.get(which, make).await
     }
 }
 
-impl Turns {
+impl Renderer {
     async fn get(
         &self,
-        which: Which,
+        which: MetricsPage,
         make: impl FnOnce() -> String + Send + 'static,
     ) -> Option<Bytes> {
         let at = which as usize;
@@ -141,7 +141,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_hundred_scrapes_at_once_make_two_pages_one_after_the_other() {
-        let pages = Arc::new(Turns::default());
+        let pages = Arc::new(Renderer::default());
         let (made, at_once) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let scrapes = (0..100).map(|_| {
             let (pages, made, at_once) =
@@ -153,7 +153,7 @@ mod tests {
                     at_once.fetch_sub(1, Ordering::SeqCst);
                     made.fetch_add(1, Ordering::SeqCst).to_string()
                 };
-                pages.get(Which::Broker, make).await.unwrap()
+                pages.get(MetricsPage::Broker, make).await.unwrap()
             })
         });
         let texts = futures::future::join_all(scrapes.collect::<Vec<_>>()).await;
@@ -166,20 +166,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_later_gets_a_later_page() {
-        let pages = Turns::default();
+    async fn a_later_request_gets_a_newer_page() {
+        let pages = Renderer::default();
         for n in 0..3 {
-            let text = pages.get(Which::Kafka, move || n.to_string()).await;
+            let text = pages.get(MetricsPage::Kafka, move || n.to_string()).await;
             assert_eq!(text.unwrap(), n.to_string());
         }
     }
 
     #[tokio::test]
     async fn a_page_that_fails_is_made_again() {
-        let pages = Turns::default();
-        let failed = pages.get(Which::Broker, || panic!("on purpose")).await;
+        let pages = Renderer::default();
+        let failed = pages
+            .get(MetricsPage::Broker, || panic!("on purpose"))
+            .await;
         assert!(failed.is_none());
-        let text = pages.get(Which::Broker, || "x".to_owned()).await;
+        let text = pages.get(MetricsPage::Broker, || "x".to_owned()).await;
         assert_eq!(text.unwrap(), "x");
     }
 }

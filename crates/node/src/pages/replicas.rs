@@ -48,14 +48,14 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
         if !follower.voter {
             *learner_gap_bytes += log.bytes_after(follower.matched);
         }
-        let records = records_behind(log, &progress, follower.matched)?;
+        let records = records_after(log, &progress, follower.matched)?;
         Some((follower.broker, records))
     });
     lags.collect()
 }
 
 /// The number of records after an entry at the leader's last check, if known.
-fn records_behind(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i64> {
+fn records_after(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i64> {
     if matched >= progress.last_index {
         return Some(0);
     }

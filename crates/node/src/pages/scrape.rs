@@ -6,7 +6,7 @@ use prometheus::TextEncoder;
 use uuid::Uuid;
 
 use super::Pages;
-use super::groups::GroupFigure;
+use super::groups::GroupMetrics;
 use super::text::Text;
 use super::{process, replicas};
 use crate::clock::now_ms;
@@ -38,7 +38,7 @@ pub(super) fn nameless(pages: &Pages) -> String {
 fn page(pages: &Pages, names_groups: bool) -> String {
     let core = &*pages.core;
     let counted = TextEncoder::new().encode_to_string(&core.metrics.gathered());
-    let mut text = Text::behind(counted.unwrap_or_else(|error| {
+    let mut text = Text::appending_to(counted.unwrap_or_else(|error| {
         tracing::error!(%error, "encoding metrics");
         String::new()
     }));
@@ -106,7 +106,7 @@ fn cluster(core: &Core, text: &mut Text) {
     };
     text.one(&BROKERS, brokers);
     text.one(&BROKERS_LIVE, connected);
-    text.one(&CLOCK_OFFSET, core.clock.off_seconds());
+    text.one(&CLOCK_OFFSET, core.clock.skew_seconds());
     text.one(&TOPICS, topics);
     text.one(&CONTROLLER, core.metadata.is_controller());
 }
@@ -174,10 +174,10 @@ fn replication(core: &Core, text: &mut Text) {
 }
 
 fn groups(pages: &Pages, text: &mut Text, names: bool) {
-    let troubles = pages.coordinators.troubles();
+    let troubles = pages.coordinators.problems();
     text.one(&GROUPS_DAMAGED, troubles.damaged.len());
     text.one(&GROUPS_BROKEN, troubles.broken.len());
-    let Some(found) = pages.figures.found() else {
+    let Some(found) = pages.figures.latest() else {
         return;
     };
     let groups = found.groups();
@@ -190,7 +190,7 @@ fn groups(pages: &Pages, text: &mut Text, names: bool) {
     text.one(&BUSY_GROUPS_LEFT_OUT, busy);
 }
 
-fn named(groups: &[&GroupFigure], text: &mut Text) {
+fn named(groups: &[&GroupMetrics], text: &mut Text) {
     let mut samples = text.metric(&GROUP_LAG_RECORDS);
     for group in groups {
         if let Some(records) = group.lag_records() {

@@ -12,7 +12,7 @@ pub(super) struct Text {
 
 impl Text {
     /// Appends to existing text.
-    pub(super) fn behind(text: String) -> Text {
+    pub(super) fn appending_to(text: String) -> Text {
         Text { text }
     }
 
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn samples_follow_their_head_and_hostile_labels_stay_inside() {
-        let mut text = Text::behind("# before\n".to_owned());
+        let mut text = Text::appending_to("# before\n".to_owned());
         text.metric(&BUILD_INFO);
         text.one(&TOPICS, 3usize);
         let mut samples = text.metric(&K_GROUP_OFFSET);

@@ -29,7 +29,7 @@ impl Signal {
         Arc::new(Signal::default())
     }
 
-    fn ring(&self, key: u64) {
+    fn notify(&self, key: u64) {
         self.moved.lock().push(key);
         self.waker.wake();
     }
@@ -96,7 +96,7 @@ impl Waiters {
         };
         for (signal, key) in list {
             if let Some(signal) = signal.upgrade() {
-                signal.ring(key);
+                signal.notify(key);
             }
         }
     }

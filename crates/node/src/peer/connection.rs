@@ -22,14 +22,14 @@ use tonic::body::Body;
 
 use super::limits::{
     BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, BULK_SEND_BYTES, BULK_SILENCE_MAX, BULK_UNSENT_BYTES,
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES, HEADER_BYTES_MAX, PROMPT_KEEPALIVE,
-    PROMPT_KEEPALIVE_TIMEOUT, PROMPT_SEND_BYTES, SMALL_PACKET_BYTES, STREAM_WINDOW_BYTES,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES, HEADER_BYTES_MAX, PRIORITY_KEEPALIVE,
+    PRIORITY_KEEPALIVE_TIMEOUT, PRIORITY_SEND_BYTES, SMALL_PACKET_BYTES, STREAM_WINDOW_BYTES,
 };
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
-    Prompt,
+    Priority,
     /// Entries and unary calls.
     Bulk,
 }
@@ -49,7 +49,7 @@ impl PacketSize {
 }
 
 /// Whether a connection ended with a timeout.
-fn is_silence(error: &hyper::Error) -> bool {
+fn is_timeout(error: &hyper::Error) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(error) = source {
         let error_of_socket = error.downcast_ref::<io::Error>();
@@ -149,10 +149,10 @@ impl Connection {
                 }
             };
             let (send_bytes, interval, timeout) = match purpose {
-                Use::Prompt => (
-                    PROMPT_SEND_BYTES,
-                    PROMPT_KEEPALIVE,
-                    PROMPT_KEEPALIVE_TIMEOUT,
+                Use::Priority => (
+                    PRIORITY_SEND_BYTES,
+                    PRIORITY_KEEPALIVE,
+                    PRIORITY_KEEPALIVE_TIMEOUT,
                 ),
                 Use::Bulk => (BULK_SEND_BYTES, BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT),
             };
@@ -187,7 +187,7 @@ impl Connection {
             if let Err(error) = driver.await {
                 // A hung broker loses its priority connection first, which closes the bulk one. A
                 // bulk timeout therefore means that only entries were lost.
-                if is_silence(&error) && packets.change() && purpose == Use::Bulk {
+                if is_timeout(&error) && packets.change() && purpose == Use::Bulk {
                     tracing::warn!(
                         address = to,
                         "sending entries to a broker timed out; reconnecting with smaller packets in case the network drops large ones"

@@ -23,11 +23,11 @@ const APPEND_FRAME: u64 = 4;
 const FRAME_PAYLOAD: u64 = 2;
 
 /// The size and kinds of packed heartbeats; see `PeerBatch.beats`.
-const BEAT_LEN: usize = 1 + 5 * 8;
-const BEAT: u8 = 0;
-const BEAT_REPLY: u8 = 1;
-const BEAT_QUIESCE: u8 = 2;
-const BEAT_QUIESCED: u8 = 3;
+const HEARTBEAT_LEN: usize = 1 + 5 * 8;
+const HEARTBEAT: u8 = 0;
+const HEARTBEAT_REPLY: u8 = 1;
+const HEARTBEAT_QUIESCE: u8 = 2;
+const HEARTBEAT_QUIESCED: u8 = 3;
 
 pub(super) fn malformed(why: impl Into<String>) -> ApiError {
     ApiError::new(Reason::MalformedMessage, why)
@@ -85,16 +85,16 @@ fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
 
 /// The set of a broker's shards that sent a heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct ShardBeats {
+pub(crate) struct ShardHeartbeats {
     /// The broker's shard count.
     shards: u16,
     /// One bit per shard.
     alive: [u8; SHARDS_MAX as usize / 8],
     /// The last group commit synced to the broker's journal. 0 if not reported.
-    pub(super) synced_cycle: u64,
+    pub(super) synced_group_commit: u64,
 }
 
-impl ShardBeats {
+impl ShardHeartbeats {
     pub(crate) fn is_empty(&self) -> bool {
         self.alive.iter().all(|byte| *byte == 0)
     }
@@ -118,7 +118,7 @@ impl ShardBeats {
 
     /// Whether this set supersedes `others`: it contains all their shards, or comes from a process
     /// with another shard count.
-    pub(crate) fn cover(&self, others: &ShardBeats) -> bool {
+    pub(crate) fn cover(&self, others: &ShardHeartbeats) -> bool {
         let mut bytes = self.alive.iter().zip(others.alive);
         self.shards != others.shards || bytes.all(|(here, there)| there & !here == 0)
     }
@@ -133,8 +133,8 @@ impl ShardBeats {
 
     /// # Errors
     /// `MALFORMED_MESSAGE` if the message refers to shards that the sender cannot have.
-    fn from_wire(shards: u32, alive: &[u8]) -> Result<ShardBeats, ApiError> {
-        let mut beats = ShardBeats::default();
+    fn from_wire(shards: u32, alive: &[u8]) -> Result<ShardHeartbeats, ApiError> {
+        let mut beats = ShardHeartbeats::default();
         let shards = u16::try_from(shards).ok().filter(|n| *n <= SHARDS_MAX);
         let (Some(shards), true) = (shards, alive.len() <= beats.alive.len()) else {
             return Err(malformed("heartbeats for too many shards"));
@@ -155,7 +155,7 @@ impl ShardBeats {
 pub(super) fn to_wire(
     envelopes: Vec<Envelope>,
     leaderships: Vec<pb::Leadership>,
-    shard_beats: ShardBeats,
+    shard_beats: ShardHeartbeats,
     connected: Vec<i32>,
 ) -> pb::PeerBatch {
     let mut beats = Vec::new();
@@ -163,12 +163,20 @@ pub(super) fn to_wire(
     for envelope in envelopes {
         match envelope.body {
             Body::Beat { commit, quiesce } => {
-                let kind = if quiesce { BEAT_QUIESCE } else { BEAT };
-                push_beat(&mut beats, kind, &envelope, commit);
+                let kind = if quiesce {
+                    HEARTBEAT_QUIESCE
+                } else {
+                    HEARTBEAT
+                };
+                push_heartbeat(&mut beats, kind, &envelope, commit);
             }
             Body::BeatReply { commit, quiesced } => {
-                let kind = if quiesced { BEAT_QUIESCED } else { BEAT_REPLY };
-                push_beat(&mut beats, kind, &envelope, commit);
+                let kind = if quiesced {
+                    HEARTBEAT_QUIESCED
+                } else {
+                    HEARTBEAT_REPLY
+                };
+                push_heartbeat(&mut beats, kind, &envelope, commit);
             }
             _ => messages.extend(message_to_wire(envelope)),
         }
@@ -179,12 +187,12 @@ pub(super) fn to_wire(
         beats: beats.into(),
         shards: shard_beats.shards.into(),
         shard_beats: shard_beats.to_wire(),
-        synced_cycle: shard_beats.synced_cycle,
+        synced_cycle: shard_beats.synced_group_commit,
         connected,
     }
 }
 
-fn push_beat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
+fn push_heartbeat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
     beats.push(kind);
     let Envelope {
         group,
@@ -202,8 +210,8 @@ fn push_beat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
 ///
 /// # Errors
 /// `MALFORMED_MESSAGE`: invalid or too many heartbeats.
-fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
-    let beats = bytes.chunks_exact(BEAT_LEN);
+fn read_heartbeats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
+    let beats = bytes.chunks_exact(HEARTBEAT_LEN);
     if !beats.remainder().is_empty() || beats.len() > BATCH_MESSAGES {
         return Err(malformed(format!(
             "invalid length of packed heartbeats: {} bytes",
@@ -223,13 +231,13 @@ fn read_beats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiErro
             return Err(malformed("a heartbeat without a sender or receiver"));
         }
         let body = match kind {
-            BEAT | BEAT_QUIESCE => Body::Beat {
+            HEARTBEAT | HEARTBEAT_QUIESCE => Body::Beat {
                 commit,
-                quiesce: kind == BEAT_QUIESCE,
+                quiesce: kind == HEARTBEAT_QUIESCE,
             },
-            BEAT_REPLY | BEAT_QUIESCED => Body::BeatReply {
+            HEARTBEAT_REPLY | HEARTBEAT_QUIESCED => Body::BeatReply {
                 commit,
-                quiesced: kind == BEAT_QUIESCED,
+                quiesced: kind == HEARTBEAT_QUIESCED,
             },
             _ => return Err(malformed("a heartbeat of an unknown kind")),
         };
@@ -362,7 +370,7 @@ fn vote_from_wire(reply: &pb::VoteReply) -> VoteReply {
 pub(super) struct Received {
     pub(super) messages: Vec<Envelope>,
     pub(super) leaderships: Vec<pb::Leadership>,
-    pub(super) shard_beats: ShardBeats,
+    pub(super) shard_heartbeats: ShardHeartbeats,
     /// The sender's connected brokers. Empty if not reported.
     pub(super) connected: Vec<i32>,
 }
@@ -376,8 +384,8 @@ pub(super) fn read_hello(bytes: Bytes, checksum: Option<u32>) -> Result<pb::Peer
     pb::PeerHello::decode(bytes).map_err(|error| malformed(error.to_string()))
 }
 
-fn compare(told: Option<u32>, found: u32) -> Result<(), ApiError> {
-    match told.is_none_or(|told| told == found) {
+fn compare(expected: Option<u32>, found: u32) -> Result<(), ApiError> {
+    match expected.is_none_or(|expected| expected == found) {
         true => Ok(()),
         false => Err(damaged()),
     }
@@ -400,14 +408,14 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
     }
     let messages = batch.messages.into_iter().map(from_wire);
     let mut messages: Vec<Envelope> = messages.collect::<Result<_, _>>()?;
-    read_beats(&batch.beats, &mut messages)?;
-    let shard_beats = ShardBeats {
-        synced_cycle: batch.synced_cycle,
-        ..ShardBeats::from_wire(batch.shards, &batch.shard_beats)?
+    read_heartbeats(&batch.beats, &mut messages)?;
+    let shard_beats = ShardHeartbeats {
+        synced_group_commit: batch.synced_cycle,
+        ..ShardHeartbeats::from_wire(batch.shards, &batch.shard_beats)?
     };
     Ok(Received {
         messages,
-        shard_beats,
+        shard_heartbeats: shard_beats,
         leaderships: batch.leaderships,
         connected: batch.connected,
     })

@@ -115,7 +115,7 @@ fn batch(envelopes: Vec<Envelope>) -> Bytes {
     on_the_wire(to_wire(
         envelopes,
         Vec::new(),
-        ShardBeats::default(),
+        ShardHeartbeats::default(),
         Vec::new(),
     ))
 }
@@ -223,7 +223,12 @@ async fn no_wrong_bit_of_a_batch_goes_unnoticed() {
             quiesce: false,
         };
         let envelopes = vec![one(append(4, payloads)), one(Body::TimeoutNow), one(beat)];
-        let batch = to_wire(envelopes, Vec::new(), ShardBeats::default(), vec![1, 2]);
+        let batch = to_wire(
+            envelopes,
+            Vec::new(),
+            ShardHeartbeats::default(),
+            vec![1, 2],
+        );
         with_checksum(pb::outgoing_peer_message::Message::Batch(batch))
     };
     // A payload large enough to be sent as a separate chunk.
@@ -369,7 +374,7 @@ fn counts_are_bounded_before_anything_is_made_of_them() {
 }
 
 #[test]
-fn beats_that_are_none_are_refused() {
+fn invalid_heartbeats_are_rejected() {
     let beat = one(Body::Beat {
         commit: 9,
         quiesce: false,
@@ -377,7 +382,7 @@ fn beats_that_are_none_are_refused() {
     let beats = to_wire(
         vec![beat.clone()],
         Vec::new(),
-        ShardBeats::default(),
+        ShardHeartbeats::default(),
         Vec::new(),
     )
     .beats;
@@ -411,9 +416,9 @@ fn shards_that_a_broker_cannot_have_are_refused() {
             shard_beats: shard_beats.into(),
             ..pb::PeerBatch::default()
         };
-        read_batch(batch.encode_to_vec().into(), None).map(|received| received.shard_beats)
+        read_batch(batch.encode_to_vec().into(), None).map(|received| received.shard_heartbeats)
     };
-    let mut beats = ShardBeats::default();
+    let mut beats = ShardHeartbeats::default();
     for shard in [9, 0] {
         beats.set(shard, 10);
     }
@@ -437,12 +442,12 @@ fn shards_that_a_broker_cannot_have_are_refused() {
 }
 
 #[test]
-fn connections_to_more_brokers_than_there_are_places_are_refused() {
+fn too_many_connected_brokers_are_rejected() {
     let read = |count: i32| {
         let batch = to_wire(
             Vec::new(),
             Vec::new(),
-            ShardBeats::default(),
+            ShardHeartbeats::default(),
             (1..=count).collect(),
         );
         read_batch(batch.encode_to_vec().into(), None).map(|received| received.connected)

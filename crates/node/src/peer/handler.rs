@@ -7,7 +7,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 
 use super::PeerInfo;
-use super::convert::ShardBeats;
+use super::convert::ShardHeartbeats;
 use super::hello::Hello;
 
 /// Callbacks from the peer transport into the broker.
@@ -33,7 +33,7 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn messages(&self, from: i32, batch: Vec<Envelope>);
 
     /// Reports which of another broker's shards are live.
-    fn shard_beats(&self, from: i32, beats: ShardBeats);
+    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats);
 
     /// Leadership updates from a peer. Topic IDs have 16 bytes.
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>);
@@ -54,8 +54,8 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn unreachable(&self, broker: i32);
 
     /// Send capacity to some broker is now available for a shard that requested it. Called on any
-    /// thread, including from within [`super::Peers::want_room`].
-    fn has_room(&self, _shard: u16) {}
+    /// thread, including from within [`super::Peers::request_capacity`].
+    fn capacity_available(&self, _shard: u16) {}
 
     /// Waits until the broker can accept more entries from peers.
     async fn takes_entries(&self) {}

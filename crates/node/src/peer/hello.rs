@@ -33,7 +33,7 @@ pub(crate) const NO_CLUSTER_YET: &str = "this broker has no cluster yet";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LaneId {
     /// Latency-sensitive messages.
-    Prompt,
+    Priority,
     /// Entries of one of the sender's shards.
     Bulk(u16),
 }
@@ -52,7 +52,7 @@ pub(crate) struct Hello {
     /// Distinguishes this boot from a boot of a copy. 0 if not reported.
     pub(crate) boot_id: u64,
     /// The last group commit found in the journal at startup. 0 if not reported.
-    pub(crate) recovered_cycle: u64,
+    pub(crate) recovered_group_commit: u64,
     /// Whether the sender knows that its directory is an outdated copy.
     pub(crate) is_older: bool,
     /// The sender's rack.
@@ -67,7 +67,7 @@ impl Hello {
     /// Encodes the hello for `receiver`, offering versions up to `newest`.
     pub(super) fn to_wire(&self, receiver: i32, newest: u32) -> pb::PeerHello {
         let (lane, shard) = match self.lane {
-            LaneId::Prompt => (PeerLane::Prompt, 0),
+            LaneId::Priority => (PeerLane::Prompt, 0),
             LaneId::Bulk(shard) => (PeerLane::Bulk, u32::from(shard)),
         };
         pb::PeerHello {
@@ -83,7 +83,7 @@ impl Hello {
             receiver_broker_id: receiver,
             peer_address: self.address.clone(),
             boot_id: self.boot_id,
-            recovered_cycle: self.recovered_cycle,
+            recovered_cycle: self.recovered_group_commit,
             is_older: self.is_older,
         }
     }
@@ -110,7 +110,7 @@ impl Hello {
             .with("broker_id", receiver));
         }
         let lane = match PeerLane::try_from(hello.lane) {
-            Ok(PeerLane::Prompt) => LaneId::Prompt,
+            Ok(PeerLane::Prompt) => LaneId::Priority,
             Ok(PeerLane::Bulk) => u16::try_from(hello.shard)
                 .ok()
                 .filter(|&shard| shard < SHARDS_MAX)
@@ -142,7 +142,7 @@ impl Hello {
             directory,
             boot: hello.boot,
             boot_id: hello.boot_id,
-            recovered_cycle: hello.recovered_cycle,
+            recovered_group_commit: hello.recovered_cycle,
             is_older: hello.is_older,
             rack: hello.rack,
             address: hello.peer_address,

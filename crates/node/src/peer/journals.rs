@@ -14,7 +14,7 @@ struct Synced {
     directory: Uuid,
     boot: u64,
     boot_id: u64,
-    cycle: u64,
+    group_commit: u64,
 }
 
 /// The positions of admitted peers. In memory only.
@@ -28,7 +28,7 @@ impl Journals {
             directory: hello.directory,
             boot: hello.boot,
             boot_id: hello.boot_id,
-            cycle,
+            group_commit: cycle,
         };
         self.0.lock().insert(hello.broker_id, synced);
     }
@@ -46,10 +46,10 @@ impl Journals {
                 && hello.boot <= known.boot.saturating_add(1)
         });
         match before {
-            Some(known) if (1..known.cycle).contains(&hello.recovered_cycle) => {
+            Some(known) if (1..known.group_commit).contains(&hello.recovered_group_commit) => {
                 let why = format!(
                     "the data directory is an older copy: its journal ends with group commit {}, but its broker had synced group commit {}",
-                    hello.recovered_cycle, known.cycle
+                    hello.recovered_group_commit, known.group_commit
                 );
                 Err(ApiError::new(Reason::DirectoryIsOlder, why))
             }

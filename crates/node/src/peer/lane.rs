@@ -5,7 +5,7 @@
 //!
 //! - The *priority* lane drops and counts messages that do not fit. Raft resends them.
 //! - A *bulk* lane drops nothing. Shards check its capacity before reading entries and are notified
-//!   when space frees up ([`Room`]).
+//!   when space frees up ([`SendWindow`]).
 //!
 //! While the peer is down, all messages are dropped, so that it gets no stale ones later, and there
 //! is no capacity for entries.
@@ -22,13 +22,13 @@ use timberline_consensus::{Body, Envelope};
 use timberline_proto::internal as pb;
 use tokio::sync::oneshot;
 
-use super::convert::{ShardBeats, to_wire};
+use super::convert::{ShardHeartbeats, to_wire};
 use super::limits::{
     BATCH_BYTES, BATCH_FRAMES, BATCH_LEADERSHIPS, BATCH_MESSAGES, BULK_BATCH_BYTES,
-    ENVELOPE_BYTES_MAX, ENVELOPE_OVERHEAD_BYTES, GOSSIP_QUEUE_ITEMS, PROMPT_QUEUE_BYTES,
-    PROMPT_QUEUE_ITEMS,
+    ENVELOPE_BYTES_MAX, ENVELOPE_OVERHEAD_BYTES, GOSSIP_QUEUE_ITEMS, PRIORITY_QUEUE_BYTES,
+    PRIORITY_QUEUE_ITEMS,
 };
-use super::room::Room;
+use super::send_window::SendWindow;
 use super::stats::Counters;
 
 /// The capacity of a priority lane.
@@ -40,19 +40,19 @@ pub(super) struct Bounds {
 }
 
 impl Bounds {
-    pub(super) const PROMPT: Bounds = Bounds {
-        items: PROMPT_QUEUE_ITEMS,
-        bytes: PROMPT_QUEUE_BYTES,
+    pub(super) const PRIORITY: Bounds = Bounds {
+        items: PRIORITY_QUEUE_ITEMS,
+        bytes: PRIORITY_QUEUE_BYTES,
         gossip: GOSSIP_QUEUE_ITEMS,
     };
 }
 
 /// Called on any thread when a bulk lane has space again. Must not block.
-type HasRoom = Box<dyn Fn() + Send + Sync>;
+type CapacityCallback = Box<dyn Fn() + Send + Sync>;
 
 enum Kind {
-    Prompt(Bounds),
-    Bulk(HasRoom),
+    Priority(Bounds),
+    Bulk(CapacityCallback),
 }
 
 /// The send queue of one stream to one broker.
@@ -65,12 +65,12 @@ pub(super) struct Lane {
 struct Queue {
     envelopes: VecDeque<Envelope>,
     gossip: VecDeque<pb::Leadership>,
-    shard_beats: ShardBeats,
+    shard_heartbeats: ShardHeartbeats,
     /// This broker's connections, waiting to be sent.
     connected: Vec<i32>,
     bytes: usize,
     /// The capacity of a bulk lane.
-    room: Room,
+    window: SendWindow,
     /// Whether the last connection attempt failed, or the bulk connection is down.
     down: bool,
     /// Whether a message was dropped and the queue has been full ever since.
@@ -106,12 +106,12 @@ impl Cost {
 
 impl Lane {
     /// Creates a lane for latency-sensitive messages.
-    pub(super) fn prompt(bounds: Bounds, counters: Arc<Counters>) -> Arc<Lane> {
-        Lane::new(Kind::Prompt(bounds), counters)
+    pub(super) fn priority(bounds: Bounds, counters: Arc<Counters>) -> Arc<Lane> {
+        Lane::new(Kind::Priority(bounds), counters)
     }
 
     /// Creates a bulk queue, which carries log entries.
-    pub(super) fn bulk(has_room: HasRoom, counters: Arc<Counters>) -> Arc<Lane> {
+    pub(super) fn bulk(has_room: CapacityCallback, counters: Arc<Counters>) -> Arc<Lane> {
         Lane::new(Kind::Bulk(has_room), counters)
     }
 
@@ -119,10 +119,10 @@ impl Lane {
         let queue = Queue {
             envelopes: VecDeque::new(),
             gossip: VecDeque::new(),
-            shard_beats: ShardBeats::default(),
+            shard_heartbeats: ShardHeartbeats::default(),
             connected: Vec::new(),
             bytes: 0,
-            room: Room::new(),
+            window: SendWindow::new(),
             down: false,
             dropping: false,
             stream: 0,
@@ -136,30 +136,30 @@ impl Lane {
     }
 
     /// Bytes of entries that a bulk queue can currently accept. One message may exceed this.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn send_capacity(&self) -> usize {
         let queue = self.queue.lock();
         match queue.down {
             true => 0,
-            false => queue.room.left(queue.bytes),
+            false => queue.window.left(queue.bytes),
         }
     }
 
     /// Requests a notification, possibly immediate, when the lane has space.
-    pub(super) fn want_room(&self) {
+    pub(super) fn request_capacity(&self) {
         let mut queue = self.queue.lock();
         let queued = queue.bytes;
         let has_room = match queue.down {
             true => {
-                queue.room.shut();
+                queue.window.shut();
                 false
             }
-            false => queue.room.want(queued, Instant::now()),
+            false => queue.window.want(queued, Instant::now()),
         };
         drop(queue);
-        self.tell_room(has_room);
+        self.notify_room(has_room);
     }
 
-    fn tell_room(&self, has_room: bool) {
+    fn notify_room(&self, has_room: bool) {
         if let Kind::Bulk(tell) = &self.kind
             && has_room
         {
@@ -180,7 +180,7 @@ impl Lane {
             let cost = Cost::of(&message);
             let fits = match &self.kind {
                 Kind::Bulk(_) => true,
-                Kind::Prompt(bounds) => {
+                Kind::Priority(bounds) => {
                     queue.envelopes.is_empty()
                         || (queue.envelopes.len() < bounds.items
                             && queue.bytes + cost.bytes <= bounds.bytes)
@@ -206,7 +206,7 @@ impl Lane {
         }
         if let Kind::Bulk(_) = self.kind {
             let queued = queue.bytes;
-            queue.room.came(queued, Instant::now());
+            queue.window.on_enqueue(queued, Instant::now());
         }
         wake(queue);
         began
@@ -217,7 +217,7 @@ impl Lane {
     pub(super) fn offer_gossip(&self, leaderships: Vec<pb::Leadership>) {
         let mut queue = self.queue.lock();
         let room = match &self.kind {
-            Kind::Prompt(bounds) if !queue.down => bounds.gossip - queue.gossip.len(),
+            Kind::Priority(bounds) if !queue.down => bounds.gossip - queue.gossip.len(),
             _ => 0,
         };
         let dropped = leaderships.len().saturating_sub(room);
@@ -227,12 +227,12 @@ impl Lane {
     }
 
     /// Queues shard heartbeats, replacing any queued ones.
-    pub(super) fn offer_shard_beats(&self, alive: ShardBeats) {
+    pub(super) fn offer_shard_heartbeats(&self, alive: ShardHeartbeats) {
         let mut queue = self.queue.lock();
         if queue.down {
             return;
         }
-        queue.shard_beats = alive;
+        queue.shard_heartbeats = alive;
         wake(queue);
     }
 
@@ -270,9 +270,9 @@ impl Lane {
         let mut queue = self.queue.lock();
         queue.down = false;
         let dropped = std::mem::take(&mut queue.dropping);
-        let has_room = queue.room.open();
+        let has_room = queue.window.open();
         drop(queue);
-        self.tell_room(has_room);
+        self.notify_room(has_room);
         dropped
     }
 
@@ -286,7 +286,7 @@ impl Lane {
         self.counters.gossip_dropped(queue.gossip.len());
         queue.envelopes = VecDeque::new();
         queue.gossip = VecDeque::new();
-        queue.shard_beats = ShardBeats::default();
+        queue.shard_heartbeats = ShardHeartbeats::default();
         queue.connected = Vec::new();
         queue.bytes = 0;
         count > 0 && !std::mem::replace(&mut queue.dropping, true)
@@ -304,7 +304,7 @@ impl Lane {
         let before = queue.bytes;
         let mut has_room = false;
         let taken = match &self.kind {
-            Kind::Prompt(bounds) => {
+            Kind::Priority(bounds) => {
                 let taken = queue.take(BATCH_BYTES);
                 if queue.envelopes.len() <= bounds.items / 2 && queue.bytes <= bounds.bytes / 2 {
                     queue.dropping = false;
@@ -314,17 +314,17 @@ impl Lane {
             Kind::Bulk(_) => {
                 let taken = queue.take(BULK_BATCH_BYTES);
                 let left = queue.bytes;
-                has_room = queue.room.took(before - left, left, Instant::now());
+                has_room = queue.window.on_send(before - left, left, Instant::now());
                 taken
             }
         };
         drop(queue);
-        self.tell_room(has_room);
+        self.notify_room(has_room);
         self.counters.sent(taken.envelopes.len());
         Poll::Ready(Some(to_wire(
             taken.envelopes,
             taken.gossip,
-            taken.shard_beats,
+            taken.shard_heartbeats,
             taken.connected,
         )))
     }
@@ -342,7 +342,7 @@ fn wake(mut queue: MutexGuard<'_, Queue>) {
 struct Taken {
     envelopes: Vec<Envelope>,
     gossip: Vec<pb::Leadership>,
-    shard_beats: ShardBeats,
+    shard_heartbeats: ShardHeartbeats,
     connected: Vec<i32>,
 }
 
@@ -350,7 +350,7 @@ impl Queue {
     fn is_empty(&self) -> bool {
         self.envelopes.is_empty()
             && self.gossip.is_empty()
-            && self.shard_beats.is_empty()
+            && self.shard_heartbeats.is_empty()
             && self.connected.is_empty()
     }
 
@@ -378,7 +378,7 @@ impl Queue {
         Taken {
             envelopes,
             gossip: self.gossip.drain(..count).collect(),
-            shard_beats: std::mem::take(&mut self.shard_beats),
+            shard_heartbeats: std::mem::take(&mut self.shard_heartbeats),
             connected: std::mem::take(&mut self.connected),
         }
     }

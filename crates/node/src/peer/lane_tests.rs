@@ -9,7 +9,7 @@ use timberline_consensus::Append;
 
 use super::*;
 use crate::peer::convert::read_batch;
-use crate::peer::limits::ROOM_BYTES_MIN;
+use crate::peer::limits::SEND_WINDOW_BYTES_MIN;
 
 const SMALL: Bounds = Bounds {
     items: 8,
@@ -17,7 +17,7 @@ const SMALL: Bounds = Bounds {
     gossip: 4,
 };
 
-fn beat(commit: u64) -> Envelope {
+fn heartbeat(commit: u64) -> Envelope {
     Envelope {
         group: 1,
         from: 1,
@@ -30,8 +30,8 @@ fn beat(commit: u64) -> Envelope {
     }
 }
 
-fn beats(commits: std::ops::Range<u64>) -> Vec<Envelope> {
-    commits.map(beat).collect()
+fn heartbeats(commits: std::ops::Range<u64>) -> Vec<Envelope> {
+    commits.map(heartbeat).collect()
 }
 
 fn mark(bytes: usize) -> Envelope {
@@ -42,13 +42,13 @@ fn mark(bytes: usize) -> Envelope {
     };
     Envelope {
         body: Body::Snapshot(mark),
-        ..beat(0)
+        ..heartbeat(0)
     }
 }
 
 fn lane(bounds: Bounds) -> (Arc<Lane>, Arc<Counters>) {
     let counters = Arc::new(Counters::default());
-    (Lane::prompt(bounds, Arc::clone(&counters)), counters)
+    (Lane::priority(bounds, Arc::clone(&counters)), counters)
 }
 
 /// Opens an accepted stream and consumes its hello.
@@ -89,12 +89,12 @@ fn commits(batch: &pb::PeerBatch) -> Vec<u64> {
 }
 
 #[test]
-fn what_waits_goes_in_one_batch_in_order() {
+fn queued_messages_are_sent_in_one_ordered_batch() {
     let (lane, counters) = lane(SMALL);
     let mut stream = open(&lane);
     assert_eq!(next_batch(&mut stream), None);
-    assert!(!lane.offer(beats(0..3)));
-    assert!(!lane.offer(beats(3..5)));
+    assert!(!lane.offer(heartbeats(0..3)));
+    assert!(!lane.offer(heartbeats(3..5)));
     lane.offer_gossip(vec![pb::Leadership::default(); 2]);
     let batch = next_batch(&mut stream).unwrap();
     assert_eq!(commits(&batch), [0, 1, 2, 3, 4]);
@@ -110,27 +110,27 @@ fn what_waits_goes_in_one_batch_in_order() {
 }
 
 #[test]
-fn a_drop_episode_is_told_once_and_ends_when_there_is_room() {
+fn drops_are_reported_once_until_there_is_space() {
     let (lane, counters) = lane(SMALL);
     let mut stream = open(&lane);
-    assert!(lane.offer(beats(0..10)), "two do not fit");
-    assert!(!lane.offer(beats(10..11)), "told before");
+    assert!(lane.offer(heartbeats(0..10)), "two do not fit");
+    assert!(!lane.offer(heartbeats(10..11)), "told before");
     assert_eq!(counters.totals().messages_dropped, 3);
     assert_eq!(
         commits(&next_batch(&mut stream).unwrap()),
         (0..8).collect::<Vec<_>>()
     );
-    assert!(!lane.offer(beats(0..8)));
-    assert!(lane.offer(beats(8..9)), "a new episode");
+    assert!(!lane.offer(heartbeats(0..8)));
+    assert!(lane.offer(heartbeats(8..9)), "a new episode");
     lane.offer_gossip(vec![pb::Leadership::default(); 5]);
     assert_eq!(counters.totals().leaderships_dropped, 1);
 }
 
 #[test]
 fn batches_are_bounded_and_a_large_envelope_goes_alone() {
-    let (lane, _) = lane(Bounds::PROMPT);
+    let (lane, _) = lane(Bounds::PRIORITY);
     let mut stream = open(&lane);
-    lane.offer(beats(0..BATCH_MESSAGES as u64 + 1));
+    lane.offer(heartbeats(0..BATCH_MESSAGES as u64 + 1));
     let mut beats = || commits(&next_batch(&mut stream).unwrap()).len();
     assert_eq!([beats(), beats()], [BATCH_MESSAGES, 1]);
     lane.offer(vec![mark(10), mark(3 * BATCH_BYTES), mark(10), mark(10)]);
@@ -142,12 +142,12 @@ fn batches_are_bounded_and_a_large_envelope_goes_alone() {
 fn an_empty_queue_takes_one_that_is_larger_than_it() {
     let (lane, counters) = lane(SMALL);
     assert!(!lane.offer(vec![mark(1 << 20)]));
-    assert!(lane.offer(beats(0..1)));
+    assert!(lane.offer(heartbeats(0..1)));
     assert_eq!(counters.totals().messages_dropped, 1);
 }
 
 #[test]
-fn what_no_receiver_takes_is_not_sent() {
+fn oversized_messages_are_not_sent() {
     let (lane, counters) = lane(SMALL);
     let frames = Vec::new();
     let mut append = Append {
@@ -172,7 +172,10 @@ fn what_no_receiver_takes_is_not_sent() {
     };
     append.frames = vec![frame; BATCH_FRAMES + 1];
     let body = Body::Append(append);
-    assert!(lane.offer(vec![Envelope { body, ..beat(0) }]));
+    assert!(lane.offer(vec![Envelope {
+        body,
+        ..heartbeat(0)
+    }]));
     assert_eq!(counters.totals().messages_dropped, 1);
     let mut stream = open(&lane);
     assert_eq!(next_batch(&mut stream), None);
@@ -181,22 +184,25 @@ fn what_no_receiver_takes_is_not_sent() {
 #[test]
 fn a_broker_that_is_down_gets_nothing_old() {
     let (lane, counters) = lane(SMALL);
-    assert!(!lane.offer(beats(0..2)), "the first attempt is under way");
+    assert!(
+        !lane.offer(heartbeats(0..2)),
+        "the first attempt is under way"
+    );
     assert!(lane.down());
-    assert!(!lane.offer(beats(2..3)), "told before");
+    assert!(!lane.offer(heartbeats(2..3)), "told before");
     assert!(!lane.down());
     assert_eq!(counters.totals().messages_dropped, 3);
     let mut stream = open(&lane);
     assert!(lane.up(), "some were dropped");
     assert!(!lane.up());
-    lane.offer(beats(3..4));
+    lane.offer(heartbeats(3..4));
     assert_eq!(commits(&next_batch(&mut stream).unwrap()), [3]);
 }
 
 #[test]
 fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
     let (lane, _) = lane(SMALL);
-    lane.offer(beats(0..1));
+    lane.offer(heartbeats(0..1));
     let (accept, accepted) = oneshot::channel();
     let mut old = lane.stream(pb::PeerHello::default(), accepted);
     assert!(matches!(poll(&mut old), Poll::Ready(Some(_))));
@@ -224,24 +230,24 @@ fn bulk() -> (Arc<Lane>, Arc<AtomicUsize>) {
 }
 
 #[test]
-fn a_bulk_lane_tells_once_when_it_has_room_and_drops_nothing_but_without_a_connection() {
+fn a_bulk_lane_notifies_once_and_drops_only_when_disconnected() {
     let (lane, told) = bulk();
     let told = || told.load(Ordering::Relaxed);
     let mut stream = open(&lane);
-    while lane.room() > 0 {
-        lane.offer(vec![mark(ROOM_BYTES_MIN / 4)]);
+    while lane.send_capacity() > 0 {
+        lane.offer(vec![mark(SEND_WINDOW_BYTES_MIN / 4)]);
     }
-    lane.want_room();
+    lane.request_capacity();
     assert_eq!(told(), 0);
     while next_batch(&mut stream).is_some() {}
-    assert_eq!((told(), lane.room()), (1, ROOM_BYTES_MIN));
-    lane.want_room();
+    assert_eq!((told(), lane.send_capacity()), (1, SEND_WINDOW_BYTES_MIN));
+    lane.request_capacity();
     assert_eq!(told(), 2, "there is room already");
     lane.offer(vec![mark(10)]);
     assert!(lane.down());
-    assert_eq!((lane.room(), lane.queued_bytes()), (0, 0));
-    lane.want_room();
+    assert_eq!((lane.send_capacity(), lane.queued_bytes()), (0, 0));
+    lane.request_capacity();
     assert_eq!(told(), 2);
     lane.up();
-    assert_eq!((told(), lane.room()), (3, ROOM_BYTES_MIN));
+    assert_eq!((told(), lane.send_capacity()), (3, SEND_WINDOW_BYTES_MIN));
 }

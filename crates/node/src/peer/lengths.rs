@@ -43,12 +43,12 @@ impl Lengths {
             };
             self.head.push(*byte);
             bytes = rest;
-            self.judge()?;
+            self.validate()?;
         }
     }
 
     /// Validates the header once it is complete, then skips the rest of the message.
-    fn judge(&mut self) -> Result<(), ApiError> {
+    fn validate(&mut self) -> Result<(), ApiError> {
         let Some(([_, length @ ..], field)) = self.head.split_first_chunk::<PREFIX_BYTES>() else {
             return Ok(());
         };

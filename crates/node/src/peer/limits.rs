@@ -19,27 +19,27 @@ pub(super) const ENVELOPE_BYTES_MAX: usize = PAYLOAD_LEN_MAX + BATCH_BYTES;
 /// encoding overhead.
 pub(super) const MESSAGE_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + BATCH_BYTES + (4 << 20);
 /// Maximum response size on a stream.
-pub(super) const ANSWER_BYTES_MAX: usize = 64 << 10;
+pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum request or response size of a unary call.
 pub(super) const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// Overhead of a queued envelope in addition to its payload.
 pub(super) const ENVELOPE_OVERHEAD_BYTES: usize = 128;
 /// Capacity of the priority queue to one broker.
-pub(super) const PROMPT_QUEUE_ITEMS: usize = 65_536;
-/// See [`PROMPT_QUEUE_ITEMS`].
-pub(super) const PROMPT_QUEUE_BYTES: usize = 16 << 20;
+pub(super) const PRIORITY_QUEUE_ITEMS: usize = 65_536;
+/// See [`PRIORITY_QUEUE_ITEMS`].
+pub(super) const PRIORITY_QUEUE_BYTES: usize = 16 << 20;
 /// Maximum queued leadership updates per broker: two for every partition.
 pub(super) const GOSSIP_QUEUE_ITEMS: usize = 200_000;
 /// Approximate payload of a batch of entries. Later entries wait until it is sent.
 pub(super) const BULK_BATCH_BYTES: usize = 256 << 10;
 /// Minimum capacity of a bulk lane, which otherwise holds what the connection sends in
-/// [`ROOM_TIME`]. One message may exceed it.
-pub(super) const ROOM_BYTES_MIN: usize = 64 << 10;
-/// Upper bound of the send window; see [`ROOM_BYTES_MIN`].
-pub(super) const ROOM_BYTES_MAX: usize = 4 << 20;
+/// [`SEND_WINDOW_TIME`]. One message may exceed it.
+pub(super) const SEND_WINDOW_BYTES_MIN: usize = 64 << 10;
+/// Upper bound of the send window; see [`SEND_WINDOW_BYTES_MIN`].
+pub(super) const SEND_WINDOW_BYTES_MAX: usize = 4 << 20;
 /// Long enough for a shard to refill the lane.
-pub(super) const ROOM_TIME: Duration = Duration::from_millis(20);
+pub(super) const SEND_WINDOW_TIME: Duration = Duration::from_millis(20);
 
 /// Bytes of entries allowed in the priority queue: few enough not to delay heartbeats.
 pub(super) const BESIDE_BYTES: usize = 64 << 10;
@@ -51,7 +51,7 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// HTTP/2 flow-control window per connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Send buffer of a priority stream. Kept small so that waiting messages are batched.
-pub(super) const PROMPT_SEND_BYTES: usize = 256 << 10;
+pub(super) const PRIORITY_SEND_BYTES: usize = 256 << 10;
 /// Maximum bytes that a bulk stream buffers for the socket.
 pub(super) const BULK_SEND_BYTES: usize = 64 << 10;
 /// Unsent bytes that the kernel may hold for a bulk connection. Excludes bytes in flight, so
@@ -75,13 +75,13 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for receiving a hello or its response.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which a priority connection is pinged.
-pub(super) const PROMPT_KEEPALIVE: Duration = Duration::from_secs(1);
+pub(super) const PRIORITY_KEEPALIVE: Duration = Duration::from_secs(1);
 /// Timeout for the ping's response.
-pub(super) const PROMPT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Like [`PROMPT_KEEPALIVE`], for other outgoing connections and all incoming ones.
+pub(super) const PRIORITY_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Like [`PRIORITY_KEEPALIVE`], for other outgoing connections and all incoming ones.
 pub(super) const BULK_KEEPALIVE: Duration = Duration::from_secs(5);
-/// Like [`PROMPT_KEEPALIVE_TIMEOUT`], but long, because pings queue after megabytes of entries. The
-/// priority connection detects dead peers and closes this one too.
+/// Like [`PRIORITY_KEEPALIVE_TIMEOUT`], but long, because pings queue after megabytes of entries.
+/// The priority connection detects dead peers and closes this one too.
 pub(super) const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A bulk connection fails if sent data stays unacknowledged for this long.
 pub(super) const BULK_SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -92,7 +92,7 @@ pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Maximum reconnect backoff.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The backoff is reset after a connection has lasted this long.
-pub(super) const SOUND_AFTER: Duration = Duration::from_secs(1);
+pub(super) const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for `Status`.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for `Join`, which waits for a commit.

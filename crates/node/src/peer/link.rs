@@ -19,19 +19,19 @@ use super::Peers;
 use super::connection::{Connection, Failure, PacketSize, Use, unreachable};
 use super::hello::{LaneId, NO_CLUSTER_YET, VERSION_MIN};
 use super::lane::{Bounds, Lane};
-use super::limits::{ANSWER_BYTES_MAX, BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, SOUND_AFTER};
-use crate::quiet::Quiet;
+use super::limits::{BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, RESPONSE_BYTES_MAX, STABLE_AFTER};
+use crate::quiet::LogLimiter;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
 /// An unreachable broker is logged after this delay, which is longer than a restart, and then every
-/// [`TOLD_EVERY`].
-const TOLD_AFTER: Duration = Duration::from_secs(5);
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+/// [`LOG_INTERVAL`].
+const LOG_DELAY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The connections to one broker. Dropping the link closes them.
 pub(super) struct Link {
     pub(super) address: String,
-    pub(super) prompt: Arc<Line>,
+    pub(super) priority: Arc<Line>,
     pub(super) bulk: Arc<Line>,
     tasks: [AbortHandle; 2],
 }
@@ -62,16 +62,16 @@ impl Link {
                 directory: Mutex::new(None),
                 connection: Mutex::new(None),
                 last_error: Mutex::new(None),
-                refusals: Quiet::default(),
+                rejections: LogLimiter::default(),
                 packets: Arc::default(),
             })
         };
         let counters = || Arc::clone(peers.counters());
-        let lane = Lane::prompt(Bounds::PROMPT, counters());
-        let prompt = line(Use::Prompt, vec![(LaneId::Prompt, lane)]);
+        let lane = Lane::priority(Bounds::PRIORITY, counters());
+        let prompt = line(Use::Priority, vec![(LaneId::Priority, lane)]);
         let bulk_lane = |shard| {
             let peers = peers.clone();
-            let has_room = move || peers.tell(|handler| handler.has_room(shard));
+            let has_room = move || peers.notify(|handler| handler.capacity_available(shard));
             (
                 LaneId::Bulk(shard),
                 Lane::bulk(Box::new(has_room), counters()),
@@ -82,26 +82,26 @@ impl Link {
             [&prompt, &bulk].map(|line| tokio::spawn(Arc::clone(line).run()).abort_handle());
         Link {
             address: address.to_owned(),
-            prompt,
+            priority: prompt,
             bulk,
             tasks,
         }
     }
 
     /// The priority lane.
-    pub(super) fn prompt_lane(&self) -> &Lane {
+    pub(super) fn priority_lane(&self) -> &Lane {
         // A priority connection has exactly one lane.
-        &self.prompt.lanes[0].1
+        &self.priority.lanes[0].1
     }
 
     /// Completes when the current priority connection closes because the peer is dead or hung.
     pub(super) async fn lost(&self) {
-        self.prompt.dead.notified().await;
+        self.priority.dead.notified().await;
     }
 
     /// Total bytes in all send queues.
     pub(super) fn queued_bytes(&self) -> usize {
-        let lanes = self.prompt.lanes.iter().chain(&self.bulk.lanes);
+        let lanes = self.priority.lanes.iter().chain(&self.bulk.lanes);
         lanes.map(|(_, lane)| lane.queued_bytes()).sum()
     }
 
@@ -134,17 +134,17 @@ pub(super) struct Line {
     pub(super) connection: Mutex<Option<Connection>>,
     pub(super) last_error: Mutex<Option<ApiError>>,
     /// Rejections that were already logged.
-    refusals: Quiet<Option<Reason>>,
+    rejections: LogLimiter<Option<Reason>>,
     pub(super) packets: Arc<PacketSize>,
 }
 
 /// A peer's responses on an outgoing stream.
-type Answers = Incoming<hyper::body::Incoming, pb::PeerAnswer>;
+type Responses = Incoming<hyper::body::Incoming, pb::PeerAnswer>;
 
 /// A connection on which the peer accepted all streams.
 struct Established {
     connection: Connection,
-    answers: Vec<Answers>,
+    responses: Vec<Responses>,
     /// Messages were dropped before the connection was established.
     dropped: bool,
 }
@@ -155,7 +155,7 @@ impl Line {
         let mut backoff = Backoff::default();
         // Whether the last disconnect may still turn out to be an exit of the peer's process.
         let mut was_up = false;
-        let mut tell_at = Instant::now() + TOLD_AFTER;
+        let mut log_at = Instant::now() + LOG_DELAY;
         loop {
             match self.dial().await {
                 Ok(established) => {
@@ -164,22 +164,22 @@ impl Line {
                     let why = self.end(established).await;
                     self.lost(&why);
                     was_up = true;
-                    tell_at = Instant::now() + TOLD_AFTER;
-                    if since.elapsed() >= SOUND_AFTER {
+                    log_at = Instant::now() + LOG_DELAY;
+                    if since.elapsed() >= STABLE_AFTER {
                         backoff = Backoff::default();
                     }
                 }
                 Err(failure) => {
-                    if self.purpose == Use::Prompt && Instant::now() >= tell_at {
-                        tell_at = Instant::now() + TOLD_EVERY;
+                    if self.purpose == Use::Priority && Instant::now() >= log_at {
+                        log_at = Instant::now() + LOG_INTERVAL;
                         let error = &failure.error;
                         let next = error.reason.unwrap_or(Reason::PeerUnreachable).advice();
                         tracing::warn!(broker = self.broker, address = self.address, %error, next, "a broker is not connected");
                     }
                     let refused = failure.refused;
                     self.failed(failure);
-                    if refused && std::mem::take(&mut was_up) && self.purpose == Use::Prompt {
-                        self.peers.tell(|handler| handler.lost(self.broker, true));
+                    if refused && std::mem::take(&mut was_up) && self.purpose == Use::Priority {
+                        self.peers.notify(|handler| handler.lost(self.broker, true));
                     }
                 }
             }
@@ -202,18 +202,18 @@ impl Line {
             .lanes
             .iter()
             .map(|(id, lane)| self.greet(&connection, *id, lane));
-        let mut answers = Vec::with_capacity(self.lanes.len());
+        let mut responses = Vec::with_capacity(self.lanes.len());
         let mut dropped = false;
         for ((_, lane), (accepted, answer)) in self.lanes.iter().zip(try_join_all(greetings).await?)
         {
             dropped |= lane.up();
             // Fails only if the stream has ended, which its responses will show.
             let _ = accepted.send(());
-            answers.push(answer);
+            responses.push(answer);
         }
         Ok(Established {
             connection,
-            answers,
+            responses,
             dropped,
         })
     }
@@ -225,7 +225,7 @@ impl Line {
         connection: &Connection,
         id: LaneId,
         lane: &Arc<Lane>,
-    ) -> Result<(oneshot::Sender<()>, Answers), Failure> {
+    ) -> Result<(oneshot::Sender<()>, Responses), Failure> {
         let (accept, accepted) = oneshot::channel();
         let newest = self.peers.newest_version();
         let hello = self.peers.hello(id).to_wire(self.broker, newest);
@@ -237,13 +237,13 @@ impl Line {
                 .parse()
                 .map_err(|error| unreachable(&self.address, error))?;
             let mut channel = connection.clone();
-            let answers = pieces::exchange(&mut channel, uri, stream, ANSWER_BYTES_MAX);
-            let mut answers: Answers = answers.await.map_err(refused)?;
-            let first = answers.message().await.map_err(refused)?;
+            let responses = pieces::exchange(&mut channel, uri, stream, RESPONSE_BYTES_MAX);
+            let mut responses: Responses = responses.await.map_err(refused)?;
+            let first = responses.message().await.map_err(refused)?;
             let accepted = self.check_accepted(first)?;
             self.version.store(accepted.version, Ordering::Relaxed);
             *self.directory.lock() = Uuid::from_slice(&accepted.directory_id).ok();
-            Ok((accept, answers))
+            Ok((accept, responses))
         };
         tokio::time::timeout(HELLO_TIMEOUT, exchange)
             .await
@@ -277,12 +277,13 @@ impl Line {
         *self.last_error.lock() = None;
         self.connected.store(true, Ordering::SeqCst);
         self.peers.counters().connected();
-        if self.purpose == Use::Prompt {
-            self.peers.tell(|handler| handler.connected(self.broker));
+        if self.purpose == Use::Priority {
+            self.peers.notify(|handler| handler.connected(self.broker));
         } else if established.dropped {
             // A leader that probed over the priority connection may assume that its entries were
             // sent.
-            self.peers.tell(|handler| handler.unreachable(self.broker));
+            self.peers
+                .notify(|handler| handler.unreachable(self.broker));
         }
     }
 
@@ -290,12 +291,12 @@ impl Line {
     /// others.
     async fn end(&self, established: Established) -> ApiError {
         let ends = established
-            .answers
+            .responses
             .into_iter()
-            .map(|answers| Box::pin(end_of(answers, &self.address)));
+            .map(|responses| Box::pin(end_of(responses, &self.address)));
         let dead = async {
             match self.purpose {
-                Use::Prompt => std::future::pending().await,
+                Use::Priority => std::future::pending().await,
                 Use::Bulk => self.dead.notified().await,
             }
         };
@@ -304,7 +305,7 @@ impl Line {
             () = dead => unreachable(&self.address, "the priority connection closed"),
         };
         drop(established.connection);
-        if self.purpose == Use::Prompt {
+        if self.purpose == Use::Priority {
             self.dead.notify_waiters();
         }
         why
@@ -322,8 +323,8 @@ impl Line {
                 lane.down();
             }
         }
-        self.peers.tell(|handler| match self.purpose {
-            Use::Prompt => handler.lost(self.broker, false),
+        self.peers.notify(|handler| match self.purpose {
+            Use::Priority => handler.lost(self.broker, false),
             Use::Bulk => handler.unreachable(self.broker),
         });
     }
@@ -338,10 +339,10 @@ impl Line {
         let refused = reason != Some(Reason::PeerUnreachable);
         if refused {
             self.peers
-                .tell(|handler| handler.refused(self.broker, &failure.error));
+                .notify(|handler| handler.refused(self.broker, &failure.error));
         }
         let is_news = refused && failure.error.message != NO_CLUSTER_YET;
-        match is_news.then(|| self.refusals.due(reason)).flatten() {
+        match is_news.then(|| self.rejections.due(reason)).flatten() {
             Some(left_out) => {
                 // Only errors returned by a broker carry a reason.
                 let what = match reason {
@@ -355,14 +356,15 @@ impl Line {
             }
         }
         if began {
-            self.peers.tell(|handler| handler.unreachable(self.broker));
+            self.peers
+                .notify(|handler| handler.unreachable(self.broker));
         }
     }
 }
 
 /// Waits for a response stream to end.
-async fn end_of(mut answers: Answers, address: &str) -> ApiError {
-    match answers.message().await {
+async fn end_of(mut responses: Responses, address: &str) -> ApiError {
+    match responses.message().await {
         Ok(Some(pb::PeerAnswer {
             answer: Some(Answer::Goodbye(goodbye)),
         })) => unreachable(address, goodbye.why),

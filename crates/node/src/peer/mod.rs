@@ -23,7 +23,6 @@
 //! This module knows no groups or metadata. The [`PeerHandler`] admits peers and interprets
 //! messages.
 
-mod ask;
 mod cluster_id;
 mod connection;
 mod convert;
@@ -34,13 +33,14 @@ mod lane;
 mod lengths;
 mod limits;
 mod link;
-mod room;
+mod liveness;
+mod requests;
+mod send_window;
 mod server;
 mod sessions;
 mod stats;
 #[cfg(test)]
 mod tests;
-mod turning;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -70,21 +70,21 @@ use limits::{
     BESIDE_BYTES, CALL_BYTES_MAX, JOIN_TIMEOUT, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT,
 };
 use link::Link;
+use liveness::ShardLiveness;
 use stats::Counters;
-use turning::TurningShards;
 
-pub(crate) use ask::question;
-pub(crate) use convert::ShardBeats;
+pub(crate) use convert::ShardHeartbeats;
 pub(crate) use handler::PeerHandler;
 pub(crate) use hello::{
     Hello, KNOWS_BOOTS, KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, LaneId, NO_CLUSTER_YET,
     VERSION_MAX,
 };
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
+pub(crate) use requests::internal_request;
 pub(crate) use stats::PeerStats;
 
 /// The capacity when there is no link.
-const NO_ROOM: SendCapacity = SendCapacity {
+const NO_CAPACITY: SendCapacity = SendCapacity {
     bytes: 0,
     priority: 0,
 };
@@ -103,7 +103,7 @@ pub(crate) struct PeerIdentity {
     /// Distinguishes this boot from a boot of a copy of the directory.
     pub(crate) boot_id: u64,
     /// The last group commit found in the journal at startup.
-    pub(crate) recovered_cycle: u64,
+    pub(crate) recovered_group_commit: u64,
     /// The HOST:PORT advertised to peers.
     pub(crate) address: String,
     /// The peer listener's address.
@@ -134,7 +134,7 @@ pub(crate) struct PeerInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerState {
     /// The priority connection is up.
-    pub(crate) prompt: bool,
+    pub(crate) priority: bool,
     /// The bulk connection is up.
     pub(crate) bulk: bool,
     /// The last connection error.
@@ -153,14 +153,17 @@ impl Segments {
     ///
     /// # Errors
     /// `PEER_UNREACHABLE`, `TIMEOUT`, or the error returned by the peer.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         request: pb::SnapshotRequest,
     ) -> Result<pb::SnapshotResponse, ApiError> {
-        let way = (Some(self.connection.clone()), self.tls.clone());
-        call(&self.address, SEGMENT_TIMEOUT, way, async |mut client| {
-            client.snapshot(request).await
-        })
+        let transport = (Some(self.connection.clone()), self.tls.clone());
+        call(
+            &self.address,
+            SEGMENT_TIMEOUT,
+            transport,
+            async |mut client| client.snapshot(request).await,
+        )
         .await
     }
 }
@@ -176,7 +179,7 @@ struct Shared {
     /// TLS for outgoing connections. `None` for plaintext.
     tls: Option<Arc<BrokerTls>>,
     shards: u16,
-    turning: TurningShards,
+    turning: ShardLiveness,
     /// Empty until the cluster is bootstrapped or joined. No link connects before then.
     cluster: watch::Sender<String>,
     /// Set by `start` and cleared by `close`, because the handler usually holds a `Peers`, forming
@@ -211,7 +214,7 @@ impl Peers {
                 identity,
                 tls,
                 shards,
-                turning: TurningShards::new(shards),
+                turning: ShardLiveness::new(shards),
                 cluster: watch::Sender::new(String::new()),
                 started: RwLock::new(None),
                 links: ArcSwap::default(),
@@ -278,7 +281,7 @@ impl Peers {
                 known.get(broker).is_some_and(|i| i.address == link.address)
             });
             let cut = before.iter().filter(|(broker, link)| {
-                !kept.contains_key(broker) && link.prompt.connected.load(Ordering::SeqCst)
+                !kept.contains_key(broker) && link.priority.connected.load(Ordering::SeqCst)
             });
             let cut = cut.map(|(broker, _)| *broker).collect();
             shared.links.store(Arc::new(kept));
@@ -286,7 +289,7 @@ impl Peers {
         };
         // Report lost links before a new link can report that it is connected.
         for broker in cut {
-            self.tell(|handler| handler.lost(broker, false));
+            self.notify(|handler| handler.lost(broker, false));
         }
         let known = shared.known.lock();
         let Some(started) = shared.started.read().clone() else {
@@ -308,12 +311,12 @@ impl Peers {
     /// [`PeerHandler::connected`] is called once the link is up.
     pub(crate) fn send(&self, broker: i32, messages: Vec<Envelope>) {
         let links = self.shared.links.load();
-        let lane = links.get(&broker).map(|link| link.prompt_lane());
+        let lane = links.get(&broker).map(|link| link.priority_lane());
         self.offer(broker, lane, messages);
     }
 
-    /// Like [`Peers::send`], but for the entries of one shard's Raft groups. Check [`Peers::room`]
-    /// first.
+    /// Like [`Peers::send`], but for the entries of one shard's Raft groups. Check
+    /// [`Peers::send_capacity`] first.
     pub(crate) fn send_entries(&self, broker: i32, shard: u16, entries: Vec<Envelope>) {
         let links = self.shared.links.load();
         let lane = links.get(&broker).and_then(|link| link.bulk_lane(shard));
@@ -327,50 +330,50 @@ impl Peers {
             return;
         };
         if lane.offer(messages) {
-            self.tell(|handler| handler.unreachable(broker));
+            self.notify(|handler| handler.unreachable(broker));
         }
     }
 
     /// The free capacity for a shard's entries to a broker.
-    pub(crate) fn room(&self, broker: i32, shard: u16) -> SendCapacity {
+    pub(crate) fn send_capacity(&self, broker: i32, shard: u16) -> SendCapacity {
         let links = self.shared.links.load();
         let link = links.get(&broker);
         let lane = link.and_then(|link| Some((link, link.bulk_lane(shard)?)));
-        lane.map_or(NO_ROOM, |(link, lane)| SendCapacity {
-            bytes: lane.room(),
-            priority: BESIDE_BYTES.saturating_sub(link.prompt_lane().queued_bytes()),
+        lane.map_or(NO_CAPACITY, |(link, lane)| SendCapacity {
+            bytes: lane.send_capacity(),
+            priority: BESIDE_BYTES.saturating_sub(link.priority_lane().queued_bytes()),
         })
     }
 
-    /// Requests a call to [`PeerHandler::has_room`], possibly immediate, when the shard can send
-    /// more. Does nothing without a link.
-    pub(crate) fn want_room(&self, broker: i32, shard: u16) {
+    /// Requests a call to [`PeerHandler::capacity_available`], possibly immediate, when the shard
+    /// can send more. Does nothing without a link.
+    pub(crate) fn request_capacity(&self, broker: i32, shard: u16) {
         let links = self.shared.links.load();
         if let Some(lane) = links.get(&broker).and_then(|link| link.bulk_lane(shard)) {
-            lane.want_room();
+            lane.request_capacity();
         }
     }
 
-    /// Records a shard's heartbeat, which [`Peers::keep_beating`] sends to peers.
-    pub(crate) fn shard_beat(&self, shard: u16) {
-        self.shared.turning.beat(shard);
+    /// Records a shard's heartbeat, which [`Peers::send_heartbeats`] sends to peers.
+    pub(crate) fn shard_heartbeat(&self, shard: u16) {
+        self.shared.turning.heartbeat(shard);
     }
 
     /// Periodically sends shard heartbeats on the priority connections, skipping brokers known to
     /// be down.
-    pub(crate) async fn keep_beating(self, interval: Duration, synced_cycle: impl Fn() -> u64) {
+    pub(crate) async fn send_heartbeats(self, interval: Duration, synced_cycle: impl Fn() -> u64) {
         let mut beat = tokio::time::interval(interval);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             beat.tick().await;
             // Shards have their own timers, so a heartbeat may just miss an interval.
             let mut alive = self.shared.turning.within(interval * 3 / 2);
-            alive.synced_cycle = synced_cycle();
+            alive.synced_group_commit = synced_cycle();
             if alive.is_empty() {
                 continue;
             }
             for link in self.shared.links.load().values() {
-                link.prompt_lane().offer_shard_beats(alive);
+                link.priority_lane().offer_shard_heartbeats(alive);
             }
         }
     }
@@ -379,16 +382,16 @@ impl Peers {
     /// are dropped and counted, so resend everything on [`PeerHandler::connected`].
     pub(crate) fn gossip(&self, broker: i32, leaderships: Vec<pb::Leadership>) {
         match self.shared.links.load().get(&broker) {
-            Some(link) => link.prompt_lane().offer_gossip(leaderships),
+            Some(link) => link.priority_lane().offer_gossip(leaderships),
             None => self.shared.counters.gossip_dropped(leaderships.len()),
         }
     }
 
     /// Reports this broker's connections to all peers. Never blocks.
-    pub(crate) fn tell_connected(&self, brokers: &BTreeSet<i32>) {
+    pub(crate) fn report_connected(&self, brokers: &BTreeSet<i32>) {
         for link in self.shared.links.load().values() {
             let brokers = brokers.iter().copied().collect();
-            link.prompt_lane().offer_connected(brokers);
+            link.priority_lane().offer_connected(brokers);
         }
     }
 
@@ -420,11 +423,14 @@ impl Peers {
         request: pb::StatusRequest,
     ) -> Result<pb::StatusResponse, ApiError> {
         let link = self.link(broker)?;
-        let ready = link.prompt.connection.lock().clone();
-        let way = (ready, self.tls());
-        call(&link.address, STATUS_TIMEOUT, way, async |mut client| {
-            client.status(request).await
-        })
+        let ready = link.priority.connection.lock().clone();
+        let transport = (ready, self.tls());
+        call(
+            &link.address,
+            STATUS_TIMEOUT,
+            transport,
+            async |mut client| client.status(request).await,
+        )
         .await
     }
 
@@ -469,8 +475,8 @@ impl Peers {
     ) -> Result<pb::ForwardResponse, ApiError> {
         let link = self.link(broker)?;
         let ready = link.bulk.connection.lock().clone();
-        let way = (ready, self.tls());
-        call(&link.address, timeout, way, async |mut client| {
+        let transport = (ready, self.tls());
+        call(&link.address, timeout, transport, async |mut client| {
             client.forward(self.within_cluster(request)).await
         })
         .await
@@ -499,9 +505,9 @@ impl Peers {
     pub(crate) fn state(&self, broker: i32) -> Option<PeerState> {
         let links = self.shared.links.load();
         let link = links.get(&broker)?;
-        let error = link.prompt.last_error.lock().clone();
+        let error = link.priority.last_error.lock().clone();
         Some(PeerState {
-            prompt: link.prompt.connected.load(Ordering::SeqCst),
+            priority: link.priority.connected.load(Ordering::SeqCst),
             bulk: link.bulk.connected.load(Ordering::SeqCst),
             last_error: error.or_else(|| link.bulk.last_error.lock().clone()),
         })
@@ -515,7 +521,7 @@ impl Peers {
     /// The data directory that a broker reported on its latest connection, if any.
     pub(crate) fn directory_of(&self, broker: i32) -> Option<Uuid> {
         let links = self.shared.links.load();
-        *links.get(&broker)?.prompt.directory.lock()
+        *links.get(&broker)?.priority.directory.lock()
     }
 
     /// Marks this directory as rolled back, so that peers may admit it. Returns whether it was
@@ -540,7 +546,7 @@ impl Peers {
         let links = self.shared.links.load();
         let spoken = links
             .values()
-            .map(|link| link.prompt.version.load(Ordering::Relaxed));
+            .map(|link| link.priority.version.load(Ordering::Relaxed));
         Versions {
             common: spoken.filter(|version| *version > 0).fold(newest, u32::min),
             newest,
@@ -550,7 +556,7 @@ impl Peers {
     /// The last protocol version negotiated with a broker, if any.
     pub(crate) fn version_of(&self, broker: i32) -> Option<u32> {
         let links = self.shared.links.load();
-        let version = links.get(&broker)?.prompt.version.load(Ordering::Relaxed);
+        let version = links.get(&broker)?.priority.version.load(Ordering::Relaxed);
         (version > 0).then_some(version)
     }
 
@@ -604,7 +610,7 @@ impl Peers {
     }
 
     /// Calls the handler, if there is one, without holding any lock.
-    fn tell(&self, what: impl FnOnce(&dyn PeerHandler)) {
+    fn notify(&self, what: impl FnOnce(&dyn PeerHandler)) {
         let handler = self
             .shared
             .started
@@ -624,7 +630,7 @@ impl Peers {
             directory: identity.directory,
             boot: identity.boot,
             boot_id: identity.boot_id,
-            recovered_cycle: identity.recovered_cycle,
+            recovered_group_commit: identity.recovered_group_commit,
             is_older: self.is_older(),
             rack: identity.rack.clone(),
             address: identity.address.clone(),
@@ -644,7 +650,7 @@ impl Peers {
     /// Skips the reconnect backoff for a broker that has shown signs of life.
     fn nudge(&self, broker: i32) {
         if let Some(link) = self.shared.links.load().get(&broker) {
-            link.prompt.kick.notify_waiters();
+            link.priority.kick.notify_waiters();
             link.bulk.kick.notify_waiters();
         }
     }
@@ -669,13 +675,13 @@ impl Peers {
 }
 
 /// An existing connection, and the TLS settings for opening a new one.
-type Way = (Option<Connection>, Option<ClientTls>);
+type Transport = (Option<Connection>, Option<ClientTls>);
 
 /// Makes a unary call on the existing connection, or on a new one if there is none.
 async fn call<R>(
     address: &str,
     timeout: Duration,
-    (ready, tls): Way,
+    (ready, tls): Transport,
     ask: impl AsyncFnOnce(
         PeerCallServiceClient<Connection>,
     ) -> Result<tonic::Response<R>, tonic::Status>,

@@ -28,13 +28,13 @@ use super::limits::{
 use super::sessions::{Session, Sessions};
 use super::{PeerHandler, PeerInfo, Peers};
 use crate::listen::{Listener, Origin};
-use crate::quiet::Quiet;
+use crate::quiet::LogLimiter;
 
 /// A stream has two responses: the acceptance and the reason for closing.
-const ANSWERS: usize = 2;
+const RESPONSES: usize = 2;
 /// Interval for rechecking a peer's admission. A removed broker briefly remains in the metadata
 /// group, and there is no event when that ends.
-const JUDGE_EVERY: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves until [`Peers::close`].
 pub(super) fn serve(
@@ -48,7 +48,7 @@ pub(super) fn serve(
         peers,
         handler,
         handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
-        refusals: Arc::default(),
+        rejections: Arc::default(),
     };
     let router = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -77,7 +77,7 @@ struct Service {
     sessions: Arc<Sessions>,
     handshakes: Arc<Semaphore>,
     /// Rejections that were already logged.
-    refusals: Arc<Quiet<(Option<IpAddr>, Option<Reason>)>>,
+    rejections: Arc<LogLimiter<(Option<IpAddr>, Option<Reason>)>>,
 }
 
 impl Service {
@@ -134,7 +134,7 @@ impl PeerService for Service {
         let (hello, version, has_checksums, session) = entered.map_err(|error| {
             if error.message != NO_CLUSTER_YET
                 && let Some(left_out) = self
-                    .refusals
+                    .rejections
                     .due((from.map(|from| from.ip()), error.reason))
             {
                 tracing::warn!(?from, %error, left_out, "a peer was refused");
@@ -142,13 +142,13 @@ impl PeerService for Service {
             error.to_status()
         })?;
         tracing::debug!(broker = hello.broker_id, lane = ?hello.lane, boot = hello.boot, "accepted a peer stream");
-        let (answers, out) = mpsc::channel(ANSWERS);
+        let (responses, out) = mpsc::channel(RESPONSES);
         let accepted = Answer::Accepted(self.peers.accepted(version));
         // The channel has space for the first response.
-        let _ = answers.try_send(Ok(pb::PeerAnswer {
+        let _ = responses.try_send(Ok(pb::PeerAnswer {
             answer: Some(accepted),
         }));
-        if hello.lane == LaneId::Prompt && !hello.address.is_empty() {
+        if hello.lane == LaneId::Priority && !hello.address.is_empty() {
             let info = PeerInfo {
                 address: hello.address.clone(),
                 rack: hello.rack.clone(),
@@ -162,7 +162,7 @@ impl PeerService for Service {
             hello,
             has_checksums,
             session,
-            answers,
+            responses,
         };
         tokio::spawn(receiver.run(inbound));
         Ok(Response::new(ReceiverStream::new(out)))
@@ -175,7 +175,7 @@ struct Receiver {
     hello: Hello,
     has_checksums: bool,
     session: Session,
-    answers: mpsc::Sender<Result<pb::PeerAnswer, Status>>,
+    responses: mpsc::Sender<Result<pb::PeerAnswer, Status>>,
 }
 
 impl Receiver {
@@ -186,7 +186,7 @@ impl Receiver {
         // Do not miss a change that occurred since the hello was checked.
         let mut others_known = self.service.peers.others_known();
         others_known.mark_changed();
-        let mut judged = tokio::time::interval(JUDGE_EVERY);
+        let mut judged = tokio::time::interval(RECHECK_INTERVAL);
         judged.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let last = loop {
             let is_due = async {
@@ -197,7 +197,7 @@ impl Receiver {
             };
             let next = async {
                 // Read entries only as fast as they are processed.
-                if self.hello.lane != LaneId::Prompt {
+                if self.hello.lane != LaneId::Priority {
                     self.service.handler.takes_entries().await;
                 }
                 inbound.message().await
@@ -214,7 +214,7 @@ impl Receiver {
                     }
                 }
                 // The sender has stopped reading responses.
-                () = self.answers.closed() => break None,
+                () = self.responses.closed() => break None,
                 message = next => match message {
                     Ok(Some(message)) => {
                         if let Err(error) = self.take(message) {
@@ -233,13 +233,13 @@ impl Receiver {
         };
         if let Some(last) = last {
             // The channel has space for the second response.
-            let _ = self.answers.try_send(last);
+            let _ = self.responses.try_send(last);
         }
     }
 
     /// Delivers all of a message's contents, or none.
     fn take(&self, message: pb::PeerMessage) -> Result<(), ApiError> {
-        self.session.hear();
+        self.session.record_activity();
         let bytes = match message.message {
             Some(Message::Batch(bytes)) => bytes,
             Some(Message::Hello(_)) => {
@@ -260,12 +260,12 @@ impl Receiver {
                 .handler
                 .messages(self.hello.broker_id, batch.messages);
         }
-        if !batch.shard_beats.is_empty() {
+        if !batch.shard_heartbeats.is_empty() {
             let journals = self.service.peers.journals();
-            journals.note(&self.hello, batch.shard_beats.synced_cycle);
+            journals.note(&self.hello, batch.shard_heartbeats.synced_group_commit);
             self.service
                 .handler
-                .shard_beats(self.hello.broker_id, batch.shard_beats);
+                .shard_heartbeats(self.hello.broker_id, batch.shard_heartbeats);
         }
         if !batch.connected.is_empty() {
             let brokers = batch.connected.into_iter().collect();
@@ -290,7 +290,7 @@ fn goodbye(why: &str) -> Result<pb::PeerAnswer, Status> {
     })
 }
 
-fn answer<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| error.to_status())
 }
 
@@ -302,11 +302,11 @@ impl PeerCallService for Service {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let request = request.into_inner();
         let asker = request.asker.clone();
-        let mut told = self.handler.status(request).await;
-        if let (Ok(told), Some(asker)) = (&mut told, asker) {
-            told.asker_runs = self.sessions.hear_another(&asker);
+        let mut response = self.handler.status(request).await;
+        if let (Ok(response), Some(asker)) = (&mut response, asker) {
+            response.asker_runs = self.sessions.has_duplicate(&asker);
         }
-        answer(told)
+        respond(response)
     }
 
     async fn forward(
@@ -317,7 +317,7 @@ impl PeerCallService for Service {
             .peers
             .check_cluster(request)
             .map_err(|error| error.to_status())?;
-        answer(self.handler.forward(request).await)
+        respond(self.handler.forward(request).await)
     }
 
     async fn join(
@@ -328,13 +328,13 @@ impl PeerCallService for Service {
             .peers
             .check_cluster(request)
             .map_err(|error| error.to_status())?;
-        answer(self.handler.join(request).await)
+        respond(self.handler.join(request).await)
     }
 
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<pb::SnapshotResponse>, Status> {
-        answer(self.handler.snapshot(request.into_inner()).await)
+        respond(self.handler.snapshot(request.into_inner()).await)
     }
 }

@@ -18,7 +18,7 @@ use super::hello::{Hello, LaneId};
 
 /// A broker that sent a message this recently is running. Brokers that share partitions send
 /// several per second.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Streams idle for this long may be dead, although their connections time out only after a minute.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
@@ -34,7 +34,7 @@ struct Incarnation {
     boot: u64,
     boot_id: u64,
     lanes: BTreeMap<LaneId, Arc<Notify>>,
-    heard: Arc<Mutex<Option<Instant>>>,
+    last_received: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Incarnation {
@@ -44,7 +44,7 @@ impl Incarnation {
             boot: hello.boot,
             boot_id: hello.boot_id,
             lanes: BTreeMap::new(),
-            heard: Arc::default(),
+            last_received: Arc::default(),
         }
     }
 
@@ -62,13 +62,13 @@ pub(super) struct Session {
     lane: LaneId,
     /// Signaled when a newer stream replaces this one.
     pub(super) replaced: Arc<Notify>,
-    heard: Arc<Mutex<Option<Instant>>>,
+    last_received: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Session {
     /// Records a received message.
-    pub(super) fn hear(&self) {
-        *self.heard.lock() = Some(Instant::now());
+    pub(super) fn record_activity(&self) {
+        *self.last_received.lock() = Some(Instant::now());
     }
 }
 
@@ -77,18 +77,18 @@ impl Sessions {
     /// has not sent anything yet.
     pub(super) fn has_live_stream(&self) -> bool {
         let brokers = self.brokers.lock();
-        let mut heard = brokers.values().map(|one| *one.heard.lock());
+        let mut heard = brokers.values().map(|one| *one.last_received.lock());
         heard.any(|heard| heard.is_none_or(|heard| heard.elapsed() < SILENT_AFTER))
     }
 
     /// Whether another process is connected with the requester's data directory or a copy of it.
-    pub(super) fn hear_another(&self, asker: &pb::PeerIdentity) -> bool {
+    pub(super) fn has_duplicate(&self, asker: &pb::PeerIdentity) -> bool {
         let brokers = self.brokers.lock();
         brokers.get(&asker.broker_id).is_some_and(|one| {
-            let heard = *one.heard.lock();
+            let heard = *one.last_received.lock();
             one.directory.as_bytes() == &*asker.directory_id
                 && one.boot_id != asker.boot_id
-                && heard.is_some_and(|heard| heard.elapsed() < HEARD_WITHIN)
+                && heard.is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT)
         })
     }
 
@@ -124,7 +124,7 @@ impl Sessions {
             broker_id: hello.broker_id,
             lane: hello.lane,
             replaced,
-            heard: Arc::clone(&incarnation.heard),
+            last_received: Arc::clone(&incarnation.last_received),
         })
     }
 }

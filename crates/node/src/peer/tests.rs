@@ -10,15 +10,15 @@ use std::time::Duration;
 use timberline_proto::error::Reason;
 use timberline_proto::internal as pb;
 
-use super::limits::{ROOM_BYTES_MAX, STREAM_WINDOW_BYTES};
+use super::limits::{SEND_WINDOW_BYTES_MAX, STREAM_WINDOW_BYTES};
 use super::*;
-use support::{CLUSTER, Event, Node, append, beat, commits, pair};
+use support::{CLUSTER, Event, Node, append, commits, heartbeat, pair};
 
 #[test]
 fn each_lane_keeps_its_order() {
     let (a, b) = pair();
     for number in 1..=2000 {
-        a.peers.send(2, vec![beat(number)]);
+        a.peers.send(2, vec![heartbeat(number)]);
         a.peers.send_entries(2, 0, vec![append(10, number, 100)]);
         a.peers.send_entries(2, 1, vec![append(11, number, 100)]);
     }
@@ -39,7 +39,7 @@ fn each_lane_keeps_its_order() {
 fn a_large_frame_passes_whole() {
     let (a, b) = pair();
     // The message exceeds both the queue and the flow-control window.
-    let sent = append(10, 1, ROOM_BYTES_MAX + STREAM_WINDOW_BYTES as usize);
+    let sent = append(10, 1, SEND_WINDOW_BYTES_MAX + STREAM_WINDOW_BYTES as usize);
     a.peers.send_entries(2, 0, vec![sent.clone()]);
     let received = b.seen.wait("the append", |events| {
         let mut seen = events.iter().filter_map(Event::message);
@@ -49,7 +49,7 @@ fn a_large_frame_passes_whole() {
 }
 
 #[test]
-fn a_dead_broker_is_told_and_found_again_when_it_is_back() {
+fn a_dead_broker_is_reported_and_reconnected() {
     let (a, mut b) = pair();
     b.kill();
     a.seen.wait("the end of the connection", |events| {
@@ -61,15 +61,19 @@ fn a_dead_broker_is_told_and_found_again_when_it_is_back() {
     });
     a.wait_down(2);
     a.seen.forget();
-    assert_eq!(a.peers.room(2, 0).bytes, 0, "entries stay in the log");
+    assert_eq!(
+        a.peers.send_capacity(2, 0).bytes,
+        0,
+        "entries stay in the log"
+    );
     for number in 1..=20 {
-        a.peers.send(2, vec![beat(number)]);
+        a.peers.send(2, vec![heartbeat(number)]);
     }
     assert_eq!(a.peers.stats().messages_dropped, 20);
     assert_eq!(a.seen.count(&Event::Unreachable(2)), 1);
     let b = b.restart();
     a.wait_connected(2);
-    a.peers.send(2, vec![beat(11), append(10, 11, 10)]);
+    a.peers.send(2, vec![heartbeat(11), append(10, 11, 10)]);
     for group in [1, 10] {
         let seen = b.seen.wait("a message", |events| {
             let seen = commits(events, group);
@@ -82,7 +86,7 @@ fn a_dead_broker_is_told_and_found_again_when_it_is_back() {
 }
 
 #[test]
-fn a_stopping_broker_says_goodbye() {
+fn a_stopping_broker_notifies_its_peers() {
     let (a, b) = pair();
     b.peers.close();
     a.seen.wait("the goodbye", |events| {
@@ -92,30 +96,30 @@ fn a_stopping_broker_says_goodbye() {
 }
 
 #[test]
-fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
+fn a_stalled_receiver_exhausts_send_capacity_without_delaying_priority_messages() {
     let (a, b) = pair();
     b.seen.stall(true);
     a.seen.forget();
     let payload = 1 << 20;
     // More than the send queue, flow-control windows and socket buffers can hold.
-    let most = 20 * (ROOM_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
+    let most = 20 * (SEND_WINDOW_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
     let mut sent = 0;
     loop {
         a.seen.forget();
-        while a.peers.room(2, 0).bytes > 0 {
+        while a.peers.send_capacity(2, 0).bytes > 0 {
             sent += 1;
             assert!(sent < most as u64, "there is always room");
             a.peers.send_entries(2, 0, vec![append(10, sent, payload)]);
         }
-        a.peers.want_room(2, 0);
-        if !a.seen.comes(&Event::HasRoom(0)) {
+        a.peers.request_capacity(2, 0);
+        if !a.seen.comes(&Event::CapacityAvailable(0)) {
             break;
         }
     }
     // Bulk entries are blocked, but priority messages and small entries still pass.
-    assert_eq!(a.peers.room(2, 0).priority, BESIDE_BYTES);
+    assert_eq!(a.peers.send_capacity(2, 0).priority, BESIDE_BYTES);
     for number in 1..=100 {
-        a.peers.send(2, vec![beat(number)]);
+        a.peers.send(2, vec![heartbeat(number)]);
     }
     b.seen.wait("prompt messages", |events| {
         (commits(events, 1).len() == 100).then_some(())
@@ -123,7 +127,7 @@ fn a_stalled_receiver_leaves_no_room_and_holds_up_nothing_prompt() {
     assert_eq!(commits(&b.seen.events(), 10).len(), 0);
     b.seen.stall(false);
     a.seen.wait("room", |events| {
-        events.contains(&Event::HasRoom(0)).then_some(())
+        events.contains(&Event::CapacityAvailable(0)).then_some(())
     });
     let seen = b.seen.wait("all entries", |events| {
         let seen = commits(events, 10);
@@ -141,7 +145,7 @@ fn entries_are_read_only_as_fast_as_they_are_worked_off() {
         a.peers
             .send_entries(2, 0, vec![append(10, number, 300 << 10)]);
     }
-    a.peers.send(2, vec![beat(1)]);
+    a.peers.send(2, vec![heartbeat(1)]);
     b.seen.wait("a prompt message", |events| {
         (commits(events, 1) == [1]).then_some(())
     });
@@ -154,13 +158,13 @@ fn entries_are_read_only_as_fast_as_they_are_worked_off() {
 }
 
 #[test]
-fn who_may_not_speak_is_refused_with_a_reason() {
+fn unadmitted_peers_are_rejected_with_a_reason() {
     let b = Node::start(2);
     let refused = |mut node: Node, expected| {
         node.know(&[(2, &b.address)]);
         let error = node.wait_refused(2);
         assert_eq!(error.reason, Some(expected), "{error}");
-        assert!(!node.peers.state(2).unwrap().prompt);
+        assert!(!node.peers.state(2).unwrap().priority);
         node.kill();
     };
     let stranger = Node::prepare(1);
@@ -178,16 +182,16 @@ fn who_may_not_speak_is_refused_with_a_reason() {
 }
 
 #[test]
-fn who_may_speak_no_more_is_told_although_nobody_tells_of_the_change() {
+fn a_removed_peer_is_rejected_without_a_change_notification() {
     let (mut a, b) = (Node::start(1), Node::start(2));
     a.know(&[(2, &b.address)]);
-    a.wait_state(2, |state| state.prompt.then_some(()));
+    a.wait_state(2, |state| state.priority.then_some(()));
     b.seen.remove(1);
     assert_eq!(a.wait_refused(2).reason, Some(Reason::UnknownBroker));
 }
 
 #[test]
-fn nobody_is_dialed_before_there_is_a_cluster() {
+fn no_peer_is_dialed_before_the_cluster_id_is_set() {
     let b = Node::start(2);
     let mut a = Node::prepare(1);
     a.know(&[(2, &b.address)]);
@@ -218,14 +222,14 @@ fn links_follow_what_is_known() {
     a.wait_connected(2);
     a.wait_connected(3);
     assert_eq!(a.peers.state(1), None);
-    a.peers.send(2, vec![beat(5)]);
+    a.peers.send(2, vec![heartbeat(5)]);
     other.seen.wait("a message", |events| {
         (commits(events, 1) == [5]).then_some(())
     });
     assert!(commits(&b.seen.events(), 1).is_empty());
     a.know(&[(3, &c.address)]);
     assert_eq!(a.peers.state(2), None);
-    a.peers.send(2, vec![beat(6)]);
+    a.peers.send(2, vec![heartbeat(6)]);
     assert_eq!(a.peers.stats().messages_dropped, 1);
 }
 
@@ -293,7 +297,7 @@ fn a_handle_that_is_not_started_drops_and_counts() {
             rack: String::new(),
         },
     )]));
-    peers.send(2, vec![beat(1)]);
+    peers.send(2, vec![heartbeat(1)]);
     assert_eq!(peers.stats().messages_dropped, 1);
 }
 
@@ -314,7 +318,7 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
     assert!(oldest < newest);
     assert_eq!(a.peers.versions(), versions(oldest, newest));
     assert_eq!(b.peers.versions(), versions(oldest, oldest));
-    a.peers.send(2, vec![beat(1)]);
+    a.peers.send(2, vec![heartbeat(1)]);
     a.peers.send_entries(2, 0, vec![append(10, 1, 10)]);
     b.seen.wait("messages of a newer broker", |events| {
         let came = |group| !commits(events, group).is_empty();
@@ -335,7 +339,7 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
 fn a_broker_of_another_cluster_at_a_known_address_takes_no_calls() {
     let (a, b) = pair();
     b.peers.set_cluster("another");
-    let request = super::ask::question("echo", bytes::Bytes::new());
+    let request = super::requests::internal_request("echo", bytes::Bytes::new());
     let forwarded = a.block_on(a.peers.forward(2, request, Duration::from_secs(10)));
     let joined = a.block_on(a.peers.join(&b.address, pb::JoinRequest::default()));
     for refused in [forwarded.unwrap_err(), joined.unwrap_err()] {

@@ -52,18 +52,18 @@ impl Session {
         let rights = self.core().metadata.rights();
         let login = match self.caller.user() {
             None => Err("authentication is required".to_owned()),
-            Some(user) => match user.is_over(&rights) {
+            Some(user) => match user.expiry_reason(&rights) {
                 Some(why) => Err(why),
                 None => Ok(user),
             },
         };
         let user = match login {
             Ok(user) => user,
-            Err(why) if control.is_enforced() => return Err(self.refuse_login(&why)),
+            Err(why) if control.is_enforced() => return Err(self.reject_login(&why)),
             Err(_) => {
                 // A forwarded call was audited by the broker that received it.
                 if !self.is_of_peer() {
-                    control.note_stranger(self.caller.source());
+                    control.audit_unauthenticated(self.caller.source());
                 }
                 return Ok(());
             }
@@ -100,7 +100,7 @@ impl Session {
             name,
         };
         let decided = control.decide(&rights, &question);
-        let noted = control.note(&question, self.caller.source(), decided);
+        let noted = control.enforce(&question, self.caller.source(), decided);
         match resource {
             Resource::Named(Some(TopicRef {
                 r#ref: Some(topic_ref::Ref::Id(id)),
@@ -152,7 +152,7 @@ impl Session {
         let Some(user) = self
             .caller
             .user()
-            .filter(|user| user.is_over(&rights).is_none())
+            .filter(|user| user.expiry_reason(&rights).is_none())
         else {
             return false;
         };
@@ -180,7 +180,7 @@ impl Session {
     fn is_metrics_user(&self) -> bool {
         let core = self.core();
         let user = self.caller.user();
-        let user = user.filter(|user| user.is_over(&core.metadata.rights()).is_none());
+        let user = user.filter(|user| user.expiry_reason(&core.metadata.rights()).is_none());
         user.is_some_and(|user| core.access.reads_metrics(&user.name))
     }
 
@@ -200,7 +200,7 @@ impl Session {
 
     /// Whether `/metrics` shows group names to the caller. Without enforcement, audits callers that
     /// would be denied.
-    pub fn is_told_groups(&self) -> bool {
+    pub fn sees_group_metrics(&self) -> bool {
         if !self.hides_groups() {
             return true;
         }
@@ -256,7 +256,7 @@ impl Session {
                 resource: AclResource::Topic,
                 name: &format!("{begins}*"),
             };
-            control.note(&question, self.caller.source(), decided)?;
+            control.enforce(&question, self.caller.source(), decided)?;
         }
         Ok(())
     }
@@ -435,7 +435,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_pattern_begins_with() {
+    fn literal_prefixes_of_patterns() {
         for (pattern, begins) in [
             ("logs-.*", &["logs-"][..]),
             ("^logs\\.a+", &["logs.a"]),

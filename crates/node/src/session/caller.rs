@@ -7,7 +7,7 @@ use arc_swap::ArcSwapOption;
 use timberline_proto::internal as pb;
 use timberline_tls::Shown;
 
-use crate::access::{Lasts, Source, User};
+use crate::access::{Source, User, Validity};
 use crate::addresses::as_reached;
 use crate::listen::Origin;
 
@@ -26,7 +26,7 @@ pub struct Caller {
     /// The kind of caller.
     pub(super) via: Via,
     /// The TLS handshake's result, including any client certificate identity.
-    shown: Shown,
+    handshake: Shown,
     of_certificate: OnceLock<Arc<User>>,
     /// The authenticated user. Reauthentication cannot change the name.
     pub(super) login: ArcSwapOption<User>,
@@ -55,7 +55,7 @@ impl Caller {
             name: OnceLock::new(),
             reached: origin.and_then(|origin| origin.reached),
             via,
-            shown: origin
+            handshake: origin
                 .map(|origin| origin.shown.clone())
                 .unwrap_or_default(),
             of_certificate: OnceLock::new(),
@@ -88,25 +88,25 @@ impl Caller {
     }
 
     /// The caller of a forwarded request.
-    pub(crate) fn of_peer(told: Option<pb::Caller>) -> Caller {
-        let told = told.unwrap_or_default();
+    pub(crate) fn of_peer(reported: Option<pb::Caller>) -> Caller {
+        let reported = reported.unwrap_or_default();
         let caller = Caller {
-            host: host_of(&told.address),
-            address: told.address,
-            is_broker: told.is_broker,
+            host: host_of(&reported.address),
+            address: reported.address,
+            is_broker: reported.is_broker,
             ..Caller::new(None, Via::Peer)
         };
-        if !told.principal.is_empty() {
+        if !reported.principal.is_empty() {
             caller.login.store(Some(Arc::new(User {
-                name: Arc::from(told.principal.as_str()),
-                lasts: Lasts::Connected,
+                name: Arc::from(reported.principal.as_str()),
+                validity: Validity::Connected,
             })));
         }
         caller
     }
 
     /// The identity to send with a forwarded call.
-    pub(super) fn told(&self) -> pb::Caller {
+    pub(super) fn to_proto(&self) -> pb::Caller {
         pb::Caller {
             principal: self
                 .user()
@@ -121,11 +121,11 @@ impl Caller {
         if let Some(user) = self.login.load_full() {
             return Some(user);
         }
-        let name = self.shown.name()?;
+        let name = self.handshake.name()?;
         let user = self.of_certificate.get_or_init(|| {
             Arc::new(User {
                 name: Arc::clone(name),
-                lasts: Lasts::Connected,
+                validity: Validity::Connected,
             })
         });
         Some(Arc::clone(user))
@@ -133,16 +133,16 @@ impl Caller {
 
     /// Whether the caller presented a broker's certificate.
     pub(super) fn is_server(&self) -> bool {
-        self.shown.is_server()
+        self.handshake.is_server()
     }
 
     pub(super) fn is_encrypted(&self) -> bool {
-        self.shown.is_encrypted()
+        self.handshake.is_encrypted()
     }
 
     /// An address of this broker as the caller reaches it.
-    pub(super) fn reaches(&self, told: &str) -> String {
-        as_reached(told, self.reached)
+    pub(super) fn reaches(&self, reported: &str) -> String {
+        as_reached(reported, self.reached)
     }
 
     /// The caller's origin, for the audit trail.

@@ -17,7 +17,7 @@ impl Session {
     /// `NOT_COORDINATOR` with the coordinator's address, `NO_COORDINATOR`, `MEMBER_FENCED`,
     /// `INSTANCE_FENCED`, `ILLEGAL_GENERATION`, `REBALANCE_IN_PROGRESS`, `INCONSISTENT_ASSIGNOR`,
     /// `GROUP_FULL`, `INVALID_ARGUMENT`.
-    pub async fn ask_group(
+    pub async fn classic_request(
         &self,
         group: &str,
         question: ClassicRequest,
@@ -25,7 +25,7 @@ impl Session {
         check_group_id(group).map_err(|why| convert::error(&why))?;
         self.allow(Operation::Read, Resource::Group(group))?;
         let _active = self.begin()?;
-        self.core().keep_groups().await;
+        self.core().raise_level_for_groups().await;
         let handle = self.node.coordinators.find(group).await?.here()?;
         let group = Arc::from(group);
         let answer = handle.call(|call| Input::Classic {

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use timberline_login::{Challenge, Credential, First, LEEWAY_S, Mechanism, Refused};
+use timberline_login::{Challenge, ClientFirst, Credential, LEEWAY_S, Mechanism, ScramError};
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
 use super::{Session, blocking};
-use crate::access::{Entry, LOGIN, Lasts, User, unauthenticated};
+use crate::access::{Entry, LOGIN, User, Validity, unauthenticated};
 use crate::clock;
 
 /// Delay after a failed authentication, to slow down guessing.
-const REFUSAL_DELAY: Duration = Duration::from_millis(300);
+const FAILURE_DELAY: Duration = Duration::from_millis(300);
 
 /// A SCRAM exchange awaiting the client's proof.
-pub struct Asked {
+pub struct PendingScram {
     user: String,
     challenge: Challenge,
 }
 
-impl Asked {
+impl PendingScram {
     /// The challenge to send to the client.
     pub fn message(&self) -> &str {
         self.challenge.message()
@@ -35,13 +35,13 @@ fn mechanism_of(told: ScramMechanism) -> Option<Mechanism> {
     }
 }
 
-fn credential_of(kept: &ScramCredential) -> Option<Credential> {
+fn credential_of(stored: &ScramCredential) -> Option<Credential> {
     Some(Credential {
-        mechanism: mechanism_of(kept.mechanism())?,
-        iterations: kept.iterations,
-        salt: kept.salt.to_vec(),
-        stored_key: kept.stored_key.to_vec(),
-        server_key: kept.server_key.to_vec(),
+        mechanism: mechanism_of(stored.mechanism())?,
+        iterations: stored.iterations,
+        salt: stored.salt.to_vec(),
+        stored_key: stored.stored_key.to_vec(),
+        server_key: stored.server_key.to_vec(),
     })
 }
 
@@ -52,28 +52,29 @@ impl Session {
     }
 
     /// Whether the caller's user was deleted or its token has expired.
-    pub fn login_is_over(&self) -> bool {
+    pub fn login_has_expired(&self) -> bool {
         let core = self.core();
         let user = self.caller.user().filter(|_| core.access.is_enforced());
-        user.is_some_and(|user| user.is_over(&core.metadata.rights()).is_some())
+        user.is_some_and(|user| user.expiry_reason(&core.metadata.rights()).is_some())
     }
 
     /// Audits a request that lacks the required authentication.
     pub fn note_no_login(&self) {
-        let why = "the client sends requests without a login; clients need a user and a password";
-        self.note_login("", "refused", why);
+        let reason =
+            "the client sends requests without a login; clients need a user and a password";
+        self.note_login("", "refused", reason);
     }
 
     /// Rejects and audits missing or malformed credentials.
-    pub fn refuse_login(&self, why: &str) -> ApiError {
-        self.refuse_at_once("", why, self.core().access.is_enforced())
+    pub fn reject_login(&self, reason: &str) -> ApiError {
+        self.reject_now("", reason, self.core().access.is_enforced())
     }
 
     fn credentials(&self, user: &str) -> Vec<Credential> {
         let rights = self.core().metadata.rights();
         let known = rights.access().users.get(user);
-        let kept = known.into_iter().flat_map(|user| &user.credentials);
-        kept.filter_map(credential_of).collect()
+        let stored = known.into_iter().flat_map(|user| &user.credentials);
+        stored.filter_map(credential_of).collect()
     }
 
     /// Authenticates with a password. The flag states whether a failure rejects the caller or is
@@ -81,53 +82,59 @@ impl Session {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.
-    pub async fn log_in(&self, user: &str, password: &str, must: bool) -> Result<(), ApiError> {
+    pub async fn log_in(&self, user: &str, password: &str, required: bool) -> Result<(), ApiError> {
         if !self.caller.is_encrypted() {
-            let why = "passwords are accepted over TLS only";
-            return Err(self.refuse_at_once(user, why, must));
+            let reason = "passwords are accepted over TLS only";
+            return Err(self.reject_now(user, reason, required));
         }
-        let proven = &self.core().access.proven;
+        let cache = &self.core().access.password_cache;
         // Use the newest credential: Kafka's tools change the password for one mechanism only.
-        let kept = self.credentials(user).into_iter().next_back();
-        let knows = kept
+        let stored = self.credentials(user).into_iter().next_back();
+        let knows = stored
             .as_ref()
-            .is_some_and(|kept| proven.knows(kept, user, password));
+            .is_some_and(|stored| cache.contains(stored, user, password));
         if !knows {
-            let turn = self.core().access.hashes.acquire().await;
-            let (tried, password_tried) = (kept.clone(), password.to_owned());
+            let permit = self.core().access.hashes.acquire().await;
+            let (tried, password_tried) = (stored.clone(), password.to_owned());
             let fits = blocking(move || match tried {
-                Some(kept) => kept.fits(&password_tried),
-                None => Credential::fits_nobody(&password_tried),
+                Some(stored) => stored.verify(&password_tried),
+                None => Credential::verify_decoy(&password_tried),
             });
             let fits = fits.await?;
-            drop(turn);
-            match (fits, &kept) {
-                (true, Some(kept)) => proven.remember(kept, user, password),
-                _ => return Err(self.refuse(user, &Refused::Wrong.to_string(), must).await),
+            drop(permit);
+            match (fits, &stored) {
+                (true, Some(stored)) => cache.remember(stored, user, password),
+                _ => {
+                    return Err(self
+                        .reject_after_delay(user, &ScramError::Wrong.to_string(), required)
+                        .await);
+                }
             }
         }
-        self.known_as(user, Lasts::Listed)
+        self.known_as(user, Validity::Listed)
     }
 
     /// Starts SCRAM authentication with the client's first message.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`.
-    pub async fn ask_for_proof(
+    pub async fn begin_scram(
         &self,
         mechanism: Mechanism,
         first: &[u8],
-    ) -> Result<Asked, ApiError> {
-        let first = match First::read(first) {
+    ) -> Result<PendingScram, ApiError> {
+        let first = match ClientFirst::read(first) {
             Ok(first) => first,
-            Err(why) => return Err(self.refuse("", &why.to_string(), true).await),
+            Err(reason) => {
+                return Err(self.reject_after_delay("", &reason.to_string(), true).await);
+            }
         };
         let rights = self.core().metadata.rights();
-        let kept = self.credentials(&first.user);
-        let kept = kept.iter().find(|one| one.mechanism == mechanism);
-        Ok(Asked {
+        let stored = self.credentials(&first.user);
+        let stored = stored.iter().find(|one| one.mechanism == mechanism);
+        Ok(PendingScram {
             user: first.user.clone(),
-            challenge: first.challenge(mechanism, kept, &rights.access().secret),
+            challenge: first.challenge(mechanism, stored, &rights.access().secret),
         })
     }
 
@@ -135,13 +142,19 @@ impl Session {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.
-    pub async fn take_proof(&self, asked: Asked, proof: &[u8]) -> Result<String, ApiError> {
-        match asked.challenge.finish(proof) {
+    pub async fn finish_scram(
+        &self,
+        pending: PendingScram,
+        proof: &[u8],
+    ) -> Result<String, ApiError> {
+        match pending.challenge.finish(proof) {
             Ok(own) => {
-                self.known_as(&asked.user, Lasts::Listed)?;
+                self.known_as(&pending.user, Validity::Listed)?;
                 Ok(own)
             }
-            Err(why) => Err(self.refuse(&asked.user, &why.to_string(), true).await),
+            Err(reason) => Err(self
+                .reject_after_delay(&pending.user, &reason.to_string(), true)
+                .await),
         }
     }
 
@@ -149,36 +162,38 @@ impl Session {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.
-    pub async fn log_in_by_token(&self, token: &str, must: bool) -> Result<i64, ApiError> {
+    pub async fn log_in_by_token(&self, token: &str, required: bool) -> Result<i64, ApiError> {
         let Some(tokens) = &self.core().access.tokens else {
-            return Err(self.refuse_at_once("", "token authentication is not configured", must));
+            return Err(self.reject_now("", "token authentication is not configured", required));
         };
         if !self.caller.is_encrypted() {
-            return Err(self.refuse_at_once("", "tokens are accepted over TLS only", must));
+            return Err(self.reject_now("", "tokens are accepted over TLS only", required));
         }
         match tokens.check(token) {
             Ok(bearer) => {
                 // Allow the same clock skew as the token check.
                 let until_ms = (bearer.until_s + LEEWAY_S).saturating_mul(1000);
-                self.known_as(&bearer.user, Lasts::Until(until_ms))?;
+                self.known_as(&bearer.user, Validity::Until(until_ms))?;
                 Ok((bearer.until_s.saturating_mul(1000) - clock::now_ms()).max(1))
             }
-            Err(why) => Err(self.refuse("", &why.to_string(), must).await),
+            Err(reason) => Err(self
+                .reject_after_delay("", &reason.to_string(), required)
+                .await),
         }
     }
 
     /// # Errors
     /// `UNAUTHENTICATED` if the connection is authenticated as another user.
-    fn known_as(&self, name: &str, lasts: Lasts) -> Result<(), ApiError> {
+    fn known_as(&self, name: &str, validity: Validity) -> Result<(), ApiError> {
         let user = User {
             name: Arc::from(name),
-            lasts,
+            validity,
         };
         let before = self.caller.login.load_full();
         if before.is_some_and(|before| before.name != user.name) {
-            let why = "this connection belongs to another user; open a new one";
-            let must = self.core().access.is_enforced();
-            return Err(self.refuse_at_once(name, why, must));
+            let reason = "this connection belongs to another user; open a new one";
+            let required = self.core().access.is_enforced();
+            return Err(self.reject_now(name, reason, required));
         }
         self.caller.login.store(Some(Arc::new(user)));
         self.note_caller();
@@ -196,27 +211,33 @@ impl Session {
         }
     }
 
-    fn note_login(&self, user: &str, outcome: &str, why: &str) {
-        let entry = Entry::new(user, self.caller.source(), LOGIN.to_owned(), outcome, why);
+    fn note_login(&self, user: &str, outcome: &str, reason: &str) {
+        let entry = Entry::new(
+            user,
+            self.caller.source(),
+            LOGIN.to_owned(),
+            outcome,
+            reason,
+        );
         let audit = &self.core().access.audit;
-        match why {
+        match reason {
             "" => audit.write(&entry),
-            _ => audit.refuse(&entry),
+            _ => audit.record_denial(&entry),
         }
     }
 
-    fn refuse_at_once(&self, user: &str, why: &str, must: bool) -> ApiError {
-        let outcome = match must {
+    fn reject_now(&self, user: &str, reason: &str, required: bool) -> ApiError {
+        let outcome = match required {
             true => "refused",
             false => "would be refused",
         };
-        self.note_login(user, outcome, why);
-        unauthenticated(why)
+        self.note_login(user, outcome, reason);
+        unauthenticated(reason)
     }
 
-    async fn refuse(&self, user: &str, why: &str, must: bool) -> ApiError {
-        let refused = self.refuse_at_once(user, why, must);
-        tokio::time::sleep(REFUSAL_DELAY).await;
+    async fn reject_after_delay(&self, user: &str, reason: &str, required: bool) -> ApiError {
+        let refused = self.reject_now(user, reason, required);
+        tokio::time::sleep(FAILURE_DELAY).await;
         refused
     }
 }

@@ -13,8 +13,8 @@ use timberline_state::groups::subscription::Subscription;
 
 use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
-use crate::coordinators::{Ask, Handle, Reply, Told, link};
-use crate::machines::fresh_id;
+use crate::coordinators::{Envelope, Handle, LinkReceiver, Reply, link};
+use crate::state_machines::fresh_id;
 
 /// A connected group member. After a disconnect, it can return until its session expires.
 pub struct Member {
@@ -22,18 +22,18 @@ pub struct Member {
     group: Arc<str>,
     handle: Handle,
     link: u64,
-    told: Told,
+    messages: LinkReceiver,
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
         let link = self.link;
-        self.handle.tell_later(Input::Broken { link });
+        self.handle.notify_later(Input::Broken { link });
     }
 }
 
 /// An event to send to a member.
-pub enum Said {
+pub enum MemberEvent {
     /// A response that does not end the stream.
     Next(join_response::Kind),
     /// The final message.
@@ -42,18 +42,18 @@ pub enum Said {
     End,
 }
 
-impl Said {
+impl MemberEvent {
     /// The final event for an error. A coordinator move becomes a go-away message, not a failure.
-    pub fn failure(error: &ApiError) -> Said {
-        Said::Last(match error.reason {
+    pub fn failure(error: &ApiError) -> MemberEvent {
+        MemberEvent::Last(match error.reason {
             Some(Reason::NoCoordinator) => go_away("the group's coordinator is moving"),
             _ => convert::failure(error),
         })
     }
 
     /// Tells the member to rejoin at the next coordinator, because this broker is stopping.
-    pub fn draining() -> Said {
-        Said::Last(go_away("this broker is shutting down"))
+    pub fn draining() -> MemberEvent {
+        MemberEvent::Last(go_away("this broker is shutting down"))
     }
 }
 
@@ -92,7 +92,7 @@ impl Session {
         join.votes = votes;
         let handle = self.coordinator(&join.group).await?;
         if join.returning.is_none() {
-            self.look_for(&join.subscription).await?;
+            self.confirm_topics(&join.subscription).await?;
         }
         let group = Arc::clone(&join.group);
         let join = Box::new(join);
@@ -138,17 +138,17 @@ impl Session {
         handle: Handle,
         input: impl FnOnce(u64) -> Input,
     ) -> Result<Member, ApiError> {
-        let (teller, told) = link();
+        let (sender, messages) = link();
         let link = fresh_id();
         let input = input(link);
-        let reply = Reply::Link(teller);
-        handle.send(Ask { input, reply }).await?;
+        let reply = Reply::Link(sender);
+        handle.send(Envelope { input, reply }).await?;
         Ok(Member {
             session: self.clone(),
             group,
             handle,
             link,
-            told,
+            messages,
         })
     }
 
@@ -156,37 +156,37 @@ impl Session {
     ///
     /// # Errors
     /// `NO_COORDINATOR` if the metadata cannot be confirmed.
-    async fn look_for(&self, subscription: &Subscription) -> Result<(), ApiError> {
+    async fn confirm_topics(&self, subscription: &Subscription) -> Result<(), ApiError> {
         let core = self.core();
         let known = |name: &Arc<str>| core.directory.by_name(name).is_some();
         if subscription.topics.iter().all(known) {
             return Ok(());
         }
-        let certain = core.certain().await;
+        let certain = core.await_current_metadata().await;
         certain.map_err(|unsure| ApiError::new(Reason::NoCoordinator, unsure.message))
     }
 }
 
 impl Member {
     /// The coordinator's next event.
-    pub async fn next(&mut self) -> Said {
-        let Some(message) = self.told.next().await else {
+    pub async fn next(&mut self) -> MemberEvent {
+        let Some(message) = self.messages.next().await else {
             // The coordinator stepped down, or this member's queue overflowed.
-            return Said::Last(go_away("the group's coordinator is moving"));
+            return MemberEvent::Last(go_away("the group's coordinator is moving"));
         };
         let last = matches!(message, Message::End(_));
         match convert::message(self.session.core(), message, self.handle.term) {
-            Some(kind) if last => Said::Last(kind),
-            Some(kind) => Said::Next(kind),
-            None => Said::End,
+            Some(kind) if last => MemberEvent::Last(kind),
+            Some(kind) => MemberEvent::Next(kind),
+            None => MemberEvent::End,
         }
     }
 
     /// Sends the member's request to the coordinator.
     ///
     /// # Errors
-    /// The reason the membership ended. Report it with [`Said::failure`].
-    pub async fn hear(&self, kind: Option<join_request::Kind>) -> Result<(), ApiError> {
+    /// The reason the membership ended. Report it with [`MemberEvent::failure`].
+    pub async fn send(&self, kind: Option<join_request::Kind>) -> Result<(), ApiError> {
         // The permission may have been revoked.
         self.session
             .allow(Operation::Read, Resource::Group(&self.group))?;
@@ -203,7 +203,7 @@ impl Member {
             Some(join_request::Kind::Subscription(wanted)) => {
                 let waits = wanted.wait_for_topics;
                 let subscription = convert::subscription(Some(wanted))?;
-                self.session.look_for(&subscription).await?;
+                self.session.confirm_topics(&subscription).await?;
                 Input::Subscribe {
                     link,
                     subscription,
@@ -222,6 +222,6 @@ impl Member {
             }
         };
         let reply = Reply::Nowhere;
-        self.handle.send(Ask { input, reply }).await
+        self.handle.send(Envelope { input, reply }).await
     }
 }

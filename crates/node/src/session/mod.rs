@@ -22,14 +22,14 @@
 mod access;
 mod caller;
 pub(crate) mod calls;
-mod certain;
 mod classic;
-mod hand_on;
+mod confirm;
+mod forward;
 mod hello;
 mod login;
+mod lookup;
 mod member;
 mod overview;
-mod places;
 mod produce;
 mod reader;
 mod transactions;
@@ -53,13 +53,13 @@ use crate::refusals;
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
 pub use calls::groups::commit::QueuedCommit;
-pub use certain::Doubt;
-pub use login::Asked;
-pub use member::{Member, Said};
+pub use confirm::Confirmation;
+pub use login::PendingScram;
+pub use lookup::EpochEnd;
+pub use member::{Member, MemberEvent};
 pub use overview::Overview;
-pub use places::EpochEnd;
-pub use produce::{AnswerTo, Sending};
-pub use reader::{Cold, Isolation, Next, Reader, Reading};
+pub use produce::{ProduceMode, ReplyTo};
+pub use reader::{Cold, Isolation, Next, ReadOptions, Reader};
 pub use timberline_state::access::Flow;
 pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};
 pub use watch::Watch;
@@ -135,13 +135,15 @@ impl Session {
     }
 
     /// Charges usage to the caller's quota and returns the throttle time.
-    pub fn pace(&self, flow: Flow, client_id: &str, amount: usize) -> Duration {
+    pub fn charge_quota(&self, flow: Flow, client_id: &str, amount: usize) -> Duration {
         let core = self.core();
         let rights = core.metadata.rights();
         let user = self.caller.user();
         let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
         let who = (user, client_id);
-        core.access.paces.take(rights.access(), who, flow, amount)
+        core.access
+            .throttles
+            .take(rights.access(), who, flow, amount)
     }
 
     /// The largest fetch response under the caller's quota: the bytes that it allows in a second.
@@ -158,13 +160,13 @@ impl Session {
     }
 
     /// Waits until the caller is within its quota. Cancelling the wait consumes no quota.
-    pub async fn settle(&self, flow: Flow, client_id: &str) {
+    pub async fn await_quota(&self, flow: Flow, client_id: &str) {
         while !self.is_of_peer() {
-            let owed = self.pace(flow, client_id, 0);
-            if owed.is_zero() {
+            let throttle = self.charge_quota(flow, client_id, 0);
+            if throttle.is_zero() {
                 return;
             }
-            tokio::time::sleep(owed).await;
+            tokio::time::sleep(throttle).await;
         }
     }
 
@@ -193,7 +195,7 @@ impl Session {
         let change = self.change_of(&request);
         self.count_request(&request);
         let result = self.perform(request).await;
-        self.count_answer::<C>(&result, started);
+        self.count_response::<C>(&result, started);
         if let Some(change) = change {
             self.note_change(change, result.as_ref().err());
         }
@@ -206,7 +208,7 @@ impl Session {
         }
     }
 
-    fn count_answer<C: Call>(&self, result: &Result<C::Answer, ApiError>, started: Instant) {
+    fn count_response<C: Call>(&self, result: &Result<C::Answer, ApiError>, started: Instant) {
         if !self.is_of_client() {
             return;
         }
@@ -215,7 +217,7 @@ impl Session {
             .map_or_else(|error| error.code, |_| Code::Ok);
         self.core()
             .metrics
-            .answered(C::NAME, code, started.elapsed());
+            .record_request(C::NAME, code, started.elapsed());
         if let Ok(answer) = result {
             self.count_bytes(0, answer.encoded_len());
         }
@@ -232,14 +234,16 @@ impl Session {
             follows.map_err(|error| self.core().poisoned_first(error))?;
         }
         if C::IS_LED && !self.is_of_peer() && !self.core().metadata.is_controller() {
-            return self.ask_controller(&request).await;
+            return self.forward_to_controller(&request).await;
         }
         match request.clone().answer(self).await {
             // The error is final only on confirmed metadata. The call had no effect, so retry it.
-            Err(error) if certain::denies(&error) => match self.core().certain().await {
-                Ok(()) => request.answer(self).await,
-                Err(unsure) => Err(unsure),
-            },
+            Err(error) if confirm::may_be_stale(&error) => {
+                match self.core().await_current_metadata().await {
+                    Ok(()) => request.answer(self).await,
+                    Err(unsure) => Err(unsure),
+                }
+            }
             answered => answered,
         }
     }
@@ -255,7 +259,7 @@ impl Session {
     }
 
     /// Counts a batch rejected before it reached a partition.
-    pub fn count_refusal(&self, error: &ApiError) {
+    pub fn count_rejection(&self, error: &ApiError) {
         self.core().metrics.committed(error.code, Duration::ZERO);
     }
 

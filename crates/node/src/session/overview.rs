@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{Call, Operation, Resource, Session};
 use crate::config::BrokerConfig;
-use crate::positions::{self, Position, Question};
+use crate::positions::{self, Position, PositionQuery};
 
 /// The cluster view of a caller with permission to describe the cluster.
 #[derive(Clone)]
@@ -92,8 +92,8 @@ impl Overview {
     }
 
     /// Fetches partitions' start and end offsets from their leaders.
-    pub async fn positions(&self, questions: &[Question]) -> Vec<Result<Position, ApiError>> {
-        positions::ask(self.0.core(), questions).await
+    pub async fn positions(&self, queries: &[PositionQuery]) -> Vec<Result<Position, ApiError>> {
+        positions::fetch_positions(self.0.core(), queries).await
     }
 
     /// As [`Session::call`].
@@ -112,11 +112,11 @@ impl Overview {
         &self,
         broker: i32,
         request: C,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<C::Answer, ApiError> {
         match broker == self.me() {
             true => self.0.call(request).await,
-            false => self.0.ask_broker(broker, &request, patience).await,
+            false => self.0.forward_to_broker(broker, &request, timeout).await,
         }
     }
 }

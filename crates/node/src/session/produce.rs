@@ -19,7 +19,7 @@ use crate::trace::Arrived;
 
 /// The destination of a batch's result, once it is committed or has failed.
 #[derive(Debug)]
-pub enum AnswerTo<'a> {
+pub enum ReplyTo<'a> {
     /// A stream's acknowledgement sink, with the correlation ID.
     Stream(&'a Arc<AckSink>, u64),
     /// A call waiting for this batch.
@@ -28,29 +28,33 @@ pub enum AnswerTo<'a> {
 
 /// How a producer sends batches, which determines how sequence gaps are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sending {
+pub enum ProduceMode {
     /// The producer resends rejected batches before any others. Sequence gaps and unknown producers
     /// are reported as errors.
-    InTurn,
+    Sequential,
     /// The producer pipelines batches, as Kafka clients do. Batches after a rejected one are
     /// rejected too. The producer may continue if its state has expired or the topic is new.
-    Ahead,
-    /// Like [`Sending::Ahead`], in the transaction whose number [`Session::transaction_of`]
+    Pipelined,
+    /// Like [`ProduceMode::Pipelined`], in the transaction whose number [`Session::transaction_of`]
     /// returned.
     InTransaction(i32),
-    /// As [`Sending::InTransaction`], in version 1 of Kafka's transaction protocol, where sequences
-    /// continue from one transaction to the next.
+    /// As [`ProduceMode::InTransaction`], in version 1 of Kafka's transaction protocol, where
+    /// sequences continue from one transaction to the next.
     InTransactionV1(i32),
     /// The producer copies another log. Each batch is written at its own base offset and may
     /// contain offset gaps.
-    AtItsOffset,
+    AtOriginalOffset,
 }
 
-impl Sending {
+impl ProduceMode {
     fn transaction(self) -> Option<i32> {
         match self {
-            Sending::InTransaction(number) | Sending::InTransactionV1(number) => Some(number),
-            Sending::InTurn | Sending::Ahead | Sending::AtItsOffset => None,
+            ProduceMode::InTransaction(number) | ProduceMode::InTransactionV1(number) => {
+                Some(number)
+            }
+            ProduceMode::Sequential | ProduceMode::Pipelined | ProduceMode::AtOriginalOffset => {
+                None
+            }
         }
     }
 }
@@ -61,14 +65,14 @@ impl Session {
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; for an
     /// invalid batch, `RECORD_TOO_LARGE`, `CORRUPT_BATCH`, `INVALID_ARGUMENT` or `NOT_SUPPORTED`.
-    /// See [`Session::doubt`].
+    /// See [`Session::confirm_if_stale`].
     pub fn produce(
         &self,
         topic_id: &[u8],
         partition: i32,
         batch: Bytes,
-        sending: Sending,
-        answer: AnswerTo<'_>,
+        mode: ProduceMode,
+        reply_to: ReplyTo<'_>,
     ) -> Result<(), ApiError> {
         let core = self.core();
         let arrived = core.tracing.arrived();
@@ -76,14 +80,14 @@ impl Session {
         let partition = match (core.led(&topic, partition), topic.hosted_here(partition)) {
             // Let the shard decide: it learns of leadership first, and remembers rejected batches.
             (Err(why), Some(hosted))
-                if sending != Sending::InTurn && why.reason == Some(Reason::NoLeader) =>
+                if mode != ProduceMode::Sequential && why.reason == Some(Reason::NoLeader) =>
             {
                 hosted
             }
             (led, _) => led?,
         };
-        let batch = core.check_batch(&topic.config.load(), batch, sending)?;
-        core.submit(arrived, &topic, &partition, (batch, sending), answer)
+        let batch = core.check_batch(&topic.config.load(), batch, mode)?;
+        core.submit(arrived, &topic, &partition, (batch, mode), reply_to)
     }
 }
 
@@ -97,8 +101,8 @@ impl Core {
         arrived: Arrived,
         topic: &TopicHandle,
         partition: &Arc<Partition>,
-        (batch, sending): (Batch, Sending),
-        answer: AnswerTo<'_>,
+        (batch, mode): (Batch, ProduceMode),
+        reply_to: ReplyTo<'_>,
     ) -> Result<(), ApiError> {
         let bytes = batch.bytes().len() as u64;
         let permit = self.budget.take(partition, bytes)?;
@@ -106,11 +110,11 @@ impl Core {
             .tracing
             .way(arrived, &topic.name, partition.number, &batch);
         let records = u64::from(batch.header().record_count.unsigned_abs());
-        let ticket = match answer {
-            AnswerTo::Stream(sink, number) => {
+        let ticket = match reply_to {
+            ReplyTo::Stream(sink, number) => {
                 Ticket::for_stream(sink, number, permit, bytes, records)
             }
-            AnswerTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
+            ReplyTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
         };
         self.shards.submit(
             partition.replica,
@@ -118,10 +122,10 @@ impl Core {
                 batch,
                 rules: WriteRules {
                     log_append_time: topic.config.load().log_append_time,
-                    sends_ahead: sending == Sending::Ahead || sending.transaction().is_some(),
-                    sequences_span_transactions: matches!(sending, Sending::InTransactionV1(_)),
-                    at_its_offset: sending == Sending::AtItsOffset,
-                    registered: sending.transaction(),
+                    sends_ahead: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
+                    sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
+                    at_its_offset: mode == ProduceMode::AtOriginalOffset,
+                    registered: mode.transaction(),
                 },
                 ticket: ticket.traced(way),
             },
@@ -134,7 +138,7 @@ impl Core {
         &self,
         config: &TopicConfig,
         bytes: Bytes,
-        sending: Sending,
+        mode: ProduceMode,
     ) -> Result<Batch, ApiError> {
         let limit = config.max_message_bytes;
         if bytes.len() > limit {
@@ -148,7 +152,7 @@ impl Core {
                 "only the broker can write control batches",
             ));
         }
-        if header.is_transactional() && sending.transaction().is_none() {
+        if header.is_transactional() && mode.transaction().is_none() {
             let why = "a transactional batch requires a transactional id";
             return Err(ApiError::invalid("batch", why));
         }
@@ -158,7 +162,7 @@ impl Core {
                 "a producer's batch must use create time; log append time is a topic setting",
             ));
         }
-        let is_copy = sending == Sending::AtItsOffset;
+        let is_copy = mode == ProduceMode::AtOriginalOffset;
         if is_copy && header.producer().is_some() {
             return Err(ApiError::invalid(
                 "batch",

@@ -29,9 +29,9 @@ pub type ProducerIdentity = Identity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Epochs {
     /// One epoch for all transactions. The client adds each partition before writing to it.
-    OfProducers,
+    PerProducer,
     /// A new epoch for each transaction. Writing adds the partition implicitly.
-    OfTransactions,
+    PerTransaction,
 }
 
 /// How a client ends a transaction.
@@ -56,7 +56,7 @@ impl Session {
         self.core().metadata.table().feature_level() >= TRANSACTIONS_LEVEL
     }
 
-    /// Whether all brokers support [`Epochs::OfTransactions`].
+    /// Whether all brokers support [`Epochs::PerTransaction`].
     pub fn knows_epochs_of_transactions(&self) -> bool {
         self.core().cluster.knows_epochs()
     }
@@ -98,7 +98,7 @@ impl Session {
         id: &str,
         input: impl FnOnce(u64) -> Input,
     ) -> Result<Identity, ApiError> {
-        match self.node.transactions.ask(id, input).await? {
+        match self.node.transactions.request(id, input).await? {
             TransactionResponse::Producer(producer) => Ok(producer),
             _ => Err(ApiError::new(
                 Reason::Internal,
@@ -120,7 +120,7 @@ impl Session {
     ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let core = self.core();
-        let look = |(name, number): &(&str, i32)| {
+        let resolve = |(name, number): &(&str, i32)| {
             self.allow(Operation::Write, Resource::Topic(name))?;
             let topic = core.directory.by_name(name).ok_or_else(|| {
                 ApiError::new(Reason::UnknownTopic, format!("there is no topic `{name}`"))
@@ -128,11 +128,12 @@ impl Session {
             topic.check_number(*number)?;
             Ok(Participant::Records(topic.id, *number))
         };
-        let mut found: Vec<Result<Participant, ApiError>> = partitions.iter().map(look).collect();
+        let mut found: Vec<Result<Participant, ApiError>> =
+            partitions.iter().map(resolve).collect();
         let mut errors = found.iter().filter_map(|result| result.as_ref().err());
-        if let Some(confirm) = errors.find_map(|error| self.doubt(error)) {
+        if let Some(confirm) = errors.find_map(|error| self.confirm_if_stale(error)) {
             confirm.await?;
-            found = partitions.iter().map(look).collect();
+            found = partitions.iter().map(resolve).collect();
         }
         if found.iter().any(Result::is_err) {
             return Ok(found.into_iter().map(|one| one.map(drop)).collect());
@@ -144,7 +145,7 @@ impl Session {
             producer,
             parts,
         };
-        self.node.transactions.ask(id, input).await?;
+        self.node.transactions.request(id, input).await?;
         Ok(vec![Ok(()); partitions.len()])
     }
 
@@ -167,7 +168,7 @@ impl Session {
             producer,
             parts: vec![Participant::Offsets(part)],
         };
-        self.node.transactions.ask(id, input).await.map(drop)
+        self.node.transactions.request(id, input).await.map(drop)
     }
 
     /// Commits offsets that take effect when the producer's transaction commits.
@@ -224,7 +225,7 @@ impl Session {
             transactional_id: id.to_owned(),
             producer: Some(identity_to(producer)),
             parts: parts_to(parts.iter()).parts,
-            begins: epochs == Epochs::OfTransactions,
+            begins: epochs == Epochs::PerTransaction,
         };
         let until = Instant::now() + COORDINATOR_WAIT;
         loop {
@@ -273,7 +274,11 @@ impl Session {
             call,
             name: id.into(),
         };
-        self.node.transactions.ask_about(id, input).await.map(drop)
+        self.node
+            .transactions
+            .request_existing(id, input)
+            .await
+            .map(drop)
     }
 
     /// The producers known to the local replica of a partition.
@@ -325,7 +330,12 @@ impl Session {
                 };
                 self.call(request).await.map(drop)
             }
-            None => self.node.transactions.end_alone(&partition, &open).await,
+            None => {
+                self.node
+                    .transactions
+                    .abort_hanging(&partition, &open)
+                    .await
+            }
         }
     }
 
@@ -350,7 +360,7 @@ impl Session {
             call,
             name: id.into(),
         };
-        let found = match self.node.transactions.ask_about(id, input).await? {
+        let found = match self.node.transactions.request_existing(id, input).await? {
             TransactionResponse::List(found) => found.into_iter().next(),
             _ => None,
         };
@@ -378,8 +388,8 @@ impl Session {
         topics
     }
 
-    /// Returns a batch's transaction number, for [`super::Sending::InTransaction`]. The coordinator
-    /// is queried once for each partition of a transaction.
+    /// Returns a batch's transaction number, for [`super::ProduceMode::InTransaction`]. The
+    /// coordinator is queried once for each partition of a transaction.
     ///
     /// # Errors
     /// `NOT_IN_TRANSACTION` for a partition that was not added, `PRODUCER_FENCED`,

@@ -20,7 +20,7 @@ pub struct Watch {
     revisions: watch::Receiver<u64>,
     /// Leadership and liveness changes, which are not in the metadata log and have no revision.
     changes: watch::Receiver<u64>,
-    told: Option<GetMetadataResponse>,
+    last_sent: Option<GetMetadataResponse>,
     _active: Active,
 }
 
@@ -40,7 +40,7 @@ impl Session {
             request,
             revisions,
             changes: self.core().cluster.changes(),
-            told: None,
+            last_sent: None,
             _active: active,
         })
     }
@@ -59,7 +59,7 @@ impl Watch {
                 changed = self.changes.changed() => changed.ok()?,
                 () = core.lifecycle.reached(Phase::Draining) => return None,
             }
-            if self.told.is_some() {
+            if self.last_sent.is_some() {
                 tokio::time::sleep(PAUSE).await;
             }
             let revision = *self.revisions.borrow_and_update();
@@ -68,17 +68,17 @@ impl Watch {
             let known = !topics.is_empty() && describe::all_known(core, topics, 0);
             let certain = match known {
                 true => Ok(()),
-                false => core.certain().await,
+                false => core.await_current_metadata().await,
             };
             let metadata =
                 match certain.and_then(|()| describe::metadata(&self.session, topics, false)) {
                     Ok(metadata) => metadata,
                     Err(error) => return Some(Err(error)),
                 };
-            if self.told.as_ref() == Some(&metadata) {
+            if self.last_sent.as_ref() == Some(&metadata) {
                 continue;
             }
-            self.told = Some(metadata.clone());
+            self.last_sent = Some(metadata.clone());
             return Some(Ok(WatchMetadataResponse {
                 revision,
                 metadata: Some(metadata),

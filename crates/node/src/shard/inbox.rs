@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::Work;
 use super::large::LargeWrites;
-use crate::peer::ShardBeats;
+use crate::peer::ShardHeartbeats;
 use crate::refusals;
 
 /// Maximum number of queued items. `partition::Budget` limits their bytes; this limits the overhead
@@ -26,7 +26,7 @@ const PEER_BYTES_ENOUGH: usize = 16 << 20;
 /// reading stops. Excess entries are dropped, and their leaders resend them.
 const PEER_BYTES_MAX: usize = 64 << 20;
 /// Maximum queued peer heartbeats, about 100 MiB. Further ones are dropped and resent after 100 ms.
-const BEATS_MAX: usize = 1 << 20;
+const HEARTBEATS_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -64,8 +64,8 @@ impl Queue {
     /// Moves about `bytes` of large writes into the next burst.
     fn release_large(&mut self, bytes: usize) {
         for write in self.large.take(bytes) {
-            let began = self.burst.began.get_or_insert(write.came);
-            *began = write.came.min(*began);
+            let began = self.burst.began.get_or_insert(write.arrived);
+            *began = write.arrived.min(*began);
             self.burst.work.push(write.work);
         }
     }
@@ -87,7 +87,7 @@ impl Queue {
 }
 
 /// Rejected work and the reason for its rejection.
-pub(super) struct Undone {
+pub(super) struct RejectedWork {
     pub(super) work: Work,
     pub(super) error: ApiError,
 }
@@ -98,14 +98,14 @@ pub(super) struct Undone {
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,
     /// The number of peer heartbeats in the burst.
-    pub(super) beats: usize,
+    pub(super) heartbeats: usize,
     /// The highest durable index of each replica. Bounded by the number of replicas, even if the
     /// shard is slow.
     pub(super) durable: HashMap<ReplicaId, u64>,
     /// Shard heartbeats from peers, with arrival times. They do not wake the shard.
-    pub(super) alive: BTreeMap<i32, Vec<(ShardBeats, Instant)>>,
+    pub(super) alive: BTreeMap<i32, Vec<(ShardHeartbeats, Instant)>>,
     /// A previously full bulk lane has space again.
-    pub(super) has_room: bool,
+    pub(super) has_capacity: bool,
     pub(super) poisoned: Option<String>,
     pub(super) stop: bool,
     /// When the first item arrived. `None` if the burst is empty.
@@ -125,7 +125,7 @@ impl Burst {
     fn is_empty(&self) -> bool {
         self.work.is_empty()
             && self.durable.is_empty()
-            && !self.has_room
+            && !self.has_capacity
             && self.poisoned.is_none()
             && !self.stop
     }
@@ -134,17 +134,19 @@ impl Burst {
 impl Inbox {
     /// Queues work, or returns it if the inbox is full or stopped. Only client work counts against
     /// the limit.
-    pub(super) fn push(&self, work: Work) -> Result<(), Box<Undone>> {
+    pub(super) fn push(&self, work: Work) -> Result<(), Box<RejectedWork>> {
         let mut state = self.state.lock();
         if state.stopped {
-            return Err(Box::new(Undone {
+            return Err(Box::new(RejectedWork {
                 work,
                 error: refusals::draining(),
             }));
         }
         let (bytes, beats) = match &work {
             Work::Messages { bytes, .. } => (Some(*bytes), 0),
-            Work::Beats { beats, .. } => (None, beats.len()),
+            Work::Heartbeats {
+                heartbeats: beats, ..
+            } => (None, beats.len()),
             _ => (None, 0),
         };
         if state.peer_bytes > 0
@@ -154,22 +156,22 @@ impl Inbox {
                 Reason::Overloaded,
                 "too many entries from other brokers are queued",
             );
-            return Err(Box::new(Undone { work, error }));
+            return Err(Box::new(RejectedWork { work, error }));
         }
-        if state.burst.beats + beats > BEATS_MAX {
+        if state.burst.heartbeats + beats > HEARTBEATS_MAX {
             let error = ApiError::new(
                 Reason::Overloaded,
                 "too many heartbeats from other brokers are queued",
             );
-            return Err(Box::new(Undone { work, error }));
+            return Err(Box::new(RejectedWork { work, error }));
         }
         if !work.is_internal() && state.len() >= INBOX_ITEMS_MAX {
             let error = ApiError::new(Reason::Overloaded, "the partition's shard is overloaded")
                 .with_retry_after(std::time::Duration::from_millis(50));
-            return Err(Box::new(Undone { work, error }));
+            return Err(Box::new(RejectedWork { work, error }));
         }
         state.peer_bytes += bytes.unwrap_or(0);
-        state.burst.beats += beats;
+        state.burst.heartbeats += beats;
         state.add(work);
         self.wake(state);
         Ok(())
@@ -186,7 +188,7 @@ impl Inbox {
         }
     }
 
-    pub(super) fn note_alive(&self, from: i32, beats: &ShardBeats) {
+    pub(super) fn note_alive(&self, from: i32, beats: &ShardHeartbeats) {
         let mut state = self.state.lock();
         let heard = state.burst.alive.entry(from).or_default();
         // Each remaining entry has the latest heartbeat of some shard, so the shard count bounds
@@ -195,9 +197,9 @@ impl Inbox {
         heard.push((*beats, Instant::now()));
     }
 
-    pub(super) fn note_room(&self) {
+    pub(super) fn notify_capacity(&self) {
         let mut state = self.state.lock();
-        state.burst.has_room = true;
+        state.burst.has_capacity = true;
         self.wake(state);
     }
 

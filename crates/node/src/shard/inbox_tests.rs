@@ -17,10 +17,10 @@ enum Item {
         bytes: usize,
     },
     /// A message without entries.
-    Answer {
+    Response {
         replica: u64,
     },
-    Beats,
+    Heartbeats,
     ForOne {
         replica: u64,
     },
@@ -58,10 +58,10 @@ fn work(item: Item, number: usize) -> Work {
             };
             messages(replica, Body::Append(append), bytes)
         }
-        Item::Answer { replica } => messages(replica, Body::TimeoutNow, 0),
-        Item::Beats => Work::Beats {
+        Item::Response { replica } => messages(replica, Body::TimeoutNow, 0),
+        Item::Heartbeats => Work::Heartbeats {
             from,
-            beats: Vec::new(),
+            heartbeats: Vec::new(),
         },
         Item::ForOne { replica } => Work::ColdDone {
             replica: ReplicaId(replica),
@@ -99,7 +99,7 @@ impl Filled {
         let mut burst = Burst::default();
         self.inbox.take(&mut burst, Instant::now());
         let number = |work: &Work| match work {
-            Work::Messages { from, .. } | Work::Beats { from, .. } | Work::PeerLost(from) => {
+            Work::Messages { from, .. } | Work::Heartbeats { from, .. } | Work::PeerLost(from) => {
                 *from as usize
             }
             Work::ColdDone { node, .. } => *node as usize,
@@ -127,13 +127,13 @@ fn with_large_writes(count: usize) -> Filled {
 }
 
 #[test]
-fn small_writes_beats_and_answers_wait_for_one_portion_at_most() {
+fn small_writes_heartbeats_and_responses_wait_for_one_portion_at_most() {
     let mut filled = with_large_writes(4);
     filled.push(write(2, 100));
     assert_eq!(filled.take(), [4, 0]);
     filled.push(write(2, 100));
-    filled.push(Item::Beats);
-    filled.push(Item::Answer { replica: 1 });
+    filled.push(Item::Heartbeats);
+    filled.push(Item::Response { replica: 1 });
     filled.push(Item::ForOne { replica: 2 });
     filled.push(Item::EndTransaction { replicas: [2, 3] });
     assert_eq!(filled.take(), [5, 6, 7, 8, 9]);
@@ -155,10 +155,10 @@ fn large_writes_get_as_much_as_has_passed_them() {
 }
 
 #[test]
-fn what_is_refused_does_not_count() {
+fn rejected_work_does_not_count() {
     let filled = Filled::default();
     for _ in 0..INBOX_ITEMS_MAX {
-        assert!(filled.inbox.push(work(Item::Beats, 0)).is_ok());
+        assert!(filled.inbox.push(work(Item::Heartbeats, 0)).is_ok());
     }
     assert!(filled.inbox.push(work(write(1, 100), 0)).is_err());
     assert_eq!(filled.inbox.peer_bytes(), 0);
@@ -195,8 +195,8 @@ fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
     ]);
     let step = prop_oneof![
         12 => (0..4u64, bytes).prop_map(|(replica, bytes)| Some(write(replica, bytes))),
-        2 => Just(Some(Item::Beats)),
-        2 => (0..4u64).prop_map(|replica| Some(Item::Answer { replica })),
+        2 => Just(Some(Item::Heartbeats)),
+        2 => (0..4u64).prop_map(|replica| Some(Item::Response { replica })),
         2 => (0..4u64).prop_map(|replica| Some(Item::ForOne { replica })),
         1 => [0..4u64, 0..4u64].prop_map(|replicas| Some(Item::EndTransaction { replicas })),
         1 => Just(Some(Item::ForAll)),
@@ -213,7 +213,7 @@ fn follows(earlier: Item, later: Item) -> bool {
     match later {
         Item::Write { replica, .. } | Item::ForOne { replica } => replica == one,
         Item::EndTransaction { replicas } => replicas.contains(&one),
-        Item::Answer { .. } | Item::Beats => false,
+        Item::Response { .. } | Item::Heartbeats => false,
         Item::ForAll => true,
     }
 }
@@ -222,7 +222,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn all_is_taken_once_and_behind_what_it_must_follow(steps in steps()) {
+    fn all_work_is_taken_once_and_after_its_dependencies(steps in steps()) {
         let mut filled = Filled::default();
         let mut taken = Vec::new();
         for step in steps {

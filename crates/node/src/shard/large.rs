@@ -35,7 +35,7 @@ pub(super) struct LargeWrites {
 
 pub(super) struct QueuedWrite {
     pub(super) work: Work,
-    pub(super) came: Instant,
+    pub(super) arrived: Instant,
     replica: ReplicaId,
     bytes: usize,
 }
@@ -65,7 +65,7 @@ impl Follows<'_> {
             } if envelopes.iter().any(brings_entries) => Follows::Replica(*replica, *bytes),
             // Heartbeats, votes and responses overtake entries on the network too, and elections
             // and transfers are urgent.
-            Work::Messages { .. } | Work::Beats { .. } | Work::Ask(_) => Follows::Nothing,
+            Work::Messages { .. } | Work::Heartbeats { .. } | Work::Ping(_) => Follows::Nothing,
             Work::Adopt { partition, .. } => Follows::Replica(partition.replica, 0),
             Work::Compact { replica, .. }
             | Work::Command { replica, .. }
@@ -131,7 +131,7 @@ impl LargeWrites {
         *self.counts.entry(replica).or_default() += 1;
         self.queue.push_back(QueuedWrite {
             work,
-            came: Instant::now(),
+            arrived: Instant::now(),
             replica,
             bytes,
         });

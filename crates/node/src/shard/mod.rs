@@ -29,10 +29,10 @@ use crate::leadership::Confirmed;
 use crate::metrics::Metrics;
 use crate::partition::Outcome;
 use crate::partition::Partition;
-use crate::peer::ShardBeats;
+use crate::peer::ShardHeartbeats;
 
 use inbox::Inbox;
-use outside::Surroundings;
+use outside::ShardContext;
 
 /// Receives a state log's commit index. Called on the shard; must not block.
 pub(crate) type OnCommit = Arc<dyn Fn(u64) + Send + Sync>;
@@ -94,9 +94,9 @@ pub(crate) enum Work {
         bytes: usize,
     },
     /// A peer's heartbeats and heartbeat responses for many groups.
-    Beats {
+    Heartbeats {
         from: i32,
-        beats: Vec<(ReplicaId, Envelope)>,
+        heartbeats: Vec<(ReplicaId, Envelope)>,
     },
     /// A disk read of entries for a follower has completed.
     ColdDone { replica: ReplicaId, node: NodeId },
@@ -145,7 +145,7 @@ pub(crate) enum Work {
     /// The boot was checked against the metadata, so replicas may vote.
     MayVote,
     /// Respond to a liveness ping.
-    Ask(oneshot::Sender<()>),
+    Ping(oneshot::Sender<()>),
     /// Signal when all earlier work is done.
     Barrier(std::sync::mpsc::Sender<()>),
 }
@@ -175,7 +175,7 @@ impl Shards {
         for number in 0..count {
             let inbox = Arc::new(Inbox::default());
             inboxes.push(Arc::clone(&inbox));
-            let outside = Surroundings {
+            let outside = ShardContext {
                 number: number as u16,
                 metrics: Arc::clone(metrics),
                 cluster: Arc::clone(cluster),
@@ -202,10 +202,10 @@ impl Shards {
     }
 
     fn inbox(&self, replica: ReplicaId) -> &Inbox {
-        &self.inboxes[self.place(replica)]
+        &self.inboxes[self.shard_index(replica)]
     }
 
-    fn place(&self, replica: ReplicaId) -> usize {
+    fn shard_index(&self, replica: ReplicaId) -> usize {
         shard_for_replica(replica.0, self.inboxes.len())
     }
 
@@ -213,20 +213,23 @@ impl Shards {
     /// full, or `DRAINING` after shutdown.
     pub(crate) fn submit(&self, replica: ReplicaId, work: Work) {
         if let Err(undone) = self.inbox(replica).push(work) {
-            undone.work.refuse(undone.error);
+            undone.work.reject(undone.error);
         }
     }
 
     /// Routes heartbeats to their groups' shards.
-    pub(crate) fn submit_beats(&self, from: i32, beats: Vec<(ReplicaId, Envelope)>) {
+    pub(crate) fn submit_heartbeats(&self, from: i32, beats: Vec<(ReplicaId, Envelope)>) {
         let mut by_shard: Vec<Vec<_>> = self.inboxes.iter().map(|_| Vec::new()).collect();
         for (replica, beat) in beats {
-            by_shard[self.place(replica)].push((replica, beat));
+            by_shard[self.shard_index(replica)].push((replica, beat));
         }
         for (inbox, beats) in self.inboxes.iter().zip(by_shard) {
             if !beats.is_empty() {
                 // Dropped heartbeats are sent again.
-                let _ = inbox.push(Work::Beats { from, beats });
+                let _ = inbox.push(Work::Heartbeats {
+                    from,
+                    heartbeats: beats,
+                });
             }
         }
     }
@@ -240,29 +243,29 @@ impl Shards {
     ) {
         let mut by_shard: Vec<Vec<_>> = self.inboxes.iter().map(|_| Vec::new()).collect();
         for (replica, reply) in partitions {
-            by_shard[self.place(replica)].push((replica, reply));
+            by_shard[self.shard_index(replica)].push((replica, reply));
         }
         for (inbox, partitions) in self.inboxes.iter().zip(by_shard) {
             if partitions.is_empty() {
                 continue;
             }
             if let Err(undone) = inbox.push(Work::EndTransaction { marker, partitions }) {
-                undone.work.refuse(undone.error);
+                undone.work.reject(undone.error);
             }
         }
     }
 
     /// Notifies every shard of which of a peer's shards are live, without waking it.
-    pub(crate) fn note_alive(&self, from: i32, beats: &ShardBeats) {
+    pub(crate) fn note_alive(&self, from: i32, beats: &ShardHeartbeats) {
         for inbox in &self.inboxes {
             inbox.note_alive(from, beats);
         }
     }
 
     /// Notifies a shard that send capacity to some broker is available.
-    pub(crate) fn note_room(&self, shard: u16) {
+    pub(crate) fn notify_capacity(&self, shard: u16) {
         if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
-            inbox.note_room();
+            inbox.notify_capacity();
         }
     }
 
@@ -287,9 +290,9 @@ impl Shards {
     }
 
     /// Pings a shard. A stopping shard drops the sender.
-    pub(crate) fn ask(&self, shard: usize, turned: oneshot::Sender<()>) {
+    pub(crate) fn ping(&self, shard: usize, turned: oneshot::Sender<()>) {
         if let Some(inbox) = self.inboxes.get(shard) {
-            let _ = inbox.push(Work::Ask(turned));
+            let _ = inbox.push(Work::Ping(turned));
         }
     }
 
@@ -351,12 +354,12 @@ impl Work {
                 | Work::Trim { .. }
                 | Work::EndTransaction { .. }
                 | Work::Messages { .. }
-                | Work::Beats { .. }
+                | Work::Heartbeats { .. }
         )
     }
 
     /// Responds to work that was not accepted.
-    fn refuse(self, error: ApiError) {
+    fn reject(self, error: ApiError) {
         let error = Box::new(error);
         match self {
             Work::Batch { ticket, .. } => ticket.complete_now(Err(error)),

@@ -16,7 +16,7 @@ use super::refused::refused;
 use super::{OnCommit, Work};
 use crate::ack::{Ticket, Wakes};
 use crate::clock::Clock;
-use crate::cluster::terms::confirm_leads;
+use crate::cluster::terms::confirm_leadership;
 use crate::cluster::transfer::Pull;
 use crate::events::Kind;
 use crate::leadership::{Cluster, Confirmed};
@@ -37,7 +37,7 @@ pub(super) enum Waiter {
 }
 
 /// A shard's handles to the broker, and the actions deferred to the end of a burst.
-pub(super) struct Surroundings {
+pub(super) struct ShardContext {
     pub(super) number: u16,
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster: Arc<Cluster>,
@@ -55,14 +55,14 @@ pub(super) struct Surroundings {
     pub(super) leaderships: Vec<pb::Leadership>,
 }
 
-impl Surroundings {
+impl ShardContext {
     /// Returns a sequence error only after a majority confirms leadership, because a broker that
     /// hung may have missed writes. The batch keeps its in-flight permit meanwhile.
-    fn answer_if_led(&self, hosted: &Hosted, waiter: Waiter, why: Rejection) {
+    fn respond_if_leader(&self, hosted: &Hosted, waiter: Waiter, why: Rejection) {
         let partition = Arc::clone(&hosted.partition);
         let (cluster, metrics) = (Arc::clone(&self.cluster), Arc::clone(&self.metrics));
         self.runtime.spawn(async move {
-            let confirmed = confirm_leads(&cluster, std::slice::from_ref(&partition)).await;
+            let confirmed = confirm_leadership(&cluster, std::slice::from_ref(&partition)).await;
             let why = match confirmed == [true] {
                 true => why,
                 false => Rejection::NotLeader(partition.lead()),
@@ -84,7 +84,7 @@ fn complete(waiter: Waiter, outcome: Outcome, metrics: &Metrics, wakes: &mut Wak
     }
 }
 
-impl Host for Surroundings {
+impl Host for ShardContext {
     type Partition = Hosted;
     type Waiter = Waiter;
 
@@ -111,14 +111,14 @@ impl Host for Surroundings {
 
     fn appended(&mut self, waiter: &mut Waiter) {
         if let Waiter::Ticket(ticket) = waiter {
-            ticket.way().appended();
+            ticket.trace_mut().appended();
         }
     }
 
     fn respond(&mut self, hosted: &Hosted, waiter: Waiter, outcome: Result<Acked, Rejection>) {
         let outcome = match outcome {
             Err(why @ Rejection::Sequence(..)) if self.cluster.peers().is_some() => {
-                return self.answer_if_led(hosted, waiter, why);
+                return self.respond_if_leader(hosted, waiter, why);
             }
             Err(why) => Err(Box::new(refused(&self.cluster, &hosted.partition, why))),
             Ok(acked) => Ok(acked),

@@ -8,20 +8,20 @@ use timberline_storage::ReplicaId;
 use timberline_storage::free_memory::{self, RETURN_EVERY};
 
 use super::inbox::Burst;
-use super::outside::{Hosted, Surroundings, Waiter};
+use super::outside::{Hosted, ShardContext, Waiter};
 use super::refused::refused;
 use super::{Reply, Work};
 
 /// Burst buffers larger than this are not reused.
-const BURST_KEPT: usize = 4096;
+const REUSED_BURST_MAX: usize = 4096;
 
 pub(super) struct Shard {
-    replicas: Replicas<Surroundings>,
-    outside: Surroundings,
+    replicas: Replicas<ShardContext>,
+    outside: ShardContext,
 }
 
 impl Shard {
-    pub(super) fn new(settings: Settings, outside: Surroundings) -> Shard {
+    pub(super) fn new(settings: Settings, outside: ShardContext) -> Shard {
         let at = Instant::now();
         let now = Now {
             began: at,
@@ -63,8 +63,8 @@ impl Shard {
             for work in burst.work.drain(..) {
                 self.perform(work);
             }
-            burst.beats = 0;
-            burst.has_room = false;
+            burst.heartbeats = 0;
+            burst.has_capacity = false;
             // Tick only now, because the inbox may have held a heartbeat.
             self.replicas.tick(Instant::now(), &mut self.outside);
             while let Some(replica) = self.replicas.next_scheduled() {
@@ -81,7 +81,7 @@ impl Shard {
                 self.outside.wakes.wake();
                 return;
             }
-            if burst.work.capacity() > BURST_KEPT {
+            if burst.work.capacity() > REUSED_BURST_MAX {
                 burst.work = Vec::new();
             }
         }
@@ -99,7 +99,7 @@ impl Shard {
             cluster.send(broker, messages);
         }
         if self.replicas.take_heartbeat() {
-            cluster.shard_beat(number);
+            cluster.shard_heartbeat(number);
         }
         cluster.announce(std::mem::take(&mut self.outside.leaderships));
     }
@@ -127,7 +127,7 @@ impl Shard {
                 rules,
                 mut ticket,
             } => {
-                ticket.way().taken();
+                ticket.trace_mut().taken();
                 let replica = ticket.partition().replica;
                 let waiter = Waiter::Ticket(ticket);
                 let written = replicas.write(replica, batch, rules, waiter, outside);
@@ -164,7 +164,10 @@ impl Shard {
                 envelopes,
                 ..
             } => replicas.step(replica, from, envelopes, outside),
-            Work::Beats { from, beats } => {
+            Work::Heartbeats {
+                from,
+                heartbeats: beats,
+            } => {
                 for (replica, beat) in beats {
                     replicas.step(replica, from, [beat], outside);
                 }
@@ -221,7 +224,7 @@ impl Shard {
                 outside.confirmed = confirmed;
                 replicas.housekeep(&outside.clock.ages(), outside);
             }
-            Work::Ask(turned) => {
+            Work::Ping(turned) => {
                 // The caller may have stopped waiting.
                 let _ = turned.send(());
             }

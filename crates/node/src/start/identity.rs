@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::Error;
 use crate::cluster::identity::OwnCluster;
 use crate::metadata::committed::Committed;
-use crate::metadata::images;
+use crate::metadata::snapshots;
 use crate::partition::{METADATA_REPLICA, cluster_id, is_node_of};
 
 /// The log's cluster, if any, and the generation in which the replica got its ID. Includes the
@@ -26,18 +26,18 @@ pub(super) fn known_cluster(
     let mut cluster_id_found = None;
     let mut generation = 0;
     // A snapshot contains both.
-    let from = images::begin(log)?.max(log.first_stored_index());
+    let from = snapshots::begin(log)?.max(log.first_stored_index());
     let replayed = log.replay_readable(from, |entry| {
         if entry.kind == EntryKind::Command {
             if cluster_id_found.is_none() {
-                cluster_id_found = founded_in(&entry.payload);
+                cluster_id_found = cluster_id_in(&entry.payload);
             }
             generation = renamed_in(&entry.payload, directory).unwrap_or(generation);
         }
         Ok(())
     });
     let is_whole = replayed.map_err(|error| Error::Metadata(error.to_string()))?;
-    let founding = images::founding(log)?;
+    let founding = snapshots::bootstrap_entry(log)?;
     if cluster_id_found.is_none() && founding.is_none() && !is_whole {
         // The seeds know the cluster, and initial brokers derive the same entry again.
         tracing::warn!("the metadata log is damaged, and its cluster ID cannot be read");
@@ -48,7 +48,7 @@ pub(super) fn known_cluster(
         .map(|entry| cluster_id(&entry).to_string());
     let found = cluster_id_found.or(computed).map(|cluster_id| OwnCluster {
         cluster_id,
-        founding: founding.unwrap_or_default(),
+        bootstrap_entry: founding.unwrap_or_default(),
     });
     Ok(found.map(|found| (found, generation)))
 }
@@ -92,7 +92,7 @@ fn renamed_in(payload: &[u8], directory: Uuid) -> Option<u32> {
 }
 
 /// The cluster ID, if the command contains it.
-fn founded_in(payload: &[u8]) -> Option<String> {
+fn cluster_id_in(payload: &[u8]) -> Option<String> {
     let command = pb::MetadataCommand::decode(payload).ok()?.command?;
     match command {
         Command::FoundCluster(found) => Some(found.cluster_id),

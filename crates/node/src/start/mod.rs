@@ -109,8 +109,8 @@ impl RunningNode {
                 )
                 .await?;
                 let takes = takes(&start.tls, Purpose::Peer, start.config.tls.peer);
-                let told = start.own_host.advertised(&listen.peer_advertise, bound);
-                (Some(listener.with_tls(takes)), told)
+                let advertised = start.own_host.advertised(&listen.peer_advertise, bound);
+                (Some(listener.with_tls(takes)), advertised)
             }
             false => (None, String::new()),
         };
@@ -132,7 +132,7 @@ impl RunningNode {
         running.tasks.extend([
             tokio::spawn(housekeep(Arc::clone(&core))),
             tokio::spawn(live::watch(Arc::clone(&core))),
-            tokio::spawn(look_for_directory(core)),
+            tokio::spawn(watch_directory(core)),
         ]);
         Ok(running)
     }
@@ -154,7 +154,7 @@ pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Opt
 }
 
 /// Periodically checks that the data directory has not been deleted, and updates the warnings.
-async fn look_for_directory(core: Arc<Core>) {
+async fn watch_directory(core: Arc<Core>) {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     loop {
@@ -174,11 +174,11 @@ async fn look_for_directory(core: Arc<Core>) {
 async fn housekeep(core: Arc<Core>) {
     let interval = core.config.log.housekeeping_interval.duration();
     let mut is_full = false;
-    let mut compaction = compaction::Rounds::default();
+    let mut compaction = compaction::CompactionPasses::default();
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     loop {
-        is_full = look_at_disk(&core, is_full).await;
+        is_full = check_disk(&core, is_full).await;
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
             () = &mut draining => return,
@@ -196,7 +196,7 @@ async fn housekeep(core: Arc<Core>) {
 }
 
 /// Returns whether the disk is full and logs any change.
-async fn look_at_disk(core: &Core, was_full: bool) -> bool {
+async fn check_disk(core: &Core, was_full: bool) -> bool {
     let store = core.store.clone();
     let look = move || {
         store.refill_spare();

@@ -20,10 +20,10 @@ use super::{Addresses, RunningNode, Start};
 use crate::Error;
 use crate::access::AccessControl;
 use crate::clock::Clock;
-use crate::cluster::found::{self, Begin};
-use crate::cluster::identity::{Identity, OwnCluster, Past};
+use crate::cluster::bootstrap::{self, Discovery};
+use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::transfer::Sends;
-use crate::cluster::{clocks, control, mend};
+use crate::cluster::{clocks, control, repair};
 use crate::config::BrokerConfig;
 use crate::coordinators;
 use crate::core::{Core, POLLS_ELSEWHERE_MAX};
@@ -34,7 +34,7 @@ use crate::listen::Listener;
 use crate::metadata::backend::{Backend, Hosts, Joining};
 use crate::metadata::committed::Committed;
 use crate::metadata::frontend::Frontend;
-use crate::metadata::group::{found_group, metadata_log_config, metadata_spec};
+use crate::metadata::group::{bootstrap_group, metadata_log_config, metadata_spec};
 use crate::metrics::Metrics;
 use crate::node::Node;
 use crate::partition::{
@@ -118,7 +118,7 @@ pub(super) async fn run(
     let (committed, log, backend, storage) = match result {
         Ok(parts) => parts,
         Err(error) => {
-            basis.give_up();
+            basis.abort_startup();
             return Err(error);
         }
     };
@@ -126,13 +126,13 @@ pub(super) async fn run(
     let node = Node::new(Arc::clone(&core));
     basis.reception.set_node(&node);
     let identity = Arc::clone(&basis.identity);
-    tasks.push(tokio::spawn(Arc::clone(&core.cluster).keep_telling()));
+    tasks.push(tokio::spawn(Arc::clone(&core.cluster).run_gossip()));
     if let Some(peers) = core.cluster.peers() {
         let interval = TICK * timing(&core.config).heartbeat_ticks as u32;
         let store = core.store.clone();
         let beating = peers
             .clone()
-            .keep_beating(interval, move || store.synced_group_commit());
+            .send_heartbeats(interval, move || store.synced_group_commit());
         tasks.push(tokio::spawn(beating));
     }
     tasks.push(tokio::spawn(Arc::clone(&core).keep_current()));
@@ -147,8 +147,8 @@ pub(super) async fn run(
         &node.transactions,
     ))));
     tasks.push(tokio::spawn(Arc::clone(&node.pages.figures).run()));
-    tasks.push(tokio::spawn(mend::run(Arc::clone(&core))));
-    tasks.push(tokio::spawn(mend::check_all(Arc::clone(&core))));
+    tasks.push(tokio::spawn(repair::run(Arc::clone(&core))));
+    tasks.push(tokio::spawn(repair::check_all(Arc::clone(&core))));
     tasks.push(tokio::spawn(control::run(
         Arc::clone(&core),
         Arc::clone(&identity),
@@ -163,7 +163,7 @@ pub(super) async fn run(
     match registered(&core, &identity).await {
         Ok(()) => Ok(running),
         Err(error) => {
-            running.give_up();
+            running.abort_startup();
             Err(error)
         }
     }
@@ -171,7 +171,7 @@ pub(super) async fn run(
 
 impl RunningNode {
     /// Shuts down the components started so far.
-    fn give_up(self) {
+    fn abort_startup(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
         let core = &self.node.core;
         if let Some(peers) = core.cluster.peers() {
@@ -207,7 +207,7 @@ impl Basis {
                 directory: data,
                 boot: boot.number,
                 boot_id: boot.id,
-                recovered_cycle: store.recovered_group_commit(),
+                recovered_group_commit: store.recovered_group_commit(),
                 address: addresses.peer.clone(),
                 listener: config.listen.peer,
                 version: VERSION_MAX,
@@ -254,7 +254,7 @@ impl Basis {
         })
     }
 
-    fn give_up(&self) {
+    fn abort_startup(&self) {
         if let Some(peers) = self.cluster.peers() {
             peers.close();
         }
@@ -270,7 +270,7 @@ impl Basis {
     ) -> Result<(Arc<Committed>, Arc<Log>, Thread<()>, Running), Error> {
         let committed = Committed::new();
         if ends_lost {
-            committed.doubt(LOGS_LOST.into());
+            committed.mark_possibly_stale(LOGS_LOST.into());
         }
         let (mine, others): (Vec<Arc<Log>>, Vec<Arc<Log>>) = logs
             .into_iter()
@@ -311,8 +311,8 @@ impl Basis {
                 partition,
             }),
             is_admitted: false,
-            doubt: None,
-            planted: None,
+            possible_loss: None,
+            injected_bug: None,
         };
         let blocking = tokio::task::spawn_blocking(move || {
             backend.recover(others)?;
@@ -349,7 +349,7 @@ impl Basis {
     async fn compare_clocks(&self) -> Result<(), Error> {
         if let Some(peers) = self.cluster.peers() {
             let seeds = &self.config.cluster.seeds.0;
-            clocks::ask_seeds(&self.clock, peers, seeds, self.config.broker.id).await;
+            clocks::poll_seeds(&self.clock, peers, seeds, self.config.broker.id).await;
         }
         Ok(())
     }
@@ -365,33 +365,33 @@ impl Basis {
         if let Some((found, generation)) = known_cluster(log, directory)? {
             self.identity
                 .set_metadata_node(metadata_node_of(directory, generation));
-            self.identity.set_found(found);
-            self.identity.set_past(Past::Known);
+            self.identity.set_own_cluster(found);
+            self.identity.set_past(DirectoryHistory::Known);
             return match self.cluster.peers() {
-                Some(peers) => found::check_seeds(&self.identity, peers, seeds).await,
+                Some(peers) => bootstrap::check_seeds(&self.identity, peers, seeds).await,
                 None => Ok(()),
             };
         }
         let Some(peers) = self.cluster.peers() else {
             let entry = ConfigEntry::bootstrap(vec![me]);
-            self.identity.set_found(OwnCluster {
+            self.identity.set_own_cluster(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
-                founding: entry.encode(),
+                bootstrap_entry: entry.encode(),
             });
-            return found_group(log, vec![me], self.clock.now_ms());
+            return bootstrap_group(log, vec![me], self.clock.now_ms());
         };
         let is_new = log.last_index() == 0 && log.unverified().is_none();
         self.identity.set_past(match is_new {
-            true => Past::New,
-            false => Past::Hidden,
+            true => DirectoryHistory::New,
+            false => DirectoryHistory::Hidden,
         });
-        let tell = |waits_for| self.lifecycle.wait_for(waits_for);
-        match found::find(&self.identity, peers, seeds, directory, tell).await? {
+        let report = |waits_for| self.lifecycle.wait_for(waits_for);
+        match bootstrap::find(&self.identity, peers, seeds, directory, report).await? {
             // The repair will fetch this entry with the other lost entries.
-            Begin::Found(_) if log.broken().is_some() => Ok(()),
+            Discovery::Bootstrap(_) if log.broken().is_some() => Ok(()),
             // Use time 0, because the entry must be identical on all brokers.
-            Begin::Found(entry) => found_group(log, entry.result.voters, 0),
-            Begin::Joined => Ok(()),
+            Discovery::Bootstrap(entry) => bootstrap_group(log, entry.result.voters, 0),
+            Discovery::Joined => Ok(()),
         }
     }
 
@@ -435,7 +435,7 @@ impl Basis {
             directory: Arc::clone(&self.directory),
             metadata,
             boot: self.identity.boot(),
-            judged: AtomicBool::new(false),
+            boot_verified: AtomicBool::new(false),
             is_unreached: AtomicBool::new(false),
             level_tried: Default::default(),
             damage: Damage::default(),
@@ -480,8 +480,8 @@ async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Er
         let Some(peers) = core.cluster.peers() else {
             return std::future::pending().await;
         };
-        let tell = |waits_for| core.lifecycle.wait_for(waits_for);
-        found::tell_of_waiting(identity, peers, &core.config.cluster.seeds.0, tell).await
+        let report = |waits_for| core.lifecycle.wait_for(waits_for);
+        bootstrap::report_waiting(identity, peers, &core.config.cluster.seeds.0, report).await
     };
     let known = tokio::select! {
         known = in_metadata(core, identity) => known,
@@ -525,7 +525,7 @@ async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), E
             known.is_some_and(|broker| broker.directory == directory) && table.cluster().is_some()
         };
         // A registered broker must check its boot before it registers again.
-        if known && identity.tells_boot() {
+        if known && identity.reports_boot() {
             return Ok(());
         }
         let result = core.register_anywhere(&identity.without_start()).await;
@@ -533,7 +533,7 @@ async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), E
             return Ok(());
         }
         if let Err(error) = result
-            && found::is_hopeless(&error)
+            && bootstrap::is_permanent(&error)
         {
             return Err(Error::NotLetIn(Box::new(error)));
         }

@@ -17,7 +17,7 @@ use crate::shard::Work;
 const RESIGN_WAIT: Duration = Duration::from_secs(3);
 /// How long the broker keeps redirecting clients. A client whose connection just closes cannot know
 /// what was written.
-const TELL_WAIT: Duration = Duration::from_secs(2);
+const REDIRECT_WAIT: Duration = Duration::from_secs(2);
 
 impl RunningNode {
     /// Transfers all leadership and redirects clients. Does not wait for partitions without another
@@ -54,7 +54,7 @@ impl RunningNode {
                 "not all leadership could be transferred; the remaining partitions will hold elections"
             );
         }
-        let told = tokio::time::timeout(TELL_WAIT, core.lifecycle.all_aware()).await;
+        let told = tokio::time::timeout(REDIRECT_WAIT, core.lifecycle.all_aware()).await;
         if told.is_err() {
             tracing::debug!("some producers were not redirected before shutdown");
         }

@@ -17,21 +17,21 @@ use timberline_storage::Marker;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use uuid::Uuid;
 
-use super::{CERTAIN_WITHIN, Handle, malformed};
+use super::{CONFIRM_TIMEOUT, Handle, malformed};
 use crate::coordinators::{Coordinators, GROUPS_TOPIC};
 use crate::core::Core;
-use crate::machines::moving;
-use crate::peer::question;
+use crate::peer::internal_request;
 use crate::refusals;
+use crate::state_machines::moving;
 
 /// Ends a transaction in partitions that the receiver leads.
 pub(crate) const END: &str = "internal.EndTransaction";
 
 /// Timeout for a request to a participant's leader.
-const ENDED_WITHIN: Duration = Duration::from_secs(10);
+const END_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum delay of the exponential backoff.
-const AGAIN_AFTER: Duration = Duration::from_millis(10);
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Notifies all participants while the coordinator runs. The permit is released after the first
 /// attempt, so that a leaderless partition does not block other transactions.
@@ -40,36 +40,36 @@ pub(super) async fn end(
     groups: Arc<Coordinators>,
     coordinator: Handle,
     mut ending: EndOfTransaction,
-    mut turn: Option<OwnedSemaphorePermit>,
+    mut permit: Option<OwnedSemaphorePermit>,
 ) {
     let mut changes = core.cluster.changes();
-    let mut pause = AGAIN_AFTER;
+    let mut pause = BACKOFF;
     loop {
         let mut done = try_once(&core, &groups, &ending).await;
-        drop(turn.take());
+        drop(permit.take());
         done.sort_unstable();
         ending
             .parts
             .retain(|part| done.binary_search(part).is_err());
         let is_over = ending.parts.is_empty();
         if !done.is_empty() {
-            pause = AGAIN_AFTER;
+            pause = BACKOFF;
             let ended = Input::Ended {
                 name: Arc::clone(&ending.name),
                 number: ending.number,
                 parts: done,
             };
-            if !coordinator.tell(ended).await {
+            if !coordinator.notify(ended).await {
                 return;
             }
         }
-        if is_over || coordinator.has_gone() {
+        if is_over || coordinator.is_closed() {
             return;
         }
         tokio::time::sleep(pause).await;
         // Retry sooner if leadership changes.
         let _ = tokio::time::timeout(pause, changes.changed()).await;
-        pause = (2 * pause).min(AGAIN_AFTER_MAX);
+        pause = (2 * pause).min(BACKOFF_MAX);
     }
 }
 
@@ -101,23 +101,23 @@ async fn try_once(
     // Only confirmed metadata proves that a topic was deleted. A recreated topic has a different
     // ID.
     let deleted = async {
-        if unknown.is_empty() || core.confirm(CERTAIN_WITHIN).await.is_err() {
+        if unknown.is_empty() || core.confirm(CONFIRM_TIMEOUT).await.is_err() {
             return Vec::new();
         }
         let gone = unknown.iter().filter(|(topic, _)| !is_known(*topic));
         gone.map(|(_, part)| *part).collect()
     };
-    let told = by_leader.into_iter().map(|(leader, parts)| async move {
+    let requests = by_leader.into_iter().map(|(leader, parts)| async move {
         let request = pb::EndTransactionPartsRequest {
             producer: Some(identity_to(ending.producer)),
             number: ending.number,
             commits: ending.commits,
             parts: parts_to(parts.iter()).parts,
         };
-        (ask(core, groups, leader, request).await, parts)
+        (send_to_leader(core, groups, leader, request).await, parts)
     });
-    let (mut done, answers) = join(deleted, join_all(told)).await;
-    for (answer, parts) in answers {
+    let (mut done, responses) = join(deleted, join_all(requests)).await;
+    for (answer, parts) in responses {
         match answer {
             Ok(answer) => {
                 for (part, error) in parts.into_iter().zip(answer.errors) {
@@ -139,18 +139,18 @@ async fn try_once(
     done
 }
 
-async fn ask(
+async fn send_to_leader(
     core: &Arc<Core>,
     groups: &Coordinators,
     leader: i32,
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
     if leader == core.cluster.me() {
-        return answer(core, groups, request).await;
+        return end_locally(core, groups, request).await;
     }
     let peers = core.cluster.peers().ok_or_else(refusals::draining)?;
-    let asked = question(END, request.encode_to_vec().into());
-    let answer = peers.ask_within(leader, asked, ENDED_WITHIN).await?;
+    let forwarded = internal_request(END, request.encode_to_vec().into());
+    let answer = peers.request_within(leader, forwarded, END_TIMEOUT).await?;
     pb::EndTransactionPartsResponse::decode(answer).map_err(|error| malformed(&error.to_string()))
 }
 
@@ -158,7 +158,7 @@ async fn ask(
 ///
 /// # Errors
 /// `MALFORMED_MESSAGE`. Errors of individual participants are in the response.
-pub(crate) async fn answer(
+pub(crate) async fn end_locally(
     core: &Arc<Core>,
     groups: &Coordinators,
     request: pb::EndTransactionPartsRequest,

@@ -19,34 +19,34 @@ use super::ending::end_in_partitions;
 use super::task::coordinator_of;
 use super::{Rules, TRANSACTIONS_TOPIC, Transactions, malformed};
 use crate::lifecycle::Phase;
-use crate::machines::{Location, moving};
 use crate::partition::Partition;
-use crate::peer::question;
+use crate::peer::internal_request;
+use crate::state_machines::{Location, moving};
 
 /// Queries a coordinator for the transactional ID whose transaction includes a partition.
 pub(crate) const OWNER: &str = "internal.OwnerOfTransaction";
 /// The maximum transaction timeout divided by this gives the check interval, and the grace period
 /// beyond that timeout.
-const PART: u32 = 10;
-const LOOK_EVERY_MAX: Duration = Duration::from_secs(60);
+const TIMEOUT_DIVISOR: u32 = 10;
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Divides the check interval after a coordinator has lost records.
 const RECHECK_DIVISOR: u32 = 128;
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks for hanging transactions until the broker stops.
 pub(crate) async fn run(transactions: Arc<Transactions>) {
     let longest = Duration::from_millis(transactions.settings.timeout_max_ms.into());
-    let every = (longest / PART).min(LOOK_EVERY_MAX);
+    let every = (longest / TIMEOUT_DIVISOR).min(CHECK_INTERVAL_MAX);
     let stopped = transactions.core.lifecycle.reached(Phase::Stopped);
     let records_lost = Arc::clone(&transactions.records_lost);
     let transactions = Arc::downgrade(&transactions);
     tokio::select! {
-        () = look(transactions, &records_lost, every, longest + longest / PART) => {}
+        () = check_periodically(transactions, &records_lost, every, longest + longest / TIMEOUT_DIVISOR) => {}
         () = stopped => {}
     }
 }
 
-async fn look(
+async fn check_periodically(
     transactions: Weak<Transactions>,
     records_lost: &Notify,
     every: Duration,
@@ -77,7 +77,7 @@ async fn look(
         for topic in transactions.core.directory.topics() {
             for partition in topic.hosted() {
                 if partition.lead().is_local && partition.lead().committed_in_term {
-                    transactions.look_at(&partition, after).await;
+                    transactions.check_partition(&partition, after).await;
                 }
             }
         }
@@ -85,7 +85,7 @@ async fn look(
 }
 
 impl Transactions {
-    async fn look_at(&self, partition: &Arc<Partition>, after: Duration) {
+    async fn check_partition(&self, partition: &Arc<Partition>, after: Duration) {
         if partition.log.stable_offset() >= partition.log.high_watermark() {
             return;
         }
@@ -102,7 +102,7 @@ impl Transactions {
             match self.owner(producer.id, part).await {
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    if let Err(error) = self.end_alone(partition, &producer).await {
+                    if let Err(error) = self.abort_hanging(partition, &producer).await {
                         tracing::debug!(%error, "could not abort a hanging transaction");
                     }
                 }
@@ -115,7 +115,7 @@ impl Transactions {
     ///
     /// # Errors
     /// Any error from writing the marker.
-    pub(crate) async fn end_alone(
+    pub(crate) async fn abort_hanging(
         &self,
         partition: &Partition,
         producer: &ProducerView,
@@ -157,17 +157,19 @@ impl Transactions {
             producer_id: producer,
             part: parts_to([part].iter()).parts.pop(),
         };
-        let answer = match self.running.locate(&self.core, topic, number)? {
+        let response = match self.running.locate(&self.core, topic, number)? {
             Location::Here(_) => self.owner_here(request).await?,
             Location::Elsewhere(broker) => {
                 let peers = self.core.cluster.peers().ok_or_else(moving::<Rules>)?;
-                let asked = question(OWNER, request.encode_to_vec().into());
-                let answer = peers.ask_within(broker.id, asked, ANSWER_WITHIN).await?;
-                let answer = pb::OwnerOfTransactionResponse::decode(answer);
-                answer.map_err(|error| malformed(&error.to_string()))?
+                let asked = internal_request(OWNER, request.encode_to_vec().into());
+                let response = peers
+                    .request_within(broker.id, asked, RESPONSE_TIMEOUT)
+                    .await?;
+                let response = pb::OwnerOfTransactionResponse::decode(response);
+                response.map_err(|error| malformed(&error.to_string()))?
             }
         };
-        Ok(answer.transactional_id)
+        Ok(response.transactional_id)
     }
 
     /// Like [`Transactions::owner`], for a local coordinator.

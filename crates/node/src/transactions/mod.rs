@@ -36,8 +36,10 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::coordinators::Coordinators;
 use crate::core::Core;
-use crate::machines::{self, Coordinator, Location, MachineTopic, Running, keep, moving};
-use crate::peer::question;
+use crate::peer::internal_request;
+use crate::state_machines::{
+    self, Coordinator, Location, MachineTopic, Running, moving, supervise,
+};
 
 /// The internal topic that stores transaction state.
 pub(crate) const TRANSACTIONS_TOPIC: MachineTopic = MachineTopic {
@@ -50,9 +52,9 @@ pub(crate) const TRANSACTIONS_TOPIC: MachineTopic = MachineTopic {
 pub(crate) const REGISTER: &str = "internal.RegisterTransaction";
 
 /// Timeout for a leader's request to the coordinator. Batches wait meanwhile.
-const REGISTERED_WITHIN: Duration = Duration::from_secs(5);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for confirming the metadata before treating a topic as missing.
-const CERTAIN_WITHIN: Duration = Duration::from_secs(5);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
@@ -62,8 +64,8 @@ impl Coordinator for Rules {
     const OF: &'static str = "the transactional ID";
 }
 
-type Ask = machines::Ask<Rules>;
-type Handle = machines::Handle<Rules>;
+type Envelope = state_machines::Envelope<Rules>;
+type Handle = state_machines::Handle<Rules>;
 
 /// All coordinators of this broker.
 pub(crate) struct Transactions {
@@ -116,7 +118,7 @@ impl Transactions {
 
     /// Raises the feature level to exclude brokers without transaction support, and creates the
     /// topic.
-    async fn begin(&self) -> Result<(), ApiError> {
+    async fn enable(&self) -> Result<(), ApiError> {
         let core = &self.core;
         let is_raised = || core.metadata.table().feature_level() >= TRANSACTIONS_LEVEL;
         if is_raised() && TRANSACTIONS_TOPIC.find(core).is_some() {
@@ -157,7 +159,7 @@ impl Transactions {
     /// # Errors
     /// `NO_COORDINATOR`; `UNSUPPORTED_VERSION` while a broker runs an older version.
     pub(crate) async fn coordinator(&self, name: &str) -> Result<i32, ApiError> {
-        self.begin().await?;
+        self.enable().await?;
         Ok(match self.find(name)? {
             Location::Here(_) => self.core.cluster.me(),
             Location::Elsewhere(broker) => broker.id,
@@ -168,7 +170,7 @@ impl Transactions {
     ///
     /// # Errors
     /// `NOT_COORDINATOR`, `NO_COORDINATOR`, or the coordinator's rejection.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         name: &str,
         input: impl FnOnce(Call) -> Input,
@@ -178,9 +180,9 @@ impl Transactions {
                 if why == TransactionRejection::Timeout {
                     self.warn_of_timeout(name);
                 }
-                Err(refused(why, &self.settings))
+                Err(api_error(why, &self.settings))
             }
-            answer => Ok(answer),
+            response => Ok(response),
         }
     }
 
@@ -198,24 +200,24 @@ impl Transactions {
         }
     }
 
-    /// Like [`Transactions::ask`], for a transactional ID that should already exist.
+    /// Like [`Transactions::request`], for a transactional ID that should already exist.
     ///
     /// # Errors
     /// `UNKNOWN_TRANSACTIONAL_ID` if transactions have never been used, or see
-    /// [`Transactions::ask`].
-    pub(crate) async fn ask_about(
+    /// [`Transactions::request`].
+    pub(crate) async fn request_existing(
         &self,
         name: &str,
         input: impl FnOnce(Call) -> Input,
     ) -> Result<TransactionResponse, ApiError> {
         let has_begun = || TRANSACTIONS_TOPIC.find(&self.core).is_some();
         if !has_begun() {
-            self.core.confirm(CERTAIN_WITHIN).await?;
+            self.core.confirm(CONFIRM_TIMEOUT).await?;
             if !has_begun() {
-                return Err(refused(TransactionRejection::UnknownId, &self.settings));
+                return Err(api_error(TransactionRejection::UnknownId, &self.settings));
             }
         }
-        self.ask(name, input).await
+        self.request(name, input).await
     }
 
     /// Lists the transactional IDs that this broker coordinates.
@@ -243,7 +245,7 @@ impl Transactions {
     /// transaction number.
     ///
     /// # Errors
-    /// See [`Transactions::ask`].
+    /// See [`Transactions::request`].
     pub(crate) async fn register(
         &self,
         request: pb::RegisterTransactionRequest,
@@ -253,17 +255,19 @@ impl Transactions {
             Location::Elsewhere(broker) => broker.id,
         };
         let peers = self.core.cluster.peers().ok_or_else(moving::<Rules>)?;
-        let asked = question(REGISTER, request.encode_to_vec().into());
-        let answer = peers.ask_within(broker, asked, REGISTERED_WITHIN).await?;
-        let answer = pb::RegisterTransactionResponse::decode(answer);
-        let answer = answer.map_err(|error| malformed(&error.to_string()))?;
-        Ok(answer.number)
+        let forwarded = internal_request(REGISTER, request.encode_to_vec().into());
+        let response = peers
+            .request_within(broker, forwarded, REGISTER_TIMEOUT)
+            .await?;
+        let response = pb::RegisterTransactionResponse::decode(response);
+        let response = response.map_err(|error| malformed(&error.to_string()))?;
+        Ok(response.number)
     }
 
     /// Like [`Transactions::register`], for a local coordinator.
     ///
     /// # Errors
-    /// See [`Transactions::ask`].
+    /// See [`Transactions::request`].
     pub(crate) async fn register_here(
         &self,
         request: pb::RegisterTransactionRequest,
@@ -282,7 +286,7 @@ impl Transactions {
             parts,
             begins: request.begins,
         };
-        match self.ask(&name, input).await? {
+        match self.request(&name, input).await? {
             TransactionResponse::Number(number) => Ok(number),
             _ => Err(malformed("the response has no transaction number")),
         }
@@ -293,7 +297,7 @@ fn malformed(why: &str) -> ApiError {
     ApiError::new(Reason::MalformedMessage, why)
 }
 
-fn refused(why: TransactionRejection, settings: &Settings) -> ApiError {
+fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
     let (reason, why) = match why {
         TransactionRejection::UnknownId => (
             Reason::UnknownTransactionalId,
@@ -350,5 +354,5 @@ pub const TIMED_OUT: &str = "timed_out";
 
 /// Runs a coordinator for each transactions topic partition that this broker leads.
 pub(crate) async fn run(transactions: Arc<Transactions>) {
-    keep::<task::TransactionService>(transactions).await;
+    supervise::<task::TransactionService>(transactions).await;
 }

@@ -11,9 +11,9 @@ use timberline_state::transactions::api::{Call, Effect, Input, TransactionRespon
 use tokio::sync::{Semaphore, oneshot};
 
 use super::ending::end;
-use super::{Ask, Handle, TRANSACTIONS_TOPIC, Transactions};
+use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
-use crate::machines::{Driver, MachineTopic, Replay, Running, Service, now};
+use crate::state_machines::{Driver, MachineTopic, Replay, Running, Service, now};
 
 /// Aborts whose markers are sent concurrently. Each commit has a waiting request, which bounds
 /// their number, but any number of transactions may time out together.
@@ -97,9 +97,13 @@ impl Service for TransactionService {
     ) -> (TransactionService, Runner<Rules>) {
         let mut state = replay.state;
         state.activate(now(&shared.core));
-        let mut image_bytes = 0;
-        state.snapshot(&mut |record| image_bytes += record.len() as u64);
-        let mut runner = Runner::new(state, replay.bytes.saturating_sub(image_bytes), image_bytes);
+        let mut snapshot_bytes = 0;
+        state.snapshot(&mut |record| snapshot_bytes += record.len() as u64);
+        let mut runner = Runner::new(
+            state,
+            replay.bytes.saturating_sub(snapshot_bytes),
+            snapshot_bytes,
+        );
         if let Some(cause) = replay.first_cause {
             let count = replay.inconsistencies;
             tracing::warn!(
@@ -126,7 +130,7 @@ impl Service for TransactionService {
         state.busy().0 > 0
     }
 
-    fn handle(&mut self, driver: &mut Driver<Rules>, Ask { input, reply }: Ask) {
+    fn handle(&mut self, driver: &mut Driver<Rules>, Envelope { input, reply }: Envelope) {
         self.calls.extend(reply.map(|reply| (input.call(), reply)));
         driver.input(input);
     }
@@ -157,7 +161,7 @@ impl TransactionService {
                         true => None,
                         false => permits.acquire_owned().await.ok(),
                     };
-                    if !handle.has_gone() {
+                    if !handle.is_closed() {
                         // Boxed, so that a task that waits for a permit stays small.
                         Box::pin(end(core, groups, handle, ending, permit)).await;
                     }
@@ -167,7 +171,7 @@ impl TransactionService {
             Effect::WantIds(count) => {
                 tokio::spawn(async move {
                     let ids = producer_ids(&core, partition, count).await;
-                    handle.tell(Input::Ids(ids)).await;
+                    handle.notify(Input::Ids(ids)).await;
                 });
             }
         }

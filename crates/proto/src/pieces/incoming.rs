@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_in_one_frame_is_not_copied_and_the_rest_is_put_together() {
+    fn only_bytes_that_span_frames_are_copied() {
         let mut received = Received::default();
         let frame = Bytes::from(vec![1; 100]);
         let at = frame.as_ptr();

@@ -18,7 +18,7 @@ use super::Pieces;
 /// frame.
 const PIECE_BYTES: usize = 64 << 10;
 /// Small messages are coalesced up to this size.
-const TOGETHER_BYTES: usize = 32 << 10;
+const COALESCE_BYTES: usize = 32 << 10;
 
 /// Encoded messages waiting to be sent.
 #[derive(Debug, Default)]
@@ -152,7 +152,7 @@ where
                     this.gathered.small.put_u8(0);
                     this.gathered.small.put_u32(message.encoded_len() as u32);
                     message.gather(&mut this.gathered);
-                    if this.gathered.small.len() < TOGETHER_BYTES && this.gathered.ready.is_empty()
+                    if this.gathered.small.len() < COALESCE_BYTES && this.gathered.ready.is_empty()
                     {
                         continue;
                     }

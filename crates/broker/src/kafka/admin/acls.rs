@@ -6,7 +6,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1::{Acl, AclPattern, AlterAclsRequest, ListAclsRequest};
 
 use crate::config::AccessMode;
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// The only supported principal type.
@@ -19,7 +19,7 @@ const DENY: i8 = 2;
 const ALLOW: i8 = 3;
 
 /// Fails like a Kafka broker without an authorizer if access control is off.
-fn check_on(client: &Client) -> Result<(), (i16, Option<String>)> {
+fn check_enabled(client: &Client) -> Result<(), (i16, Option<String>)> {
     match client.session.config().access.mode {
         AccessMode::Off => Err((
             Code::SecurityDisabled.number(),
@@ -48,7 +48,7 @@ fn permission(acl: &Acl) -> i8 {
 }
 
 impl Filter<'_> {
-    fn fits(&self, acl: &Acl) -> bool {
+    fn matches(&self, acl: &Acl) -> bool {
         let number = |wanted: i8, is: i32| wanted == ANY || i32::from(wanted) == is;
         let prefixed = acl.pattern == i32::from(AclPattern::Prefixed);
         let name = match (self.name, self.pattern) {
@@ -85,10 +85,10 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_acls::Request,
     _: i16,
-) -> Answered<describe_acls::Response> {
+) -> HandlerResult<describe_acls::Response> {
     let mut response = describe_acls::Response::default();
-    if let Err(why) = check_on(client) {
-        (response.error_code, response.error_message) = why;
+    if let Err(cause) = check_enabled(client) {
+        (response.error_code, response.error_message) = cause;
         return Ok(response);
     }
     let filter = Filter {
@@ -102,14 +102,18 @@ pub(in crate::kafka) async fn describe(
     };
     let acls = match all(client).await {
         Ok(acls) => acls,
-        Err(why) => {
-            (response.error_code, response.error_message) = error::both(&why);
+        Err(cause) => {
+            (response.error_code, response.error_message) = error::code_and_message(&cause);
             return Ok(response);
         }
     };
     // The ACLs are sorted by resource.
-    for acl in acls.into_iter().filter(|acl| filter.fits(acl)) {
-        let about = (small(acl.resource), acl.name.as_str(), small(acl.pattern));
+    for acl in acls.into_iter().filter(|acl| filter.matches(acl)) {
+        let about = (
+            kafka_number(acl.resource),
+            acl.name.as_str(),
+            kafka_number(acl.pattern),
+        );
         let is_about = |one: &describe_acls::DescribeAclsResource| {
             (
                 one.resource_type,
@@ -131,7 +135,7 @@ pub(in crate::kafka) async fn describe(
             last.acls.push(describe_acls::AclDescription {
                 principal: format!("{USER}{}", acl.user),
                 host: acl.host.clone(),
-                operation: small(acl.operation),
+                operation: kafka_number(acl.operation),
                 permission_type: permission(&acl),
             });
         }
@@ -140,12 +144,12 @@ pub(in crate::kafka) async fn describe(
 }
 
 /// The gRPC enums use Kafka's numbers.
-fn small(number: i32) -> i8 {
+fn kafka_number(number: i32) -> i8 {
     i8::try_from(number).unwrap_or_default()
 }
 
 fn read(one: create_acls::AclCreation) -> Result<Acl, ApiError> {
-    let invalid = |field: &str, why: &str| Err(ApiError::invalid(field, why));
+    let invalid = |field: &str, cause: &str| Err(ApiError::invalid(field, cause));
     let Some(user) = one.principal.strip_prefix(USER) else {
         return invalid(
             "principal",
@@ -172,15 +176,15 @@ pub(in crate::kafka) async fn create(
     client: &Client,
     request: create_acls::Request,
     _: i16,
-) -> Answered<create_acls::Response> {
+) -> HandlerResult<create_acls::Response> {
     let mut response = create_acls::Response::default();
     for creation in request.creations {
-        let created = match (check_on(client), read(creation)) {
-            (Err(why), _) => Err(why),
-            (_, Err(why)) => Err(error::both(&why)),
+        let created = match (check_enabled(client), read(creation)) {
+            (Err(cause), _) => Err(cause),
+            (_, Err(cause)) => Err(error::code_and_message(&cause)),
             (_, Ok(acl)) => {
                 let done = alter(client, vec![acl], Vec::new()).await;
-                done.map_err(|why| error::both(&why))
+                done.map_err(|cause| error::code_and_message(&cause))
             }
         };
         let (error_code, error_message) = created.err().unwrap_or_default();
@@ -196,7 +200,7 @@ async fn delete_one(
     client: &Client,
     filter: delete_acls::DeleteAclsFilter,
 ) -> Result<Vec<Acl>, (i16, Option<String>)> {
-    check_on(client)?;
+    check_enabled(client)?;
     let filter = Filter {
         resource: filter.resource_type_filter,
         name: filter.resource_name_filter.as_deref(),
@@ -206,13 +210,13 @@ async fn delete_one(
         operation: filter.operation,
         permission: filter.permission_type,
     };
-    let told = |why: ApiError| error::both(&why);
-    let mut found = all(client).await.map_err(told)?;
-    found.retain(|acl| filter.fits(acl));
+    let to_kafka = |cause: ApiError| error::code_and_message(&cause);
+    let mut found = all(client).await.map_err(to_kafka)?;
+    found.retain(|acl| filter.matches(acl));
     if !found.is_empty() {
         alter(client, Vec::new(), found.clone())
             .await
-            .map_err(told)?;
+            .map_err(to_kafka)?;
     }
     Ok(found)
 }
@@ -221,22 +225,22 @@ pub(in crate::kafka) async fn delete(
     client: &Client,
     request: delete_acls::Request,
     _: i16,
-) -> Answered<delete_acls::Response> {
+) -> HandlerResult<delete_acls::Response> {
     let mut response = delete_acls::Response::default();
     for filter in request.filters {
         let mut result = delete_acls::DeleteAclsFilterResult::default();
         match delete_one(client, filter).await {
-            Err(why) => (result.error_code, result.error_message) = why,
+            Err(cause) => (result.error_code, result.error_message) = cause,
             Ok(deleted) => {
                 let deleted = deleted
                     .iter()
                     .map(|acl| delete_acls::DeleteAclsMatchingAcl {
-                        resource_type: small(acl.resource),
+                        resource_type: kafka_number(acl.resource),
                         resource_name: acl.name.clone(),
-                        pattern_type: small(acl.pattern),
+                        pattern_type: kafka_number(acl.pattern),
                         principal: format!("{USER}{}", acl.user),
                         host: acl.host.clone(),
-                        operation: small(acl.operation),
+                        operation: kafka_number(acl.operation),
                         permission_type: permission(acl),
                         ..delete_acls::DeleteAclsMatchingAcl::default()
                     });

@@ -17,8 +17,8 @@ use timberline_proto::v1::{
 use timberline_state::topic::config::{Defaults, KEYS};
 
 use crate::config::{self, AccessMode, TlsUse};
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::named;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// Resource types.
@@ -58,7 +58,7 @@ fn kind(key: &str) -> i8 {
 }
 
 /// The Kafka broker key that holds the default for a topic key, if any.
-fn of_broker(key: &str) -> Option<String> {
+fn broker_synonym(key: &str) -> Option<String> {
     Some(match key {
         "compression.gzip.level"
         | "compression.lz4.level"
@@ -88,7 +88,7 @@ fn of_broker(key: &str) -> Option<String> {
 
 /// Optional details that the caller requested.
 #[derive(Clone, Copy)]
-struct Shown {
+struct Include {
     synonyms: bool,
     documentation: bool,
 }
@@ -97,24 +97,24 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_configs::Request,
     _: i16,
-) -> Answered<describe_configs::Response> {
-    let shown = Shown {
+) -> HandlerResult<describe_configs::Response> {
+    let shown = Include {
         synonyms: request.include_synonyms,
         documentation: request.include_documentation,
     };
     let mut response = describe_configs::Response::default();
     for resource in request.resources {
         let found = match resource.resource_type {
-            TOPIC => of_topic(client, &resource.resource_name, shown).await,
+            TOPIC => topic_config(client, &resource.resource_name, shown).await,
             BROKER => {
                 let allowed = client
                     .session
                     .allow(Operation::DescribeConfigs, Resource::Cluster);
-                allowed.and_then(|()| own(client, &resource.resource_name, shown))
+                allowed.and_then(|()| broker_config(client, &resource.resource_name, shown))
             }
-            _ => Err(not_here()),
+            _ => Err(unsupported_resource()),
         };
-        let mut told = describe_configs::DescribeConfigsResult {
+        let mut result = describe_configs::DescribeConfigsResult {
             resource_type: resource.resource_type,
             resource_name: resource.resource_name,
             ..describe_configs::DescribeConfigsResult::default()
@@ -125,16 +125,18 @@ pub(in crate::kafka) async fn describe(
                 let keys = resource.configuration_keys.unwrap_or_default();
                 let wanted = |name: &String| keys.is_empty() || keys.contains(name);
                 let entries = entries.into_iter();
-                told.configs = entries.filter(|one| wanted(&one.name)).collect();
+                result.configs = entries.filter(|one| wanted(&one.name)).collect();
             }
-            Err(why) => (told.error_code, told.error_message) = error::both(&why),
+            Err(cause) => {
+                (result.error_code, result.error_message) = error::code_and_message(&cause)
+            }
         }
-        response.results.push(told);
+        response.results.push(result);
     }
     Ok(response)
 }
 
-fn not_here() -> ApiError {
+fn unsupported_resource() -> ApiError {
     ApiError::new(
         Reason::NotSupported,
         "only topic and broker configurations are supported",
@@ -144,10 +146,10 @@ fn not_here() -> ApiError {
 /// All of a topic's keys, including those normally hidden unless set, because Kafka's tools rely on
 /// them.
 async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiError> {
-    let asked = DescribeConfigRequest {
+    let query = DescribeConfigRequest {
         topic: Some(named(topic)),
     };
-    let mut entries = client.session.call(asked).await?.entries;
+    let mut entries = client.session.call(query).await?.entries;
     let silent = KEYS.iter().filter(|key| !key.shows_default());
     for key in silent {
         if entries.iter().all(|one| one.key != key.name) {
@@ -164,10 +166,10 @@ async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiEr
     Ok(entries)
 }
 
-async fn of_topic(
+async fn topic_config(
     client: &Client,
     topic: &str,
-    shown: Shown,
+    shown: Include,
 ) -> Result<Vec<describe_configs::DescribeConfigsResourceResult>, ApiError> {
     let entries = entries(client, topic).await?.into_iter().map(|one| {
         let mut synonyms = Vec::new();
@@ -179,7 +181,7 @@ async fn of_topic(
                     source: source(ConfigSource::Topic),
                 });
             }
-            let of_broker = of_broker(&one.key);
+            let of_broker = broker_synonym(&one.key);
             synonyms.extend(
                 of_broker.map(|name| describe_configs::DescribeConfigsSynonym {
                     name,
@@ -202,10 +204,10 @@ async fn of_topic(
 }
 
 /// This broker's configuration under Kafka's key names.
-fn own(
+fn broker_config(
     client: &Client,
     broker: &str,
-    shown: Shown,
+    shown: Include,
 ) -> Result<Vec<describe_configs::DescribeConfigsResourceResult>, ApiError> {
     let me = client.session.here().0;
     if !broker.is_empty() && broker.parse() != Ok(me) {
@@ -305,7 +307,7 @@ pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_config_resources::Request,
     version: i16,
-) -> Answered<list_config_resources::Response> {
+) -> HandlerResult<list_config_resources::Response> {
     let mut response = list_config_resources::Response::default();
     // Version 0 lists only client metrics resources, which are not supported.
     if version == 0 {
@@ -316,12 +318,12 @@ pub(in crate::kafka) async fn list(
         .allow(Operation::DescribeConfigs, Resource::Cluster);
     let known = match allowed {
         Ok(()) => client.session.call(ListTopicsRequest::default()).await,
-        Err(why) => Err(why),
+        Err(cause) => Err(cause),
     };
     let topics = match known {
         Ok(known) => known.topics.into_iter().map(|topic| (TOPIC, topic.name)),
-        Err(why) => {
-            response.error_code = error::number(&why);
+        Err(cause) => {
+            response.error_code = error::number(&cause);
             return Ok(response);
         }
     };
@@ -364,13 +366,13 @@ async fn change(
         return (0, None);
     }
     if kind != TOPIC {
-        let why = match kind {
+        let cause = match kind {
             BROKER => {
                 "a broker reads its configuration at startup; only topic configurations can be changed"
             }
             _ => "only topic configurations can be changed",
         };
-        return error::both(&ApiError::new(Reason::InvalidArgument, why));
+        return error::code_and_message(&ApiError::new(Reason::InvalidArgument, cause));
     }
     let alter = AlterConfigRequest {
         topic: Some(named(name)),
@@ -380,7 +382,7 @@ async fn change(
     };
     match client.session.call(alter).await {
         Ok(_) => (0, None),
-        Err(why) => error::both(&why),
+        Err(cause) => error::code_and_message(&cause),
     }
 }
 
@@ -389,7 +391,7 @@ pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_configs::Request,
     _: i16,
-) -> Answered<alter_configs::Response> {
+) -> HandlerResult<alter_configs::Response> {
     let mut response = alter_configs::Response::default();
     for resource in request.resources {
         let set = resource.configs.into_iter().map(|one| ConfigChange {
@@ -398,9 +400,9 @@ pub(in crate::kafka) async fn alter(
         });
         let mut changes: Vec<ConfigChange> = set.collect();
         let named: BTreeSet<String> = changes.iter().map(|one| one.key.clone()).collect();
-        let place = (resource.resource_type, resource.resource_name.as_str());
+        let target = (resource.resource_type, resource.resource_name.as_str());
         let known = match resource.resource_type {
-            TOPIC => entries(client, place.1).await,
+            TOPIC => entries(client, target.1).await,
             _ => Ok(Vec::new()),
         };
         let (error_code, error_message) = match known {
@@ -412,9 +414,9 @@ pub(in crate::kafka) async fn alter(
                     key: one.key,
                     value: None,
                 }));
-                change(client, place, changes, request.validate_only).await
+                change(client, target, changes, request.validate_only).await
             }
-            Err(why) => error::both(&why),
+            Err(cause) => error::code_and_message(&cause),
         };
         response
             .responses
@@ -429,22 +431,22 @@ pub(in crate::kafka) async fn alter(
 }
 
 /// Changes only the specified configuration keys.
-pub(in crate::kafka) async fn alter_some(
+pub(in crate::kafka) async fn alter_incrementally(
     client: &Client,
     request: incremental_alter_configs::Request,
     _: i16,
-) -> Answered<incremental_alter_configs::Response> {
-    let invalid = |why: String| (Code::InvalidConfig.number(), Some(why));
+) -> HandlerResult<incremental_alter_configs::Response> {
+    let invalid = |cause: String| (Code::InvalidConfig.number(), Some(cause));
     let mut response = incremental_alter_configs::Response::default();
     for resource in request.resources {
-        let place = (resource.resource_type, resource.resource_name.as_str());
+        let target = (resource.resource_type, resource.resource_name.as_str());
         let mut changes = Vec::with_capacity(resource.configs.len());
-        let mut refused = None;
+        let mut rejection = None;
         let mut seen = BTreeSet::new();
         for one in resource.configs {
             if !seen.insert(one.name.clone()) {
-                let why = format!("`{}` is specified more than once", one.name);
-                refused = Some((Code::InvalidRequest.number(), Some(why)));
+                let cause = format!("`{}` is specified more than once", one.name);
+                rejection = Some((Code::InvalidRequest.number(), Some(cause)));
                 break;
             }
             match one.config_operation {
@@ -456,9 +458,9 @@ pub(in crate::kafka) async fn alter_some(
                     key: one.name,
                     value: None,
                 }),
-                SET => refused = Some(invalid(format!("`{}` cannot be set to null", one.name))),
+                SET => rejection = Some(invalid(format!("`{}` cannot be set to null", one.name))),
                 APPEND | SUBTRACT if kind(&one.name) == LIST => {
-                    match entries(client, place.1).await {
+                    match entries(client, target.1).await {
                         Ok(known) => {
                             let now = known.into_iter().find(|known| known.key == one.name);
                             let now = now.map(|known| known.value).unwrap_or_default();
@@ -468,15 +470,15 @@ pub(in crate::kafka) async fn alter_some(
                                 value: Some(edited(&now, &named, one.config_operation == APPEND)),
                             });
                         }
-                        Err(why) => refused = Some(error::both(&why)),
+                        Err(cause) => rejection = Some(error::code_and_message(&cause)),
                     }
                 }
-                _ => refused = Some(invalid(format!("`{}` is not a list", one.name))),
+                _ => rejection = Some(invalid(format!("`{}` is not a list", one.name))),
             }
         }
-        let (error_code, error_message) = match refused {
-            Some(refused) => refused,
-            None => change(client, place, changes, request.validate_only).await,
+        let (error_code, error_message) = match rejection {
+            Some(rejection) => rejection,
+            None => change(client, target, changes, request.validate_only).await,
         };
         response
             .responses

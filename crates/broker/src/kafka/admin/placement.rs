@@ -18,8 +18,8 @@ use timberline_proto::v1::{
 
 use timberline_state::metadata::plan::UNCHANGED;
 
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::named;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// The preferred leader election type. The other type, unclean election, would lose records.
@@ -33,10 +33,10 @@ pub(in crate::kafka) async fn log_dirs(
     client: &Client,
     request: describe_log_dirs::Request,
     _: i16,
-) -> Answered<describe_log_dirs::Response> {
-    let told = directories(client, request).await;
-    Ok(told.unwrap_or_else(|why| describe_log_dirs::Response {
-        error_code: error::number(&why),
+) -> HandlerResult<describe_log_dirs::Response> {
+    let result = directories(client, request).await;
+    Ok(result.unwrap_or_else(|cause| describe_log_dirs::Response {
+        error_code: error::number(&cause),
         ..describe_log_dirs::Response::default()
     }))
 }
@@ -48,10 +48,10 @@ async fn directories(
     client
         .session
         .allow(Operation::Describe, Resource::Cluster)?;
-    let asked = ListTopicsRequest {
+    let query = ListTopicsRequest {
         include_internal: true,
     };
-    let known = client.session.call(asked).await?.topics.into_iter();
+    let known = client.session.call(query).await?.topics.into_iter();
     let known: Vec<String> = known.map(|topic| topic.name).collect();
     let wanted: BTreeMap<String, Option<Vec<i32>>> = match request.topics {
         None => known.into_iter().map(|name| (name, None)).collect(),
@@ -62,11 +62,11 @@ async fn directories(
     };
     let mut topics = Vec::new();
     for (name, partitions) in wanted {
-        let asked = DescribeTopicRequest {
+        let query = DescribeTopicRequest {
             topic: Some(named(&name)),
         };
         // Skip topics that are unknown or were deleted meanwhile.
-        let Ok(found) = client.session.call(asked).await else {
+        let Ok(found) = client.session.call(query).await else {
             continue;
         };
         let is_wanted = |number: i32| partitions.as_ref().is_none_or(|all| all.contains(&number));
@@ -101,21 +101,21 @@ async fn directories(
     })
 }
 
-async fn under_way(client: &Client) -> Result<Vec<Reassignment>, ApiError> {
-    let asked = ListReassignmentsRequest::default();
-    Ok(client.session.call(asked).await?.reassignments)
+async fn ongoing(client: &Client) -> Result<Vec<Reassignment>, ApiError> {
+    let query = ListReassignmentsRequest::default();
+    Ok(client.session.call(query).await?.reassignments)
 }
 
 pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_partition_reassignments::Request,
     _: i16,
-) -> Answered<list_partition_reassignments::Response> {
+) -> HandlerResult<list_partition_reassignments::Response> {
     let mut response = list_partition_reassignments::Response::default();
-    let all = match under_way(client).await {
+    let all = match ongoing(client).await {
         Ok(all) => all,
-        Err(why) => {
-            (response.error_code, response.error_message) = error::both(&why);
+        Err(cause) => {
+            (response.error_code, response.error_message) = error::code_and_message(&cause);
             return Ok(response);
         }
     };
@@ -146,7 +146,7 @@ pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_partition_reassignments::Request,
     _: i16,
-) -> Answered<alter_partition_reassignments::Response> {
+) -> HandlerResult<alter_partition_reassignments::Response> {
     let mut response = alter_partition_reassignments::Response {
         allow_replication_factor_change: request.allow_replication_factor_change,
         ..alter_partition_reassignments::Response::default()
@@ -170,9 +170,9 @@ pub(in crate::kafka) async fn alter(
                     };
                     let begun = match begun {
                         Ok(()) => reassign(client, begin, until).await,
-                        refused => refused,
+                        rejection => rejection,
                     };
-                    begun.map_err(|why| error::both(&why))
+                    begun.map_err(|cause| error::code_and_message(&cause))
                 }
                 None => cancel(client, &topic.name, one.partition_index).await,
             };
@@ -199,21 +199,21 @@ pub(in crate::kafka) async fn alter(
 ///
 /// # Errors
 /// `INVALID_REPLICATION_FACTOR` if it does not.
-async fn same_factor(client: &Client, wish: &MovePartitionRequest) -> Result<(), ApiError> {
-    let asked = GetMetadataRequest {
-        topics: wish.topic.iter().cloned().collect(),
+async fn same_factor(client: &Client, request: &MovePartitionRequest) -> Result<(), ApiError> {
+    let query = GetMetadataRequest {
+        topics: request.topic.iter().cloned().collect(),
         ..GetMetadataRequest::default()
     };
-    let known = client.session.call(asked).await?.topics;
+    let known = client.session.call(query).await?.topics;
     let mut partitions = known.iter().flat_map(|topic| &topic.partitions);
-    let found = partitions.find(|one| one.partition == wish.partition);
+    let found = partitions.find(|one| one.partition == request.partition);
     match found.map(|one| one.replicas.len()) {
-        Some(has) if has != wish.brokers.len() => {
-            let why = format!(
+        Some(has) if has != request.brokers.len() => {
+            let cause = format!(
                 "the replication factor would change from {has} to {}, which the request does not allow",
-                wish.brokers.len()
+                request.brokers.len()
             );
-            Err(ApiError::new(Reason::InvalidReplicationFactor, why))
+            Err(ApiError::new(Reason::InvalidReplicationFactor, cause))
         }
         // The reassignment itself rejects an unknown partition.
         _ => Ok(()),
@@ -223,24 +223,26 @@ async fn same_factor(client: &Client, wish: &MovePartitionRequest) -> Result<(),
 /// Starts a reassignment, first cancelling any ongoing one that has a different target.
 async fn reassign(
     client: &Client,
-    wish: MovePartitionRequest,
+    request: MovePartitionRequest,
     until: Instant,
 ) -> Result<(), ApiError> {
     loop {
-        let refused = match client.session.call(wish.clone()).await {
+        let rejection = match client.session.call(request.clone()).await {
             Ok(_) => return Ok(()),
             // Reassignment plans also list partitions that do not move.
-            Err(why) if why.metadata.contains_key(UNCHANGED) => return Ok(()),
-            Err(why) if why.reason == Some(Reason::ReassignmentInProgress) => why,
-            Err(why) => return Err(why),
+            Err(cause) if cause.metadata.contains_key(UNCHANGED) => return Ok(()),
+            Err(cause) if cause.reason == Some(Reason::ReassignmentInProgress) => cause,
+            Err(cause) => return Err(cause),
         };
-        let asked = ListReassignmentsRequest {
-            topic: wish.topic.clone(),
+        let query = ListReassignmentsRequest {
+            topic: request.topic.clone(),
         };
-        let all = client.session.call(asked).await?.reassignments;
-        let found = all.into_iter().find(|one| one.partition == wish.partition);
+        let all = client.session.call(query).await?.reassignments;
+        let found = all
+            .into_iter()
+            .find(|one| one.partition == request.partition);
         match found {
-            Some(one) if one.target == wish.brokers => return Ok(()),
+            Some(one) if one.target == request.brokers => return Ok(()),
             Some(one) if !one.operation_id.is_empty() => {
                 let cancel = CancelOperationRequest {
                     operation_id: one.operation_id,
@@ -252,7 +254,7 @@ async fn reassign(
             _ => {}
         }
         if Instant::now() >= until {
-            return Err(refused);
+            return Err(rejection);
         }
         tokio::time::sleep(REPLACED_PAUSE).await;
     }
@@ -263,13 +265,13 @@ pub(in crate::kafka) async fn alter_dirs(
     client: &Client,
     request: alter_replica_log_dirs::Request,
     _: i16,
-) -> Answered<alter_replica_log_dirs::Response> {
+) -> HandlerResult<alter_replica_log_dirs::Response> {
     let allowed = client.session.allow(Operation::Alter, Resource::Cluster);
     let mine = client.session.config().storage.data_dir.to_string_lossy();
     let mut results = Vec::new();
     for dir in request.dirs {
         let code = match &allowed {
-            Err(why) => error::number(why),
+            Err(cause) => error::number(cause),
             Ok(()) if dir.path == mine => 0,
             Ok(()) => Code::LogDirNotFound.number(),
         };
@@ -294,7 +296,9 @@ pub(in crate::kafka) async fn alter_dirs(
 }
 
 async fn cancel(client: &Client, topic: &str, number: i32) -> Result<(), (i16, Option<String>)> {
-    let all = under_way(client).await.map_err(|why| error::both(&why))?;
+    let all = ongoing(client)
+        .await
+        .map_err(|cause| error::code_and_message(&cause))?;
     let found = all
         .into_iter()
         .find(|one| one.topic == topic && one.partition == number);
@@ -306,14 +310,16 @@ async fn cancel(client: &Client, topic: &str, number: i32) -> Result<(), (i16, O
         ..CancelOperationRequest::default()
     };
     let cancelled = client.session.call(cancel).await;
-    cancelled.map(drop).map_err(|why| error::both(&why))
+    cancelled
+        .map(drop)
+        .map_err(|cause| error::code_and_message(&cause))
 }
 
 pub(in crate::kafka) async fn elect(
     client: &Client,
     request: elect_leaders::Request,
     _: i16,
-) -> Answered<elect_leaders::Response> {
+) -> HandlerResult<elect_leaders::Response> {
     let mut response = elect_leaders::Response::default();
     if request.election_type != PREFERRED {
         response.error_code = Code::UnsupportedVersion.number();
@@ -334,9 +340,9 @@ pub(in crate::kafka) async fn elect(
         };
         let moves = match client.session.call(elect).await {
             Ok(done) => done.moves,
-            Err(why) => {
-                let (error_code, error_message) = error::both(&why);
-                let refused = partitions.iter().map(|id| elect_leaders::PartitionResult {
+            Err(cause) => {
+                let (error_code, error_message) = error::code_and_message(&cause);
+                let rejection = partitions.iter().map(|id| elect_leaders::PartitionResult {
                     partition_id: *id,
                     error_code,
                     error_message: error_message.clone(),
@@ -344,7 +350,7 @@ pub(in crate::kafka) async fn elect(
                 results
                     .entry(topic.unwrap_or_default())
                     .or_default()
-                    .extend(refused);
+                    .extend(rejection);
                 continue;
             }
         };
@@ -363,8 +369,9 @@ pub(in crate::kafka) async fn elect(
             }
         }
         for one in moves {
-            let why = one.error.as_ref().map(ApiError::from_item);
-            let (error_code, error_message) = why.map_or((0, None), |why| error::both(&why));
+            let cause = one.error.as_ref().map(ApiError::from_item);
+            let (error_code, error_message) =
+                cause.map_or((0, None), |cause| error::code_and_message(&cause));
             results
                 .entry(one.topic)
                 .or_default()

@@ -4,7 +4,7 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::describe_quorum;
 use timberline_proto::internal::{QuorumReplica, QuorumRequest, QuorumResponse};
 
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// Kafka's name for the metadata log.
@@ -15,7 +15,7 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_quorum::Request,
     _: i16,
-) -> Answered<describe_quorum::Response> {
+) -> HandlerResult<describe_quorum::Response> {
     let is_it = |topic: &describe_quorum::TopicData| {
         let mut partitions = topic.partitions.iter();
         topic.topic_name == TOPIC && partitions.all(|one| one.partition_index == 0)
@@ -26,7 +26,7 @@ pub(in crate::kafka) async fn describe(
     let found = match client.session.call(QuorumRequest {}).await {
         Ok(found) => found,
         Err(why) => {
-            let (error_code, error_message) = error::both(&why);
+            let (error_code, error_message) = error::code_and_message(&why);
             return Ok(describe_quorum::Response {
                 error_code,
                 error_message,

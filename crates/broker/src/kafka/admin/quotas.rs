@@ -4,7 +4,7 @@ use timberline_kafka::messages::{alter_client_quotas, describe_client_quotas};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{AlterQuotaRequest, ListQuotasRequest, Quota};
 
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 const USER: &str = "user";
@@ -18,14 +18,14 @@ const MICROS_PER_PERCENT: f64 = 10_000.0;
 const EXACT: i8 = 0;
 const DEFAULT: i8 = 1;
 /// The default entity, which Kafka represents by a null name.
-const EACH: &str = "*";
+const DEFAULT_ENTITY: &str = "*";
 
-fn name(told: Option<&String>) -> Option<String> {
-    Some(told.map_or_else(|| EACH.to_owned(), Clone::clone))
+fn name(entity: Option<&String>) -> Option<String> {
+    Some(entity.map_or_else(|| DEFAULT_ENTITY.to_owned(), Clone::clone))
 }
 
 fn shown(name: &str) -> Option<String> {
-    (name != EACH).then(|| name.to_owned())
+    (name != DEFAULT_ENTITY).then(|| name.to_owned())
 }
 
 fn fits(quota: &Quota, request: &describe_client_quotas::Request) -> bool {
@@ -37,7 +37,7 @@ fn fits(quota: &Quota, request: &describe_client_quotas::Request) -> bool {
         };
         match wanted.match_type {
             EXACT => wanted.match_name.as_ref() == Some(is),
-            DEFAULT => is == EACH,
+            DEFAULT => is == DEFAULT_ENTITY,
             _ => true,
         }
     });
@@ -49,13 +49,13 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_client_quotas::Request,
     _: i16,
-) -> Answered<describe_client_quotas::Response> {
+) -> HandlerResult<describe_client_quotas::Response> {
     use describe_client_quotas::{EntityData, EntryData, Response, ValueData};
     let mut response = Response::default();
     let quotas = match client.session.call(ListQuotasRequest {}).await {
         Ok(known) => known.quotas,
-        Err(why) => {
-            (response.error_code, response.error_message) = error::both(&why);
+        Err(cause) => {
+            (response.error_code, response.error_message) = error::code_and_message(&cause);
             return Ok(response);
         }
     };
@@ -104,8 +104,8 @@ async fn change(
             USER => quota.user = name(part.entity_name.as_ref()),
             CLIENT => quota.client_id = name(part.entity_name.as_ref()),
             other => {
-                let why = format!("quotas apply to users and client IDs, not to `{other}`");
-                return Err(ApiError::new(Reason::NotSupported, why));
+                let cause = format!("quotas apply to users and client IDs, not to `{other}`");
+                return Err(ApiError::new(Reason::NotSupported, cause));
             }
         }
     }
@@ -116,16 +116,16 @@ async fn change(
         quota = known;
     }
     for op in &entry.ops {
-        let (place, unit) = match op.key.as_str() {
+        let (field, unit) = match op.key.as_str() {
             PRODUCE => (&mut quota.produce_bytes, 1.0),
             CONSUME => (&mut quota.consume_bytes, 1.0),
             REQUESTS => (&mut quota.request_micros, MICROS_PER_PERCENT),
             other => {
-                let why = format!("the quota `{other}` is not supported");
-                return Err(ApiError::new(Reason::NotSupported, why));
+                let cause = format!("the quota `{other}` is not supported");
+                return Err(ApiError::new(Reason::NotSupported, cause));
             }
         };
-        *place = match op.remove {
+        *field = match op.remove {
             true => None,
             // NaN becomes 0, which is rejected.
             false => Some((op.value * unit).max(0.0) as u64),
@@ -145,11 +145,13 @@ pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_client_quotas::Request,
     _: i16,
-) -> Answered<alter_client_quotas::Response> {
+) -> HandlerResult<alter_client_quotas::Response> {
     let mut response = alter_client_quotas::Response::default();
     for entry in request.entries {
         let changed = change(client, &entry, request.validate_only).await;
-        let (error_code, error_message) = changed.err().map_or((0, None), |why| error::both(&why));
+        let (error_code, error_message) = changed
+            .err()
+            .map_or((0, None), |cause| error::code_and_message(&cause));
         response.entries.push(alter_client_quotas::EntryResult {
             error_code,
             error_message,

@@ -13,14 +13,15 @@ use timberline_proto::v1::{
     DescribeConfigRequest,
 };
 
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::{by_id, named, uuid};
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
-/// Like [`error::both`], with specific codes for invalid partition counts and assignments.
-fn refusal(why: &ApiError) -> (i16, Option<String>) {
-    let (code, message) = error::both(why);
-    let code = match (why.reason, why.field.as_deref()) {
+/// Like [`error::code_and_message`], with specific codes for invalid partition counts and
+/// assignments.
+fn topic_error(cause: &ApiError) -> (i16, Option<String>) {
+    let (code, message) = error::code_and_message(cause);
+    let code = match (cause.reason, cause.field.as_deref()) {
         (Some(Reason::InvalidArgument), Some("partitions" | "total")) => {
             Code::InvalidPartitions.number()
         }
@@ -40,19 +41,19 @@ fn named_twice<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
 }
 
 fn duplicate() -> (i16, Option<String>) {
-    let why = "the request names the topic twice";
-    (Code::InvalidRequest.number(), Some(why.to_owned()))
+    let cause = "the request names the topic twice";
+    (Code::InvalidRequest.number(), Some(cause.to_owned()))
 }
 
 pub(in crate::kafka) async fn create(
     client: &Client,
     request: create_topics::Request,
     _: i16,
-) -> Answered<create_topics::Response> {
+) -> HandlerResult<create_topics::Response> {
     let mut response = create_topics::Response::default();
     let twice = named_twice(request.topics.iter().map(|topic| &topic.name));
     for topic in request.topics {
-        let mut told = create_topics::CreatableTopicResult {
+        let mut result = create_topics::CreatableTopicResult {
             name: topic.name.clone(),
             // Clients expect an empty list rather than null.
             configs: Some(Vec::new()),
@@ -60,29 +61,29 @@ pub(in crate::kafka) async fn create(
         };
         if twice.contains(&topic.name) {
             if response.topics.iter().all(|one| one.name != topic.name) {
-                (told.error_code, told.error_message) = duplicate();
-                response.topics.push(told);
+                (result.error_code, result.error_message) = duplicate();
+                response.topics.push(result);
             }
             continue;
         }
         let name = topic.name.clone();
-        match create_one(client, topic, request.validate_only, &mut told).await {
+        match create_one(client, topic, request.validate_only, &mut result).await {
             Ok(()) => {}
             // The name collides with a different topic. Clients must not conclude that their topic
             // exists.
-            Err(why)
-                if why.reason == Some(Reason::TopicExists)
-                    && why
+            Err(cause)
+                if cause.reason == Some(Reason::TopicExists)
+                    && cause
                         .metadata
                         .get("topic")
                         .is_some_and(|other| *other != name) =>
             {
-                told.error_code = Code::InvalidTopicException.number();
-                told.error_message = Some(why.message);
+                result.error_code = Code::InvalidTopicException.number();
+                result.error_message = Some(cause.message);
             }
-            Err(why) => (told.error_code, told.error_message) = refusal(&why),
+            Err(cause) => (result.error_code, result.error_message) = topic_error(&cause),
         }
-        response.topics.push(told);
+        response.topics.push(result);
     }
     Ok(response)
 }
@@ -99,24 +100,25 @@ fn assigned(topic: &create_topics::CreatableTopic) -> Result<Vec<ReplicaAssignme
         .zip(&wanted)
         .all(|(number, one)| number == one.partition_index);
     if !is_dense {
-        let why = "replica assignments must list each partition once, starting at 0";
-        return Err(ApiError::invalid("assignments", why));
+        let cause = "replica assignments must list each partition once, starting at 0";
+        return Err(ApiError::invalid("assignments", cause));
     }
     if !wanted.is_empty() && (topic.num_partitions != -1 || topic.replication_factor != -1) {
-        let why = "with replica assignments, the partition count and replication factor must be -1";
-        return Err(ApiError::invalid("request", why));
+        let cause =
+            "with replica assignments, the partition count and replication factor must be -1";
+        return Err(ApiError::invalid("request", cause));
     }
-    let places = wanted.into_iter().map(|one| ReplicaAssignment {
+    let placements = wanted.into_iter().map(|one| ReplicaAssignment {
         brokers: one.broker_ids.clone(),
     });
-    Ok(places.collect())
+    Ok(placements.collect())
 }
 
 async fn create_one(
     client: &Client,
     topic: create_topics::CreatableTopic,
     validate_only: bool,
-    told: &mut create_topics::CreatableTopicResult,
+    result: &mut create_topics::CreatableTopicResult,
 ) -> Result<(), ApiError> {
     let assignments = assigned(&topic)?;
     let config = topic.configs.into_iter();
@@ -131,7 +133,7 @@ async fn create_one(
             config_source: super::configs::source(ConfigSource::Topic),
             ..create_topics::CreatableTopicConfigs::default()
         });
-        told.configs = Some(wanted.collect());
+        result.configs = Some(wanted.collect());
     }
     let defaults = &client.session.config().kafka;
     let partitions = match topic.num_partitions {
@@ -161,26 +163,26 @@ async fn create_one(
             client.session.call(placed).await?
         }
     };
-    told.num_partitions = match topic.assignments.len() {
+    result.num_partitions = match topic.assignments.len() {
         0 => partitions,
         assigned => assigned as i32,
     };
-    told.replication_factor = match topic.assignments.first() {
+    result.replication_factor = match topic.assignments.first() {
         None => topic.replication_factor,
         Some(first) => first.broker_ids.len() as i16,
     };
     if let Some(info) = created.topic {
-        told.topic_id = uuid(&info.topic_id);
-        told.num_partitions = info.partitions.len() as i32;
-        told.replication_factor = info.replication_factor as i16;
+        result.topic_id = uuid(&info.topic_id);
+        result.num_partitions = info.partitions.len() as i32;
+        result.replication_factor = info.replication_factor as i16;
         if !client.session.sees_config(&topic.name) {
-            told.topic_config_error_code = Code::TopicAuthorizationFailed.number();
+            result.topic_config_error_code = Code::TopicAuthorizationFailed.number();
             return Ok(());
         }
-        let asked = DescribeConfigRequest {
+        let query = DescribeConfigRequest {
             topic: Some(named(&topic.name)),
         };
-        let entries = client.session.call(asked).await.unwrap_or_default().entries;
+        let entries = client.session.call(query).await.unwrap_or_default().entries;
         let configs = entries
             .into_iter()
             .map(|one| create_topics::CreatableTopicConfigs {
@@ -190,7 +192,7 @@ async fn create_one(
                 name: one.key,
                 value: Some(one.value),
             });
-        told.configs = Some(configs.collect());
+        result.configs = Some(configs.collect());
     }
     Ok(())
 }
@@ -199,7 +201,7 @@ pub(in crate::kafka) async fn delete(
     client: &Client,
     request: delete_topics::Request,
     _: i16,
-) -> Answered<delete_topics::Response> {
+) -> HandlerResult<delete_topics::Response> {
     let by_name = request
         .topic_names
         .into_iter()
@@ -235,7 +237,7 @@ pub(in crate::kafka) async fn delete(
         let deleted = client.session.call(delete).await;
         let (mut error_code, error_message) = match &deleted {
             Ok(_) => (0, None),
-            Err(why) => refusal(why),
+            Err(cause) => topic_error(cause),
         };
         if topic.name.is_none() && error_code == Code::UnknownTopicOrPartition.number() {
             error_code = Code::UnknownTopicId.number();
@@ -256,7 +258,7 @@ pub(in crate::kafka) async fn grow(
     client: &Client,
     request: create_partitions::Request,
     _: i16,
-) -> Answered<create_partitions::Response> {
+) -> HandlerResult<create_partitions::Response> {
     let mut response = create_partitions::Response::default();
     let twice = named_twice(request.topics.iter().map(|topic| &topic.name));
     for topic in request.topics {
@@ -272,25 +274,25 @@ pub(in crate::kafka) async fn grow(
             }
             continue;
         }
-        let places = topic.assignments.map(|places| {
-            let places = places.into_iter().map(|one| ReplicaAssignment {
+        let placements = topic.assignments.map(|placements| {
+            let placements = placements.into_iter().map(|one| ReplicaAssignment {
                 brokers: one.broker_ids,
             });
-            places.collect::<Vec<_>>()
+            placements.collect::<Vec<_>>()
         });
-        let grown = match places {
-            Some(places) if places.is_empty() => {
-                let why = "the list of replica assignments for the new partitions is empty";
-                Err(ApiError::invalid("assignments", why))
+        let grown = match placements {
+            Some(placements) if placements.is_empty() => {
+                let cause = "the list of replica assignments for the new partitions is empty";
+                Err(ApiError::invalid("assignments", cause))
             }
-            places => {
+            placements => {
                 let grow = AddPartitionsRequest {
                     topic: Some(named(&topic.name)),
                     total: topic.count,
                     validate_only: request.validate_only,
                     ..AddPartitionsRequest::default()
                 };
-                match places {
+                match placements {
                     None => client.session.call(grow).await.map(drop),
                     Some(assignments) => {
                         let placed = AddPlacedPartitionsRequest {
@@ -304,7 +306,7 @@ pub(in crate::kafka) async fn grow(
         };
         let (error_code, error_message) = match grown {
             Ok(()) => (0, None),
-            Err(why) => refusal(&why),
+            Err(cause) => topic_error(&cause),
         };
         response
             .results

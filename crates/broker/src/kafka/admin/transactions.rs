@@ -9,7 +9,7 @@ use timberline_node::{
 };
 use timberline_proto::error::Reason;
 
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::transactions::code;
 use crate::kafka::{Client, error};
 
@@ -43,7 +43,7 @@ pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_transactions::Request,
     _: i16,
-) -> Answered<list_transactions::Response> {
+) -> HandlerResult<list_transactions::Response> {
     let mut response = list_transactions::Response::default();
     let listed = match request.duration_filter < 0 {
         true => ListedTransactions::All,
@@ -51,8 +51,8 @@ pub(in crate::kafka) async fn list(
     };
     let all = match client.session.transactions(listed).await {
         Ok(all) => all,
-        Err(why) => {
-            response.error_code = error::list_code(&why);
+        Err(cause) => {
+            response.error_code = error::list_code(&cause);
             return Ok(response);
         }
     };
@@ -81,7 +81,7 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_transactions::Request,
     _: i16,
-) -> Answered<describe_transactions::Response> {
+) -> HandlerResult<describe_transactions::Response> {
     let mut response = describe_transactions::Response::default();
     for id in request.transactional_ids {
         let described = match client.session.transaction(&id).await {
@@ -105,10 +105,10 @@ pub(in crate::kafka) async fn describe(
                     error_code: 0,
                 }
             }
-            Err(why) => describe_transactions::TransactionState {
-                error_code: match why.reason {
+            Err(cause) => describe_transactions::TransactionState {
+                error_code: match cause.reason {
                     Some(Reason::UnknownTransactionalId) => Code::TransactionalIdNotFound,
-                    _ => code(&why, true),
+                    _ => code(&cause, true),
                 }
                 .number(),
                 transactional_id: id,
@@ -125,11 +125,11 @@ pub(in crate::kafka) async fn producers(
     client: &Client,
     request: describe_producers::Request,
     _: i16,
-) -> Answered<describe_producers::Response> {
+) -> HandlerResult<describe_producers::Response> {
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partition_indexes.iter().map(|number| {
             let known = client.session.producers(&topic.name, *number);
-            let mut told = describe_producers::PartitionResponse {
+            let mut result = describe_producers::PartitionResponse {
                 partition_index: *number,
                 ..describe_producers::PartitionResponse::default()
             };
@@ -143,14 +143,14 @@ pub(in crate::kafka) async fn producers(
                         coordinator_epoch: one.ended,
                         current_txn_start_offset: one.open_since.unwrap_or(-1),
                     };
-                    told.active_producers = known.into_iter().map(state).collect();
+                    result.active_producers = known.into_iter().map(state).collect();
                 }
-                Err(why) => {
-                    told.error_code = error::of_lookup(&why).number();
-                    told.error_message = Some(why.message);
+                Err(cause) => {
+                    result.error_code = error::of_lookup(&cause).number();
+                    result.error_message = Some(cause.message);
                 }
             }
-            told
+            result
         });
         describe_producers::TopicResponse {
             partitions: partitions.collect(),
@@ -169,7 +169,7 @@ pub(in crate::kafka) async fn abort(
     client: &Client,
     request: write_txn_markers::Request,
     _: i16,
-) -> Answered<write_txn_markers::Response> {
+) -> HandlerResult<write_txn_markers::Response> {
     let mut markers = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
         let mut topics = Vec::with_capacity(marker.topics.len());
@@ -182,7 +182,7 @@ pub(in crate::kafka) async fn abort(
                     false => session
                         .abort_in(&topic.name, partition_index, marker.producer_id)
                         .await
-                        .map_err(|why| error::code(&why)),
+                        .map_err(|cause| error::code(&cause)),
                 };
                 partitions.push(write_txn_markers::WritableTxnMarkerPartitionResult {
                     partition_index,

@@ -8,7 +8,7 @@ use timberline_proto::v1::{
     AlterUserRequest, ListUsersRequest, ScramCredential, ScramMechanism, UserInfo,
 };
 
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// The gRPC enum uses Kafka's mechanism numbers.
@@ -24,19 +24,19 @@ pub(in crate::kafka) async fn describe(
     client: &Client,
     request: describe_user_scram_credentials::Request,
     _: i16,
-) -> Answered<describe_user_scram_credentials::Response> {
+) -> HandlerResult<describe_user_scram_credentials::Response> {
     use describe_user_scram_credentials::{
         CredentialInfo, DescribeUserScramCredentialsResult as Told, Response,
     };
     let mut response = Response::default();
     let known = match client.session.call(ListUsersRequest {}).await {
         Ok(known) => known.users,
-        Err(why) => {
-            (response.error_code, response.error_message) = error::both(&why);
+        Err(cause) => {
+            (response.error_code, response.error_message) = error::code_and_message(&cause);
             return Ok(response);
         }
     };
-    let tell = |user: &UserInfo| Told {
+    let describe_user = |user: &UserInfo| Told {
         user: user.name.clone(),
         credential_infos: user
             .credentials
@@ -50,7 +50,7 @@ pub(in crate::kafka) async fn describe(
     };
     let wanted = request.users.unwrap_or_default();
     if wanted.is_empty() {
-        response.results = known.iter().map(tell).collect();
+        response.results = known.iter().map(describe_user).collect();
         return Ok(response);
     }
     for one in wanted {
@@ -62,7 +62,7 @@ pub(in crate::kafka) async fn describe(
                 error_message: Some(format!("there is no user {}", one.name)),
                 ..Told::default()
             },
-            tell,
+            describe_user,
         ));
     }
     Ok(response)
@@ -71,10 +71,10 @@ pub(in crate::kafka) async fn describe(
 async fn change(client: &Client, request: AlterUserRequest) -> (i16, Option<String>) {
     match client.session.call(request).await {
         Ok(_) => (0, None),
-        Err(why) if why.reason == Some(Reason::InvalidArgument) => {
-            (Code::UnacceptableCredential.number(), Some(why.message))
+        Err(cause) if cause.reason == Some(Reason::InvalidArgument) => {
+            (Code::UnacceptableCredential.number(), Some(cause.message))
         }
-        Err(why) => error::both(&why),
+        Err(cause) => error::code_and_message(&cause),
     }
 }
 
@@ -82,12 +82,12 @@ pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_user_scram_credentials::Request,
     _: i16,
-) -> Answered<alter_user_scram_credentials::Response> {
+) -> HandlerResult<alter_user_scram_credentials::Response> {
     use alter_user_scram_credentials::{AlterUserScramCredentialsResult as Told, Response};
     let mut response = Response::default();
     for deletion in request.deletions {
         let (error_code, error_message) = match mechanism(deletion.mechanism) {
-            Err(why) => error::both(&why),
+            Err(cause) => error::code_and_message(&cause),
             Ok((_, mechanism)) => {
                 let request = AlterUserRequest {
                     name: deletion.name.clone(),
@@ -95,11 +95,11 @@ pub(in crate::kafka) async fn alter(
                     ..AlterUserRequest::default()
                 };
                 match change(client, request).await {
-                    (code, why)
+                    (code, cause)
                         if code == Code::UnacceptableCredential.number()
                             && !deletion.name.is_empty() =>
                     {
-                        (Code::ResourceNotFound.number(), why)
+                        (Code::ResourceNotFound.number(), cause)
                     }
                     changed => changed,
                 }
@@ -113,9 +113,9 @@ pub(in crate::kafka) async fn alter(
     }
     for upsertion in request.upsertions {
         let (error_code, error_message) = match mechanism(upsertion.mechanism) {
-            Err(why) => error::both(&why),
+            Err(cause) => error::code_and_message(&cause),
             Ok((hash, mechanism)) => {
-                let kept = Credential::of_salted(
+                let credential = Credential::of_salted(
                     hash,
                     upsertion.iterations.cast_unsigned(),
                     upsertion.salt.to_vec(),
@@ -125,10 +125,10 @@ pub(in crate::kafka) async fn alter(
                     name: upsertion.name.clone(),
                     set: vec![ScramCredential {
                         mechanism: mechanism.into(),
-                        iterations: kept.iterations,
-                        salt: kept.salt.into(),
-                        stored_key: kept.stored_key.into(),
-                        server_key: kept.server_key.into(),
+                        iterations: credential.iterations,
+                        salt: credential.salt.into(),
+                        stored_key: credential.stored_key.into(),
+                        server_key: credential.server_key.into(),
                     }],
                     ..AlterUserRequest::default()
                 };

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use self::partition::{Budget, Params, TopicPartition};
 use self::partitions::{Partitions, Pass};
 use super::Client;
-use super::answer::Answered;
+use super::response::HandlerResult;
 
 /// Upper bound on a request's `max_wait_ms`.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ pub(super) async fn fetch(
     client: &Client,
     request: fetch::Request,
     version: i16,
-) -> Answered<fetch::Response> {
+) -> HandlerResult<fetch::Response> {
     let mut fetches = client.fetches.lock().await;
     let in_session = version >= SESSIONS_VERSION && request.session_epoch != NO_SESSION;
     let is_full = !in_session || request.session_epoch == 0;
@@ -60,17 +60,21 @@ pub(super) async fn fetch(
         _ if is_full => Partitions::new(),
         Some(session) if session.id == request.session_id => {
             if session.epoch != request.session_epoch {
-                return Ok(refused(Code::InvalidFetchSessionEpoch));
+                return Ok(error_response(Code::InvalidFetchSessionEpoch));
             }
             session.partitions
         }
-        _ => return Ok(refused(Code::FetchSessionIdNotFound)),
+        _ => return Ok(error_response(Code::FetchSessionIdNotFound)),
     };
     apply(client, &request, version, &mut partitions).await;
     let bytes = collect(client, &request, &mut partitions).await;
     client.session.count_bytes(0, bytes);
     let mut response = partitions.take_response(client, is_full);
-    response.throttle_time_ms = throttle(client.session.pace(Flow::Consume, client.name(), bytes));
+    response.throttle_time_ms = throttle(client.session.charge_quota(
+        Flow::Consume,
+        client.name(),
+        bytes,
+    ));
     if in_session {
         let (id, epoch) = match is_full {
             true => (fresh_id(), 1),
@@ -128,7 +132,7 @@ async fn apply(
 async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Partitions) -> usize {
     let (session, started) = (&client.session, Instant::now());
     let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-    let within_quota = session.settle(Flow::Consume, client.name());
+    let within_quota = session.await_quota(Flow::Consume, client.name());
     let throttled_until = started + wait.max(THROTTLED_WAIT_MIN);
     let draining = session.draining();
     tokio::pin!(draining);
@@ -146,7 +150,10 @@ async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Par
     let min_bytes = usize::try_from(request.min_bytes).map_or(0, |min| min.min(max_bytes));
     let mut budget = Budget::new(max_bytes);
     // Connections that share the quota may use it up while this request waits.
-    while session.pace(Flow::Consume, client.name(), 0).is_zero() {
+    while session
+        .charge_quota(Flow::Consume, client.name(), 0)
+        .is_zero()
+    {
         match partitions.read(&mut budget).await {
             _ if budget.available >= min_bytes => break,
             Pass::Urgent => break,
@@ -172,7 +179,7 @@ fn fresh_id() -> i32 {
     (uuid::Uuid::new_v4().as_u128() as i32 & i32::MAX).max(1)
 }
 
-fn refused(code: Code) -> fetch::Response {
+fn error_response(code: Code) -> fetch::Response {
     fetch::Response {
         error_code: code.number(),
         ..fetch::Response::default()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_kafka::messages::fetch;
 use timberline_kafka::{Code, Records};
-use timberline_node::{Ends, Isolation, Next, Reader, Reading, Signal};
+use timberline_node::{Ends, Isolation, Next, ReadOptions, Reader, Signal};
 use timberline_proto::error::{ApiError, Reason};
 use uuid::Uuid;
 
@@ -110,7 +110,7 @@ impl FetchPartition {
         confirmed: &mut Option<Result<(), ApiError>>,
     ) {
         let (session, id) = (&client.session, &self.id);
-        let reading = Reading {
+        let reading = ReadOptions {
             offset: self.params.offset,
             any_replica: self.params.version >= FOLLOWER_FETCH_VERSION,
             isolation: match self.params.read_committed {
@@ -126,7 +126,11 @@ impl FetchPartition {
             session.read(topic_id.as_bytes(), id.partition, reading)
         };
         let mut opened = try_open();
-        if let Some(confirm) = opened.as_ref().err().and_then(|error| session.doubt(error)) {
+        if let Some(confirm) = opened
+            .as_ref()
+            .err()
+            .and_then(|error| session.confirm_if_stale(error))
+        {
             let result = match confirmed {
                 Some(result) => result,
                 None => confirmed.insert(confirm.await),
@@ -137,7 +141,7 @@ impl FetchPartition {
             Ok(reader) => {
                 if reader.leads() {
                     self.pending.preferred_replica =
-                        session.nearer(reader.topic(), id.partition, rack);
+                        session.preferred_read_replica(reader.topic(), id.partition, rack);
                 }
                 self.reader = Some(reader);
                 self.check_leader_epoch();
@@ -158,13 +162,13 @@ impl FetchPartition {
 
     pub(super) fn close(&mut self, signal: &Arc<Signal>, key: Key) {
         if let Some(mut reader) = self.reader.take() {
-            reader.leave(signal, key);
+            reader.unregister(signal, key);
         }
     }
 
     /// Handles a wakeup. Returns false if the reader no longer waits for one.
     pub(super) fn wake(&mut self) -> bool {
-        self.reader.as_mut().is_some_and(Reader::rang)
+        self.reader.as_mut().is_some_and(Reader::take_wakeup)
     }
 
     pub(super) fn reads_follower(&self) -> bool {
@@ -217,7 +221,7 @@ impl FetchPartition {
         let pending = &mut self.pending;
         let is_first_read = pending.batches.is_empty();
         if is_first_read && reader.offset() != self.params.offset {
-            reader.go_to(self.params.offset);
+            reader.seek(self.params.offset);
         }
         let limit = self.params.max_bytes.saturating_sub(pending.bytes);
         let room = limit.min(budget.remaining());
@@ -311,9 +315,9 @@ async fn read_records(
     signal: &Arc<Signal>,
     key: Key,
 ) -> Result<Read, ApiError> {
-    if reader.needs_looks() {
-        let checked = reader.look(signal, key);
-        checked.map_err(|error| reader.refusal(error))?;
+    if reader.needs_checks() {
+        let checked = reader.check(signal, key);
+        checked.map_err(|error| reader.client_error(error))?;
     }
     let from = reader.offset();
     let mut gap_end = None;
@@ -343,7 +347,7 @@ async fn read_stored(
 ) -> Result<Option<Vec<Bytes>>, ApiError> {
     loop {
         let next = reader.next(max_bytes, signal, key);
-        match next.map_err(|error| reader.refusal(error))? {
+        match next.map_err(|error| reader.client_error(error))? {
             Next::Batches(batches) => return Ok(Some(batches)),
             Next::CaughtUp | Next::HeldBack => return Ok(None),
             Next::Again => {}
@@ -351,9 +355,9 @@ async fn read_stored(
                 // The task is cancelled only while the runtime shuts down.
                 let done = tokio::task::spawn_blocking(move || read.run()).await;
                 let done = done.unwrap_or(Ok(()));
-                done.map_err(|error| reader.refusal(error))?;
+                done.map_err(|error| reader.client_error(error))?;
             }
-            Next::Unsure(confirmed) => {
+            Next::Unconfirmed(confirmed) => {
                 confirmed.await?;
                 reader.end_is_confirmed();
             }

@@ -10,7 +10,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_state::groups::core::classic::REPLACEABLE;
 use uuid::Uuid;
 
-use super::consumer::{Consumer, Name, begin};
+use super::consumer::{Consumer, MemberKey, begin};
 use crate::kafka::Client;
 
 /// A classic member's subscription and owned partitions, if it is a consumer.
@@ -21,8 +21,8 @@ pub(super) fn subscription(request: &join_group::Request) -> Option<consumer::Su
 }
 
 fn rebalancing() -> ApiError {
-    let why = "the assignment has changed: the member must rejoin";
-    ApiError::new(Reason::RebalanceInProgress, why)
+    let cause = "the assignment has changed: the member must rejoin";
+    ApiError::new(Reason::RebalanceInProgress, cause)
 }
 
 fn fenced() -> ApiError {
@@ -37,11 +37,11 @@ pub(super) async fn join(
     request: &join_group::Request,
     wanted: Option<consumer::Subscription>,
 ) -> Result<join_group::Response, ApiError> {
-    let mut ways = request.protocols.iter();
-    let wanted = wanted.filter(|_| ways.all(|one| REPLACEABLE.contains(&&*one.name)));
+    let mut protocols = request.protocols.iter();
+    let wanted = wanted.filter(|_| protocols.all(|one| REPLACEABLE.contains(&&*one.name)));
     let wanted = wanted.ok_or_else(|| {
-        let why = "this group uses broker-side assignment, which is incompatible with the member's assignor";
-        ApiError::new(Reason::InconsistentAssignor, why)
+        let cause = "this group uses broker-side assignment, which is incompatible with the member's assignor";
+        ApiError::new(Reason::InconsistentAssignor, cause)
     })?;
     // A request with a member ID comes from a current or former member.
     let returning = (!request.member_id.is_empty()).then_some(0);
@@ -56,7 +56,7 @@ pub(super) async fn join(
             partitions: one.partitions,
         })
     });
-    let asked = beat::Request {
+    let join_request = beat::Request {
         group_id: request.group_id.clone(),
         instance_id: request.group_instance_id.clone(),
         rack_id: wanted.rack_id,
@@ -68,7 +68,7 @@ pub(super) async fn join(
     client.members().remove(&name);
     begin(
         client,
-        &asked,
+        &join_request,
         &name,
         (returning, request.session_timeout_ms),
     )
@@ -88,37 +88,37 @@ pub(super) async fn join(
 /// Sends a heartbeat and returns the member's assignment if its generation is current.
 async fn current(
     client: &Client,
-    name: &Name,
+    name: &MemberKey,
     generation: i32,
     applied: impl Fn(&Consumer) -> bool,
 ) -> Result<beat::Assignment, ApiError> {
     // The member may have joined through another broker, or before the group changed protocol.
     let one = client.members().get(name).ok_or_else(rebalancing)?;
     let mut consumer = one.lock().await;
-    let mut said = consumer.beat(None).await;
-    if said.is_ok() && consumer.epoch() == generation && applied(&consumer) {
-        said = consumer.beat(Some(generation.into())).await;
+    let mut result = consumer.heartbeat(None).await;
+    if result.is_ok() && consumer.epoch() == generation && applied(&consumer) {
+        result = consumer.heartbeat(Some(generation.into())).await;
     }
-    if let Err(why) = said {
+    if let Err(cause) = result {
         drop(consumer);
         client.members().remove_one(name, &one);
-        return Err(why);
+        return Err(cause);
     }
     match consumer.epoch() == generation {
-        true => Ok(consumer.told()),
+        true => Ok(consumer.latest_assignment()),
         false => Err(rebalancing()),
     }
 }
 
 pub(super) async fn sync(
     client: &Client,
-    name: Name,
+    name: MemberKey,
     generation: i32,
 ) -> Result<sync_group::Response, ApiError> {
     // The assignment applies at once if it revokes nothing. Otherwise the member rejoins after
     // revoking.
-    let told = current(client, &name, generation, Consumer::keeps_all).await?;
-    let parts = told.topic_partitions.into_iter().filter_map(|one| {
+    let assignment = current(client, &name, generation, Consumer::keeps_all).await?;
+    let parts = assignment.topic_partitions.into_iter().filter_map(|one| {
         Some(consumer::TopicPartitions {
             topic: client.session.topic_name(one.topic_id)?,
             partitions: one.partitions,
@@ -136,9 +136,9 @@ pub(super) async fn sync(
 
 pub(super) async fn heartbeat(
     client: &Client,
-    name: Name,
+    name: MemberKey,
     generation: i32,
 ) -> Result<(), ApiError> {
-    let told = current(client, &name, generation, |_| false).await;
-    told.map(drop)
+    let assignment = current(client, &name, generation, |_| false).await;
+    assignment.map(drop)
 }

@@ -11,19 +11,19 @@ use uuid::Uuid;
 
 use super::{assigned, code};
 use crate::kafka::Client;
-use crate::kafka::answer::Answered;
+use crate::kafka::response::HandlerResult;
 
 /// The first version in which a new member receives an ID and must rejoin with it.
-const COMES_TWICE: i16 = 4;
+const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 /// The first version with `skip_assignment`.
-const MAY_SKIP: i16 = 9;
+const SKIP_ASSIGNMENT_VERSION: i16 = 9;
 /// The first LeaveGroup version with several members per request.
-const LEAVES_TOGETHER: i16 = 3;
+const BATCH_LEAVE_VERSION: i16 = 3;
 /// The first version in which a response's protocol name may be null.
-const KNOWS_NULL: i16 = 7;
+const NULLABLE_PROTOCOL_VERSION: i16 = 7;
 
 /// Longer client IDs are omitted from member IDs.
-const NAME_LEN_SHOWN: usize = 200;
+const CLIENT_ID_LEN_MAX: usize = 200;
 
 fn named(id: &str, instance: Option<&String>, generation: i32) -> MemberIdentity {
     MemberIdentity {
@@ -37,7 +37,7 @@ pub(in crate::kafka) async fn join(
     client: &Client,
     request: join_group::Request,
     version: i16,
-) -> Answered<join_group::Response> {
+) -> HandlerResult<join_group::Response> {
     let id = Uuid::new_v4();
     let wanted = assigned::subscription(&request);
     // Old versions use the session timeout as the rebalance timeout.
@@ -48,7 +48,7 @@ pub(in crate::kafka) async fn join(
     let new_id = match request.group_instance_id.as_deref() {
         Some(instance) => format!("{instance}-{id}"),
         // The same format as in Kafka, whose tools display member IDs.
-        None if client.name().len() <= NAME_LEN_SHOWN => format!("{}-{id}", client.name()),
+        None if client.name().len() <= CLIENT_ID_LEN_MAX => format!("{}-{id}", client.name()),
         None => id.to_string(),
     };
     let join = Join {
@@ -69,19 +69,23 @@ pub(in crate::kafka) async fn join(
             .flat_map(|wanted| wanted.topics.iter())
             .map(|name| name.as_str().into())
             .collect(),
-        requires_member_id: version >= COMES_TWICE,
-        may_skip: version >= MAY_SKIP,
+        requires_member_id: version >= MEMBER_ID_REQUIRED_VERSION,
+        may_skip: version >= SKIP_ASSIGNMENT_VERSION,
     };
-    let question = ClassicRequest::Join(Box::new(join));
+    let group_request = ClassicRequest::Join(Box::new(join));
     let mut response = join_group::Response {
         member_id: request.member_id.clone(),
-        protocol_name: (version < KNOWS_NULL).then(String::new),
+        protocol_name: (version < NULLABLE_PROTOCOL_VERSION).then(String::new),
         ..join_group::Response::default()
     };
-    match client.session.ask_group(&request.group_id, question).await {
+    match client
+        .session
+        .classic_request(&request.group_id, group_request)
+        .await
+    {
         Ok(Reply::Assigned) => match assigned::join(client, &request, wanted).await {
             Ok(joined) => response = joined,
-            Err(why) => response.error_code = code(&why).number(),
+            Err(cause) => response.error_code = code(&cause).number(),
         },
         Ok(Reply::Promised(id)) => {
             response.error_code = Code::MemberIdRequired.number();
@@ -112,7 +116,7 @@ pub(in crate::kafka) async fn join(
             response.members = fellows.collect();
         }
         Ok(_) => response.error_code = Code::UnknownServerError.number(),
-        Err(why) => response.error_code = code(&why).number(),
+        Err(cause) => response.error_code = code(&cause).number(),
     }
     Ok(response)
 }
@@ -121,11 +125,11 @@ pub(in crate::kafka) async fn sync(
     client: &Client,
     request: sync_group::Request,
     _: i16,
-) -> Answered<sync_group::Response> {
+) -> HandlerResult<sync_group::Response> {
     let shares = request.assignments.into_iter().map(|one| {
         // Assignments of other protocol types are opaque to the broker.
-        let told = consumer::read::<consumer::Assignment>(one.assignment.clone());
-        let held = told.unwrap_or_default().assigned_partitions.into_iter();
+        let decoded = consumer::read::<consumer::Assignment>(one.assignment.clone());
+        let held = decoded.unwrap_or_default().assigned_partitions.into_iter();
         let held = held.map(|of| {
             let numbers = of.partitions.iter();
             let numbers = numbers.filter_map(|number| u32::try_from(*number).ok());
@@ -137,7 +141,7 @@ pub(in crate::kafka) async fn sync(
             held: held.collect(),
         }
     });
-    let question = ClassicRequest::Sync {
+    let group_request = ClassicRequest::Sync {
         member: named(
             &request.member_id,
             request.group_instance_id.as_ref(),
@@ -151,11 +155,15 @@ pub(in crate::kafka) async fn sync(
     };
     let mut response = sync_group::Response::default();
     let (id, generation) = (request.member_id, request.generation_id);
-    match client.session.ask_group(&request.group_id, question).await {
+    match client
+        .session
+        .classic_request(&request.group_id, group_request)
+        .await
+    {
         Ok(Reply::Assigned) => {
             match assigned::sync(client, (request.group_id, id), generation).await {
                 Ok(synced) => response = synced,
-                Err(why) => response.error_code = code(&why).number(),
+                Err(cause) => response.error_code = code(&cause).number(),
             }
         }
         Ok(Reply::Synced {
@@ -168,7 +176,7 @@ pub(in crate::kafka) async fn sync(
             response.assignment = assignment;
         }
         Ok(_) => response.error_code = Code::UnknownServerError.number(),
-        Err(why) => response.error_code = code(&why).number(),
+        Err(cause) => response.error_code = code(&cause).number(),
     }
     Ok(response)
 }
@@ -177,20 +185,23 @@ pub(in crate::kafka) async fn heartbeat(
     client: &Client,
     request: heartbeat::Request,
     _: i16,
-) -> Answered<heartbeat::Response> {
-    let question = ClassicRequest::Heartbeat(named(
+) -> HandlerResult<heartbeat::Response> {
+    let group_request = ClassicRequest::Heartbeat(named(
         &request.member_id,
         request.group_instance_id.as_ref(),
         request.generation_id,
     ));
-    let mut answer = client.session.ask_group(&request.group_id, question).await;
-    if let Ok(Reply::Assigned) = answer {
+    let mut reply = client
+        .session
+        .classic_request(&request.group_id, group_request)
+        .await;
+    if let Ok(Reply::Assigned) = reply {
         let name = (request.group_id, request.member_id);
         let beat = assigned::heartbeat(client, name, request.generation_id).await;
-        answer = beat.map(|()| Reply::Fine);
+        reply = beat.map(|()| Reply::Fine);
     }
     Ok(heartbeat::Response {
-        error_code: answer.err().map_or(0, |why| code(&why).number()),
+        error_code: reply.err().map_or(0, |cause| code(&cause).number()),
         ..heartbeat::Response::default()
     })
 }
@@ -199,8 +210,8 @@ pub(in crate::kafka) async fn leave(
     client: &Client,
     request: leave_group::Request,
     version: i16,
-) -> Answered<leave_group::Response> {
-    let members = match version >= LEAVES_TOGETHER {
+) -> HandlerResult<leave_group::Response> {
+    let members = match version >= BATCH_LEAVE_VERSION {
         true => request.members,
         false => vec![leave_group::MemberIdentity {
             member_id: request.member_id,
@@ -210,23 +221,26 @@ pub(in crate::kafka) async fn leave(
     let gone = members
         .iter()
         .map(|one| named(&one.member_id, one.group_instance_id.as_ref(), -1));
-    let question = ClassicRequest::Leave(gone.collect());
+    let group_request = ClassicRequest::Leave(gone.collect());
     let mut response = leave_group::Response::default();
-    let codes: Result<Vec<i16>, Code> =
-        match client.session.ask_group(&request.group_id, question).await {
-            Ok(Reply::Left(results)) => {
-                let codes = results.into_iter().map(|result| match result {
-                    Ok(()) => 0,
-                    Err(timberline_state::groups::error::Error::InstanceFenced) => {
-                        Code::FencedInstanceId.number()
-                    }
-                    Err(_) => Code::UnknownMemberId.number(),
-                });
-                Ok(codes.collect())
-            }
-            Ok(_) => Err(Code::UnknownServerError),
-            Err(why) => Err(code(&why)),
-        };
+    let codes: Result<Vec<i16>, Code> = match client
+        .session
+        .classic_request(&request.group_id, group_request)
+        .await
+    {
+        Ok(Reply::Left(results)) => {
+            let codes = results.into_iter().map(|result| match result {
+                Ok(()) => 0,
+                Err(timberline_state::groups::error::Error::InstanceFenced) => {
+                    Code::FencedInstanceId.number()
+                }
+                Err(_) => Code::UnknownMemberId.number(),
+            });
+            Ok(codes.collect())
+        }
+        Ok(_) => Err(Code::UnknownServerError),
+        Err(cause) => Err(code(&cause)),
+    };
     for one in members.iter().filter(|_| codes.is_ok()) {
         client
             .members()
@@ -241,7 +255,7 @@ pub(in crate::kafka) async fn leave(
                 error_code,
             });
             response.members = members.collect();
-            if version < LEAVES_TOGETHER {
+            if version < BATCH_LEAVE_VERSION {
                 response.error_code = response.members.first().map_or(0, |one| one.error_code);
             }
         }

@@ -10,9 +10,9 @@ use timberline_proto::v1::{CommitItem, CommitRequest, CommitResponse};
 use timberline_state::groups::core::classic::api::{ClassicRequest, MemberIdentity};
 
 use super::code;
-use super::offsets::{KNOWS_IDS, reference};
-use crate::kafka::answer::{Answer, Answered, Outcome};
+use super::offsets::{TOPIC_IDS_VERSION, reference};
 use crate::kafka::cluster::named;
+use crate::kafka::response::{HandlerResult, Outcome, ResponseFuture};
 use crate::kafka::{Client, error};
 
 /// The first version of TxnOffsetCommit whose clients know `TRANSACTION_ABORTABLE`.
@@ -21,15 +21,15 @@ const ABORTABLE_VERSION: i16 = 4;
 const OFFSETS_BEGIN_TRANSACTIONS: i16 = 5;
 
 /// The error code for one partition of a commit.
-fn of_commit(why: &ApiError, by_id: bool) -> Code {
-    match why.reason {
+fn of_commit(cause: &ApiError, by_id: bool) -> Code {
+    match cause.reason {
         // A non-member may commit only while the group is empty.
         Some(Reason::GroupNotEmpty) => Code::UnknownMemberId,
         Some(Reason::UnknownTopic) if by_id => Code::UnknownTopicId,
-        Some(Reason::InvalidArgument) if why.field.as_deref() == Some("metadata") => {
+        Some(Reason::InvalidArgument) if cause.field.as_deref() == Some("metadata") => {
             Code::OffsetMetadataTooLarge
         }
-        _ => code(why),
+        _ => code(cause),
     }
 }
 
@@ -41,9 +41,9 @@ async fn is_replaced(client: &Client, group: &str, member: MemberIdentity) -> bo
     }
     let asked = client
         .session
-        .ask_group(group, ClassicRequest::Heartbeat(member))
+        .classic_request(group, ClassicRequest::Heartbeat(member))
         .await;
-    asked.is_err_and(|why| why.reason == Some(Reason::InstanceFenced))
+    asked.is_err_and(|cause| cause.reason == Some(Reason::InstanceFenced))
 }
 
 /// The code for a commit with an outdated epoch, which depends on the member's protocol.
@@ -63,7 +63,7 @@ struct Commit {
     topics: Vec<offset_commit::OffsetCommitRequestTopic>,
     by_id: bool,
     member: MemberIdentity,
-    asked: CommitRequest,
+    request: CommitRequest,
 }
 
 impl Commit {
@@ -96,9 +96,9 @@ impl Commit {
         };
         Commit {
             topics: request.topics,
-            by_id: version >= KNOWS_IDS,
+            by_id: version >= TOPIC_IDS_VERSION,
             member,
-            asked,
+            request: asked,
         }
     }
 
@@ -111,7 +111,7 @@ impl Commit {
             topics,
             by_id,
             member,
-            asked,
+            request: asked,
         } = self;
         let mut codes = match done {
             Ok(done) => {
@@ -119,17 +119,17 @@ impl Commit {
                 for result in done.results {
                     let code = match result.error.as_ref().map(ApiError::from_item) {
                         None => Code::None,
-                        Some(why) if why.reason == Some(Reason::NotAssigned) => {
+                        Some(cause) if cause.reason == Some(Reason::NotAssigned) => {
                             stale_epoch_code(client, &asked.group_id, &member).await
                         }
-                        Some(why) => of_commit(&why, by_id),
+                        Some(cause) => of_commit(&cause, by_id),
                     };
                     codes.push(code.number());
                 }
                 codes
             }
-            Err(why) => {
-                let mut code = of_commit(&why, by_id);
+            Err(cause) => {
+                let mut code = of_commit(&cause, by_id);
                 if code == Code::UnknownMemberId
                     && is_replaced(client, &asked.group_id, member).await
                 {
@@ -162,11 +162,11 @@ pub(in crate::kafka) async fn commit(
     client: &Client,
     request: offset_commit::Request,
     version: i16,
-) -> Answered<offset_commit::Response> {
+) -> HandlerResult<offset_commit::Response> {
     let commit = Commit::of(request, version);
-    let done = match commit.asked.items.is_empty() {
+    let done = match commit.request.items.is_empty() {
         true => Ok(CommitResponse::default()),
-        false => client.session.call(commit.asked.clone()).await,
+        false => client.session.call(commit.request.clone()).await,
     };
     Ok(commit.response(client, done).await)
 }
@@ -177,10 +177,10 @@ pub(in crate::kafka) async fn queue(
     client: &Arc<Client>,
     request: offset_commit::Request,
     head: &Head,
-) -> Option<Answer> {
+) -> Option<ResponseFuture> {
     let (version, correlation_id) = (head.version, head.correlation_id);
     let commit = Commit::of(request, version);
-    let queued = client.session.queue_commit(&commit.asked).await?;
+    let queued = client.session.queue_commit(&commit.request).await?;
     let client = Arc::clone(client);
     Some(Box::pin(async move {
         let response = commit.response(&client, queued.await).await;
@@ -197,7 +197,7 @@ pub(in crate::kafka) async fn commit_in_transaction(
     client: &Client,
     request: txn_offset_commit::Request,
     version: i16,
-) -> Answered<txn_offset_commit::Response> {
+) -> HandlerResult<txn_offset_commit::Response> {
     let items = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|one| CommitItem {
             topic: Some(named(&topic.name)),
@@ -230,25 +230,25 @@ pub(in crate::kafka) async fn commit_in_transaction(
     };
     let id = &request.transactional_id;
     let epochs = match version >= OFFSETS_BEGIN_TRANSACTIONS {
-        true => Epochs::OfTransactions,
-        false => Epochs::OfProducers,
+        true => Epochs::PerTransaction,
+        false => Epochs::PerProducer,
     };
     let session = &client.session;
     let committed = session.commit_in_transaction(id, producer, asked, epochs);
     let codes: Vec<i16> = match committed.await {
         Ok(done) => {
             let results = done.results.into_iter().map(|one| {
-                let why = one.error.as_ref().map(ApiError::from_item);
-                why.map_or(0, |why| of_commit(&why, false).number())
+                let cause = one.error.as_ref().map(ApiError::from_item);
+                cause.map_or(0, |cause| of_commit(&cause, false).number())
             });
             results.collect()
         }
-        Err(why) => {
-            let mut code = match why.reason {
+        Err(cause) => {
+            let mut code = match cause.reason {
                 Some(Reason::ProducerFenced) => Code::InvalidProducerEpoch,
                 // As in Kafka, where the abort bumps the epoch. Kafka Streams recovers from this
                 // code but not from INVALID_TXN_STATE.
-                _ if why.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
+                _ if cause.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
                 // Some clients do not expect CONCURRENT_TRANSACTIONS from this API.
                 Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
                 Some(Reason::NotInTransaction) if version >= ABORTABLE_VERSION => {
@@ -257,8 +257,8 @@ pub(in crate::kafka) async fn commit_in_transaction(
                 Some(Reason::NotInTransaction | Reason::InvalidTransactionState) => {
                     Code::InvalidTxnState
                 }
-                _ if error::is_unavailable(&why) => Code::CoordinatorNotAvailable,
-                _ => of_commit(&why, false),
+                _ if error::is_unavailable(&cause) => Code::CoordinatorNotAvailable,
+                _ => of_commit(&cause, false),
             };
             if code == Code::UnknownMemberId && is_replaced(client, &request.group_id, member).await
             {

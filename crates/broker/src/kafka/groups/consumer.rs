@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use timberline_kafka::Code;
 use timberline_kafka::messages::consumer_group_heartbeat as beat;
-use timberline_node::{Member, Operation, Resource, Said};
+use timberline_node::{Member, MemberEvent, Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     Hello, JoinAssignment, JoinHeartbeat, JoinHello, JoinLeave, Subscription, TopicPartitions,
@@ -18,8 +18,8 @@ use timberline_proto::v1::{
 
 use super::code;
 use crate::kafka::Client;
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::uuid;
+use crate::kafka::response::HandlerResult;
 
 /// Special member epochs: join, leave, and leave temporarily.
 const JOINS: i32 = 0;
@@ -32,25 +32,25 @@ const FIRST_WAIT: Duration = Duration::from_secs(5);
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
 
 /// Error metadata key: the running member keeps the instance ID and the new member is rejected.
-const RUNS: &str = "runs";
+const INSTANCE_IN_USE: &str = "runs";
 
 /// A group ID and a member ID.
-pub(super) type Name = (String, String);
+pub(super) type MemberKey = (String, String);
 
 /// Members coordinated by this broker. Bounded by the coordinators' member limits; inactive members
 /// are evicted.
 #[derive(Default)]
-pub(in crate::kafka) struct Members(Mutex<HashMap<Name, Arc<tokio::sync::Mutex<Consumer>>>>);
+pub(in crate::kafka) struct Members(Mutex<HashMap<MemberKey, Arc<tokio::sync::Mutex<Consumer>>>>);
 
 pub(super) struct Consumer {
     member: Member,
     subscription: Subscription,
     heartbeat_ms: i64,
     session: Duration,
-    heard: Instant,
+    last_heartbeat: Instant,
     /// The latest assignment.
     assignment: JoinAssignment,
-    is_told: bool,
+    assignment_sent: bool,
     /// The partitions the member last reported owning; `None` if it has not reported to this
     /// coordinator.
     owned: Option<Vec<(bytes::Bytes, Vec<i32>)>>,
@@ -62,15 +62,15 @@ pub(super) struct Consumer {
 }
 
 impl Members {
-    pub(super) fn get(&self, name: &Name) -> Option<Arc<tokio::sync::Mutex<Consumer>>> {
+    pub(super) fn get(&self, name: &MemberKey) -> Option<Arc<tokio::sync::Mutex<Consumer>>> {
         self.0.lock().get(name).cloned()
     }
 
-    fn insert(&self, name: Name, consumer: Consumer) {
+    fn insert(&self, name: MemberKey, consumer: Consumer) {
         let mut all = self.0.lock();
         all.retain(|_, one| {
             let silent = one.try_lock();
-            silent.is_ok_and(|one| one.heard.elapsed() < 2 * one.session)
+            silent.is_ok_and(|one| one.last_heartbeat.elapsed() < 2 * one.session)
                 || Arc::strong_count(one) > 1
         });
         all.insert(name, Arc::new(tokio::sync::Mutex::new(consumer)));
@@ -78,23 +78,23 @@ impl Members {
 
     /// Whether a member with this instance ID is connected and within its session timeout. A
     /// stopped member has no connection, so its successor takes over immediately.
-    fn runs(&self, group: &str, instance: &str) -> bool {
+    fn is_instance_active(&self, group: &str, instance: &str) -> bool {
         let all = self.0.lock();
         let of_group = all.iter().filter(|((of, _), _)| of == group);
         let mut others = of_group.filter_map(|(_, one)| one.try_lock().ok());
         others.any(|one| {
             one.instance.as_deref() == Some(instance)
                 && one.connection.strong_count() > 0
-                && one.heard.elapsed() < one.session
+                && one.last_heartbeat.elapsed() < one.session
         })
     }
 
-    pub(super) fn remove(&self, name: &Name) {
+    pub(super) fn remove(&self, name: &MemberKey) {
         self.0.lock().remove(name);
     }
 
     /// Like [`Members::remove`], but does nothing if another membership has replaced this one.
-    pub(super) fn remove_one(&self, name: &Name, one: &Arc<tokio::sync::Mutex<Consumer>>) {
+    pub(super) fn remove_one(&self, name: &MemberKey, one: &Arc<tokio::sync::Mutex<Consumer>>) {
         let mut all = self.0.lock();
         if all.get(name).is_some_and(|known| Arc::ptr_eq(known, one)) {
             all.remove(name);
@@ -146,7 +146,7 @@ pub(in crate::kafka) async fn heartbeat(
     client: &Client,
     request: beat::Request,
     _: i16,
-) -> Answered<beat::Response> {
+) -> HandlerResult<beat::Response> {
     let id = match request.member_id.as_str() {
         "" => uuid::Uuid::new_v4().to_string(),
         id => id.to_owned(),
@@ -155,27 +155,29 @@ pub(in crate::kafka) async fn heartbeat(
     // Authorize before the lookup: the membership may belong to another user.
     let group = Resource::Group(&request.group_id);
     let allowed = client.session.allow(Operation::Read, group);
-    let answer = match (&allowed, request.member_epoch) {
-        (Err(why), _) => Err(why.clone()),
+    let response = match (&allowed, request.member_epoch) {
+        (Err(cause), _) => Err(cause.clone()),
         (_, JOINS) => join(client, &request, &name).await,
         (_, LEAVES | LEAVES_FOR_NOW) => leave(client, &request, &name).await,
-        _ => go_on(client, &request, &name).await,
+        _ => continue_membership(client, &request, &name).await,
     };
-    Ok(answer.unwrap_or_else(|why| {
+    Ok(response.unwrap_or_else(|cause| {
         if allowed.is_ok() {
             client.members().remove(&name);
         }
-        let code = match why.reason {
+        let code = match cause.reason {
             Some(Reason::MemberFenced) => Code::FencedMemberEpoch,
-            Some(Reason::InstanceFenced) if why.metadata.contains_key(RUNS) => {
+            Some(Reason::InstanceFenced) if cause.metadata.contains_key(INSTANCE_IN_USE) => {
                 Code::UnreleasedInstanceId
             }
-            Some(Reason::InconsistentAssignor) if why.field.is_some() => Code::UnsupportedAssignor,
-            _ => code(&why),
+            Some(Reason::InconsistentAssignor) if cause.field.is_some() => {
+                Code::UnsupportedAssignor
+            }
+            _ => code(&cause),
         };
         beat::Response {
             error_code: code.number(),
-            error_message: Some(why.message),
+            error_message: Some(cause.message),
             member_id: Some(id),
             ..beat::Response::default()
         }
@@ -185,21 +187,21 @@ pub(in crate::kafka) async fn heartbeat(
 async fn join(
     client: &Client,
     request: &beat::Request,
-    name: &Name,
+    name: &MemberKey,
 ) -> Result<beat::Response, ApiError> {
     client.members().remove(name);
     if let Some(instance) = &request.instance_id
-        && client.members().runs(&name.0, instance)
+        && client.members().is_instance_active(&name.0, instance)
     {
-        let why = format!(
+        let cause = format!(
             "another member runs as `{instance}`: stop it first, or use another group.instance.id"
         );
-        return Err(ApiError::new(Reason::InstanceFenced, why).with(RUNS, true));
+        return Err(ApiError::new(Reason::InstanceFenced, cause).with(INSTANCE_IN_USE, true));
     }
     begin(client, request, name, (None, 0)).await?;
     let consumer = client.members().get(name).ok_or_else(unknown)?;
     let mut consumer = consumer.lock().await;
-    Ok(consumer.answer(&name.1, true))
+    Ok(consumer.response(&name.1, true))
 }
 
 fn unknown() -> ApiError {
@@ -214,7 +216,7 @@ fn unknown() -> ApiError {
 pub(super) async fn begin(
     client: &Client,
     request: &beat::Request,
-    name: &Name,
+    name: &MemberKey,
     (returning, session_ms): (Option<i64>, i32),
 ) -> Result<(), ApiError> {
     let assignor = match request.server_assignor.as_deref() {
@@ -222,8 +224,8 @@ pub(super) async fn begin(
         Some(wanted) => {
             let known = ASSIGNORS.iter().find(|(theirs, _)| *theirs == wanted);
             known.map(|(_, ours)| *ours).ok_or_else(|| {
-                let why = format!("no assignor named `{wanted}`; use uniform or range");
-                ApiError::new(Reason::InconsistentAssignor, why).with_field("server_assignor")
+                let cause = format!("no assignor named `{wanted}`; use uniform or range");
+                ApiError::new(Reason::InconsistentAssignor, cause).with_field("server_assignor")
             })?
         }
     };
@@ -253,13 +255,17 @@ pub(super) async fn begin(
     consumer.is_classic = session_ms != 0;
     consumer.subscription = subscription;
     consumer.owned = Some(parts);
-    consumer.hear_first().await?;
+    consumer.first_assignment().await?;
     client.members().insert(name.clone(), consumer);
     Ok(())
 }
 
 /// Resumes a member from another coordinator, whose request contains only changes.
-async fn resume(client: &Client, request: &beat::Request, name: &Name) -> Result<(), ApiError> {
+async fn resume(
+    client: &Client,
+    request: &beat::Request,
+    name: &MemberKey,
+) -> Result<(), ApiError> {
     let epoch = Some(request.member_epoch.into());
     let parts = request.topic_partitions.as_deref().map(owned);
     let held = parts.as_deref().map(named);
@@ -268,19 +274,19 @@ async fn resume(client: &Client, request: &beat::Request, name: &Name) -> Result
         .resume((&name.0, &name.1), epoch, held.as_deref());
     let mut consumer = Consumer::of(client, request, member.await?);
     consumer.owned = parts;
-    consumer.hear_first().await?;
+    consumer.first_assignment().await?;
     if epoch == Some(consumer.assignment.member_epoch) {
         // The assignment is unchanged.
-        consumer.owned.get_or_insert(consumer.parts_told());
+        consumer.owned.get_or_insert(consumer.assigned_partitions());
     }
     client.members().insert(name.clone(), consumer);
     Ok(())
 }
 
-async fn go_on(
+async fn continue_membership(
     client: &Client,
     request: &beat::Request,
-    name: &Name,
+    name: &MemberKey,
 ) -> Result<beat::Response, ApiError> {
     let epoch = request.member_epoch;
     let consumer = match client.members().get(name) {
@@ -294,27 +300,27 @@ async fn go_on(
         }
     };
     let mut consumer = consumer.lock().await;
-    consumer.heard = Instant::now();
+    consumer.last_heartbeat = Instant::now();
     consumer.connection = Arc::downgrade(&client.life);
     if let Some(wanted) = subscription(request).filter(|wanted| *wanted != consumer.subscription) {
         client.session.allow_subscription(&wanted)?;
         consumer.subscription = wanted.clone();
         let changed = join_request::Kind::Subscription(wanted);
-        consumer.member.hear(Some(changed)).await?;
+        consumer.member.send(Some(changed)).await?;
     }
     if let Some(parts) = &request.topic_partitions {
         consumer.owned = Some(owned(parts));
     }
     let applied = consumer.applied(epoch);
-    consumer.beat(applied).await?;
-    let is_behind = i64::from(epoch) != consumer.assignment.member_epoch;
-    Ok(consumer.answer(&name.1, is_behind))
+    consumer.heartbeat(applied).await?;
+    let is_stale = i64::from(epoch) != consumer.assignment.member_epoch;
+    Ok(consumer.response(&name.1, is_stale))
 }
 
 async fn leave(
     client: &Client,
     request: &beat::Request,
-    name: &Name,
+    name: &MemberKey,
 ) -> Result<beat::Response, ApiError> {
     let will_return = request.member_epoch == LEAVES_FOR_NOW;
     match client.members().get(name) {
@@ -341,9 +347,9 @@ impl Consumer {
             subscription: Subscription::default(),
             heartbeat_ms: 0,
             session: Duration::ZERO,
-            heard: Instant::now(),
+            last_heartbeat: Instant::now(),
             assignment: JoinAssignment::default(),
-            is_told: false,
+            assignment_sent: false,
             owned: None,
             instance: request.instance_id.clone(),
             is_classic: false,
@@ -352,10 +358,10 @@ impl Consumer {
     }
 
     /// Waits for the first assignment.
-    async fn hear_first(&mut self) -> Result<(), ApiError> {
+    async fn first_assignment(&mut self) -> Result<(), ApiError> {
         let first = async {
             while self.assignment.member_epoch == 0 {
-                self.hear_next().await?;
+                self.receive().await?;
             }
             Ok::<_, ApiError>(())
         };
@@ -364,47 +370,50 @@ impl Consumer {
     }
 
     /// Processes the coordinator's next message. Returns true for a heartbeat response.
-    async fn hear_next(&mut self) -> Result<bool, ApiError> {
+    async fn receive(&mut self) -> Result<bool, ApiError> {
         match self.member.next().await {
-            Said::Next(join_response::Kind::Beat(_)) => return Ok(true),
-            Said::Next(join_response::Kind::Hello(hello)) => {
+            MemberEvent::Next(join_response::Kind::Beat(_)) => return Ok(true),
+            MemberEvent::Next(join_response::Kind::Hello(hello)) => {
                 self.heartbeat_ms = hello.heartbeat_interval_ms;
                 let session_ms = hello.session_timeout_ms.max(0) as u64;
                 self.session = Duration::from_millis(session_ms);
             }
-            Said::Next(join_response::Kind::Assignment(assignment)) => {
+            MemberEvent::Next(join_response::Kind::Assignment(assignment)) => {
                 self.assignment = assignment;
-                self.is_told = false;
+                self.assignment_sent = false;
             }
-            Said::Last(join_response::Kind::Failure(failure)) => {
+            MemberEvent::Last(join_response::Kind::Failure(failure)) => {
                 return Err(ApiError::from_item(&failure.error.unwrap_or_default()));
             }
-            Said::Last(_) | Said::End => {
-                let why = "the group's coordinator is moving";
-                return Err(ApiError::new(Reason::NotCoordinator, why));
+            MemberEvent::Last(_) | MemberEvent::End => {
+                let cause = "the group's coordinator is moving";
+                return Err(ApiError::new(Reason::NotCoordinator, cause));
             }
-            Said::Next(_) => {}
+            MemberEvent::Next(_) => {}
         }
         Ok(false)
     }
 
     /// Sends a heartbeat, optionally acknowledging an assignment. Its response arrives after all
     /// earlier messages.
-    pub(super) async fn beat(&mut self, applied_epoch: Option<i64>) -> Result<(), ApiError> {
-        self.heard = Instant::now();
+    pub(super) async fn heartbeat(&mut self, applied_epoch: Option<i64>) -> Result<(), ApiError> {
+        self.last_heartbeat = Instant::now();
         let kind = join_request::Kind::Heartbeat(JoinHeartbeat {
             applied_epoch,
             since_poll_ms: 0,
         });
-        self.member.hear(Some(kind)).await?;
-        while !self.hear_next().await? {}
+        self.member.send(Some(kind)).await?;
+        while !self.receive().await? {}
         Ok(())
     }
 
     pub(super) async fn leave(&mut self, will_return: bool) -> Result<(), ApiError> {
         let leave = join_request::Kind::Leave(JoinLeave { will_return });
-        self.member.hear(Some(leave)).await?;
-        while !matches!(self.member.next().await, Said::End | Said::Last(_)) {}
+        self.member.send(Some(leave)).await?;
+        while !matches!(
+            self.member.next().await,
+            MemberEvent::End | MemberEvent::Last(_)
+        ) {}
         Ok(())
     }
 
@@ -415,15 +424,16 @@ impl Consumer {
 
     /// Whether the member keeps every partition that it owned when it joined.
     pub(super) fn keeps_all(&self) -> bool {
-        let told = &self.assignment.partitions;
+        let assigned = &self.assignment.partitions;
         self.owned.iter().flatten().all(|(topic, numbers)| {
-            let told = told.iter().find(|one| one.topic_id == *topic);
-            told.is_some_and(|told| numbers.iter().all(|one| told.partitions.contains(one)))
+            let assigned = assigned.iter().find(|one| one.topic_id == *topic);
+            assigned
+                .is_some_and(|assigned| numbers.iter().all(|one| assigned.partitions.contains(one)))
         })
     }
 
     /// The newest assignment.
-    pub(super) fn told(&self) -> beat::Assignment {
+    pub(super) fn latest_assignment(&self) -> beat::Assignment {
         let partitions = self.assignment.partitions.iter();
         let partitions = partitions.map(|one| beat::TopicPartitions {
             topic_id: uuid(&one.topic_id),
@@ -437,24 +447,24 @@ impl Consumer {
     /// The latest assignment's epoch, once the member owns exactly those partitions.
     fn applied(&self, epoch: i32) -> Option<i64> {
         let newest = self.assignment.member_epoch;
-        let is_newest = self.is_told && i64::from(epoch) == newest;
-        let reads_it = || self.owned.as_ref() == Some(&self.parts_told());
+        let is_newest = self.assignment_sent && i64::from(epoch) == newest;
+        let reads_it = || self.owned.as_ref() == Some(&self.assigned_partitions());
         (is_newest && reads_it()).then_some(newest)
     }
 
-    fn parts_told(&self) -> Vec<(bytes::Bytes, Vec<i32>)> {
-        let told = self.assignment.partitions.iter();
-        sorted(told.map(|one| (one.topic_id.clone(), one.partitions.clone())))
+    fn assigned_partitions(&self) -> Vec<(bytes::Bytes, Vec<i32>)> {
+        let assigned = self.assignment.partitions.iter();
+        sorted(assigned.map(|one| (one.topic_id.clone(), one.partitions.clone())))
     }
 
-    fn answer(&mut self, id: &str, again: bool) -> beat::Response {
-        let was_told = std::mem::replace(&mut self.is_told, true);
-        let tells = again || !was_told;
+    fn response(&mut self, id: &str, again: bool) -> beat::Response {
+        let was_sent = std::mem::replace(&mut self.assignment_sent, true);
+        let includes_assignment = again || !was_sent;
         beat::Response {
             member_id: Some(id.to_owned()),
             member_epoch: self.epoch(),
             heartbeat_interval_ms: self.heartbeat_ms as i32,
-            assignment: tells.then(|| self.told()),
+            assignment: includes_assignment.then(|| self.latest_assignment()),
             ..beat::Response::default()
         }
     }

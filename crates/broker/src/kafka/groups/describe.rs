@@ -12,12 +12,12 @@ use timberline_proto::v1::{
 
 use super::code;
 use crate::kafka::Client;
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::uuid;
 use crate::kafka::error::list_code;
+use crate::kafka::response::HandlerResult;
 
 /// The first version that can return GROUP_ID_NOT_FOUND.
-const KNOWS_MISSING: i16 = 6;
+const NOT_FOUND_VERSION: i16 = 6;
 const DEAD: &str = "Dead";
 
 /// Kafka's name for a group state.
@@ -51,22 +51,22 @@ pub(in crate::kafka) async fn list(
     client: &Client,
     request: list_groups::Request,
     _: i16,
-) -> Answered<list_groups::Response> {
+) -> HandlerResult<list_groups::Response> {
     let mut response = list_groups::Response::default();
     let found = match client.session.call(ListGroupsRequest::default()).await {
         Ok(found) => found,
-        Err(why) => {
-            response.error_code = list_code(&why);
+        Err(cause) => {
+            response.error_code = list_code(&cause);
             return Ok(response);
         }
     };
     // Clients query every broker, so report only failures of this broker's coordinators.
-    if let Some(why) = found.errors.first()
+    if let Some(cause) = found.errors.first()
         && !client
             .session
             .are_all_coordinators_here(&found.coordinators)
     {
-        response.error_code = list_code(&ApiError::from_item(why));
+        response.error_code = list_code(&ApiError::from_item(cause));
     }
     let here = client.session.here().0;
     let groups = found.groups.into_iter();
@@ -92,38 +92,39 @@ pub(in crate::kafka) async fn classic(
     client: &Client,
     request: describe_groups::Request,
     version: i16,
-) -> Answered<describe_groups::Response> {
+) -> HandlerResult<describe_groups::Response> {
     let mut response = describe_groups::Response::default();
     for group_id in request.groups {
-        let asked = DescribeGroupRequest {
+        let query = DescribeGroupRequest {
             group_id: group_id.clone(),
             no_lag: true,
         };
-        let mut told = describe_groups::DescribedGroup {
+        let mut described = describe_groups::DescribedGroup {
             group_id,
             ..describe_groups::DescribedGroup::default()
         };
         if request.include_authorized_operations {
-            told.authorized_operations = client.operations(Resource::Group(&told.group_id));
+            described.authorized_operations =
+                client.operations(Resource::Group(&described.group_id));
         }
-        match client.session.call(asked).await {
+        match client.session.call(query).await {
             Ok(found) => {
                 let is_classic = found.classic_kind.is_some();
                 if !is_classic && !found.members.is_empty() {
                     // Such a group is described by ConsumerGroupDescribe.
-                    told.error_code = match version >= KNOWS_MISSING {
+                    described.error_code = match version >= NOT_FOUND_VERSION {
                         true => Code::GroupIdNotFound.number(),
                         false => 0,
                     };
-                    told.error_message =
+                    described.error_message =
                         Some("the group does not use the classic protocol".to_owned());
-                    told.group_state = DEAD.to_owned();
-                    response.groups.push(told);
+                    described.group_state = DEAD.to_owned();
+                    response.groups.push(described);
                     continue;
                 }
-                told.group_state = state(found.state, true).to_owned();
-                told.protocol_type = found.classic_kind.unwrap_or(consumer::TYPE.to_owned());
-                told.protocol_data = if is_classic {
+                described.group_state = state(found.state, true).to_owned();
+                described.protocol_type = found.classic_kind.unwrap_or(consumer::TYPE.to_owned());
+                described.protocol_data = if is_classic {
                     found.assignor
                 } else {
                     String::new()
@@ -137,18 +138,18 @@ pub(in crate::kafka) async fn classic(
                     member_metadata: one.classic_metadata.unwrap_or_default(),
                     member_assignment: one.classic_assignment.unwrap_or_default(),
                 });
-                told.members = members.collect();
+                described.members = members.collect();
             }
-            Err(why) if why.reason == Some(Reason::UnknownGroup) => {
-                told.group_state = DEAD.to_owned();
-                if version >= KNOWS_MISSING {
-                    told.error_code = Code::GroupIdNotFound.number();
-                    told.error_message = Some(why.message);
+            Err(cause) if cause.reason == Some(Reason::UnknownGroup) => {
+                described.group_state = DEAD.to_owned();
+                if version >= NOT_FOUND_VERSION {
+                    described.error_code = Code::GroupIdNotFound.number();
+                    described.error_message = Some(cause.message);
                 }
             }
-            Err(why) => told.error_code = code(&why).number(),
+            Err(cause) => described.error_code = code(&cause).number(),
         }
-        response.groups.push(told);
+        response.groups.push(described);
     }
     Ok(response)
 }
@@ -157,16 +158,16 @@ pub(in crate::kafka) async fn delete(
     client: &Client,
     request: delete_groups::Request,
     _: i16,
-) -> Answered<delete_groups::Response> {
+) -> HandlerResult<delete_groups::Response> {
     let mut response = delete_groups::Response::default();
     for group_id in request.groups_names {
-        let asked = DeleteGroupRequest {
+        let query = DeleteGroupRequest {
             group_id: group_id.clone(),
         };
-        let done = client.session.call(asked).await;
+        let done = client.session.call(query).await;
         response.results.push(delete_groups::DeletableGroupResult {
             group_id,
-            error_code: done.err().map_or(0, |why| code(&why).number()),
+            error_code: done.err().map_or(0, |cause| code(&cause).number()),
         });
     }
     Ok(response)
@@ -189,31 +190,32 @@ pub(in crate::kafka) async fn assigned(
     client: &Client,
     request: consumer_group_describe::Request,
     _: i16,
-) -> Answered<consumer_group_describe::Response> {
+) -> HandlerResult<consumer_group_describe::Response> {
     let mut response = consumer_group_describe::Response::default();
     for group_id in request.group_ids {
-        let asked = DescribeGroupRequest {
+        let query = DescribeGroupRequest {
             group_id: group_id.clone(),
             no_lag: true,
         };
-        let mut told = consumer_group_describe::DescribedGroup {
+        let mut described = consumer_group_describe::DescribedGroup {
             group_id,
             ..consumer_group_describe::DescribedGroup::default()
         };
         if request.include_authorized_operations {
-            told.authorized_operations = client.operations(Resource::Group(&told.group_id));
+            described.authorized_operations =
+                client.operations(Resource::Group(&described.group_id));
         }
-        match client.session.call(asked).await {
+        match client.session.call(query).await {
             Ok(found) if found.classic_kind.is_some() => {
                 // This error makes clients fall back to DescribeGroups.
-                told.error_code = Code::GroupIdNotFound.number();
-                told.error_message = Some("the group uses the classic protocol".to_owned());
+                described.error_code = Code::GroupIdNotFound.number();
+                described.error_message = Some("the group uses the classic protocol".to_owned());
             }
             Ok(found) => {
                 let epoch = i32::try_from(found.group_epoch).unwrap_or(i32::MAX);
-                told.group_state = state(found.state, false).to_owned();
-                (told.group_epoch, told.assignment_epoch) = (epoch, epoch);
-                told.assignor_name = found.assignor;
+                described.group_state = state(found.state, false).to_owned();
+                (described.group_epoch, described.assignment_epoch) = (epoch, epoch);
+                described.assignor_name = found.assignor;
                 let members = found.members.into_iter().map(|one| {
                     let wanted = one.subscription.unwrap_or_default();
                     consumer_group_describe::Member {
@@ -230,14 +232,14 @@ pub(in crate::kafka) async fn assigned(
                         member_type: 1,
                     }
                 });
-                told.members = members.collect();
+                described.members = members.collect();
             }
-            Err(why) => {
-                told.error_code = code(&why).number();
-                told.error_message = Some(why.message);
+            Err(cause) => {
+                described.error_code = code(&cause).number();
+                described.error_message = Some(cause.message);
             }
         }
-        response.groups.push(told);
+        response.groups.push(described);
     }
     Ok(response)
 }

@@ -13,17 +13,17 @@ use timberline_proto::v1::{
 use uuid::Uuid;
 
 use super::code;
-use crate::kafka::answer::Answered;
 use crate::kafka::cluster::{by_id, named, uuid};
+use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
 /// The first version that identifies topics by ID.
-pub(super) const KNOWS_IDS: i16 = 10;
+pub(super) const TOPIC_IDS_VERSION: i16 = 10;
 /// Timeout and polling interval for `require_stable` requests that wait for a transaction to end.
 const STABLE_WITHIN: Duration = Duration::from_millis(100);
 const STABLE_EVERY: Duration = Duration::from_millis(10);
 /// The first version with many groups in one request.
-const KNOWS_GROUPS: i16 = 8;
+const MULTI_GROUP_VERSION: i16 = 8;
 /// The first version of OffsetFetch whose response has an error code for the whole group.
 const GROUP_ERROR_VERSION: i16 = 2;
 
@@ -39,7 +39,7 @@ async fn pending(client: &Client, group: &str) -> Result<HashSet<(Uuid, i32)>, C
     let until = Instant::now() + STABLE_WITHIN;
     loop {
         let pending = client.session.pending_offsets(group).await;
-        let pending = pending.map_err(|why| code(&why))?;
+        let pending = pending.map_err(|cause| code(&cause))?;
         if pending.is_empty() || Instant::now() >= until {
             return Ok(pending.into_iter().collect());
         }
@@ -65,28 +65,28 @@ async fn read(
         false => HashSet::new(),
     };
     // Fetch all of the group's offsets, so that a deleted topic does not fail the request.
-    let asked = FetchOffsetsRequest {
+    let query = FetchOffsetsRequest {
         settled: false,
         group_id: group.to_owned(),
         topics: Vec::new(),
     };
-    let known = match client.session.call(asked).await {
+    let known = match client.session.call(query).await {
         Ok(known) => known.offsets,
-        Err(why) if why.reason == Some(Reason::UnknownGroup) => Vec::new(),
-        Err(why) => return Err(code(&why)),
+        Err(cause) if cause.reason == Some(Reason::UnknownGroup) => Vec::new(),
+        Err(cause) => return Err(code(&cause)),
     };
     let Some(wanted) = wanted else {
         let mut found: TopicOffsets = Vec::new();
         for one in known {
             let (name, id) = (one.topic.clone(), uuid(&one.topic_id));
             let number = one.partition;
-            let told = match pending.contains(&(id, number)) {
+            let entry = match pending.contains(&(id, number)) {
                 true => Err(Code::UnstableOffsetCommit),
                 false => Ok(one),
             };
             match found.last_mut() {
-                Some((_, last, partitions)) if *last == id => partitions.push((number, told)),
-                _ => found.push((name, id, vec![(number, told)])),
+                Some((_, last, partitions)) if *last == id => partitions.push((number, entry)),
+                _ => found.push((name, id, vec![(number, entry)])),
             }
         }
         return Ok(found);
@@ -119,9 +119,9 @@ pub(in crate::kafka) async fn fetch(
     client: &Client,
     request: offset_fetch::Request,
     version: i16,
-) -> Answered<offset_fetch::Response> {
+) -> HandlerResult<offset_fetch::Response> {
     let mut response = offset_fetch::Response::default();
-    if version < KNOWS_GROUPS {
+    if version < MULTI_GROUP_VERSION {
         let wanted = request.topics.map(|topics| {
             let topics = topics.into_iter();
             topics
@@ -177,12 +177,12 @@ pub(in crate::kafka) async fn fetch(
                 .map(|one| (one.name, one.topic_id, one.partition_indexes))
                 .collect()
         });
-        let mut told = offset_fetch::OffsetFetchResponseGroup {
+        let mut entry = offset_fetch::OffsetFetchResponseGroup {
             group_id: group.group_id,
             ..offset_fetch::OffsetFetchResponseGroup::default()
         };
-        match read(client, &told.group_id, wanted, request.require_stable).await {
-            Err(code) => told.error_code = code.number(),
+        match read(client, &entry.group_id, wanted, request.require_stable).await {
+            Err(code) => entry.error_code = code.number(),
             Ok(found) => {
                 let topics = found.into_iter().map(|(name, topic_id, partitions)| {
                     let partitions = partitions.into_iter().map(|(number, one)| {
@@ -201,10 +201,10 @@ pub(in crate::kafka) async fn fetch(
                         partitions: partitions.collect(),
                     }
                 });
-                told.topics = topics.collect();
+                entry.topics = topics.collect();
             }
         }
-        response.groups.push(told);
+        response.groups.push(entry);
     }
     Ok(response)
 }
@@ -220,27 +220,28 @@ pub(in crate::kafka) async fn delete(
     client: &Client,
     request: offset_delete::Request,
     _: i16,
-) -> Answered<offset_delete::Response> {
+) -> HandlerResult<offset_delete::Response> {
     // Authorize by name first, so that errors do not reveal whether a topic exists.
-    let refused = |name: &str| {
+    let rejected = |name: &str| {
         let allowed = client.session.allow(Operation::Read, Resource::Topic(name));
         match allowed {
-            Err(why) => Some(error::number(&why)),
+            Err(cause) => Some(error::number(&cause)),
             Ok(()) if client.session.topic_id(name).is_none() => {
                 Some(Code::UnknownTopicOrPartition.number())
             }
             Ok(()) => None,
         }
     };
-    let refused: Vec<Option<i16>> = request
+    let rejected: Vec<Option<i16>> = request
         .topics
         .iter()
-        .map(|topic| refused(&topic.name))
+        .map(|topic| rejected(&topic.name))
         .collect();
-    let asked = request.topics.iter().zip(&refused);
+    let query = request.topics.iter().zip(&rejected);
     // The session would take a topic without partitions to mean all of them.
-    let asked = asked.filter(|(topic, refused)| refused.is_none() && !topic.partitions.is_empty());
-    let topics = asked.map(|(topic, _)| FetchOffsetsTopic {
+    let query =
+        query.filter(|(topic, rejected)| rejected.is_none() && !topic.partitions.is_empty());
+    let topics = query.map(|(topic, _)| FetchOffsetsTopic {
         topic: Some(named(&topic.name)),
         partitions: topic
             .partitions
@@ -248,44 +249,44 @@ pub(in crate::kafka) async fn delete(
             .map(|one| one.partition_index)
             .collect(),
     });
-    let asked = DeleteOffsetsRequest {
+    let query = DeleteOffsetsRequest {
         group_id: request.group_id,
         topics: topics.collect(),
     };
     let mut response = offset_delete::Response::default();
-    let results = match asked.topics.is_empty() {
+    let results = match query.topics.is_empty() {
         true => client
             .session
-            .allow(Operation::Delete, Resource::Group(&asked.group_id))
+            .allow(Operation::Delete, Resource::Group(&query.group_id))
             .map(|()| Vec::new()),
-        false => client.session.call(asked).await.map(|done| done.results),
+        false => client.session.call(query).await.map(|done| done.results),
     };
     let results = match results {
         Ok(results) => results,
-        Err(why) => {
-            response.error_code = code(&why).number();
+        Err(cause) => {
+            response.error_code = code(&cause).number();
             return Ok(response);
         }
     };
     let mut results = results.into_iter();
-    let topics = request.topics.into_iter().zip(refused);
+    let topics = request.topics.into_iter().zip(rejected);
     let topics = topics.filter(|(topic, _)| !topic.partitions.is_empty());
-    let topics = topics.map(|(topic, refused)| {
+    let topics = topics.map(|(topic, rejected)| {
         let partitions = topic.partitions.iter().map(|one| {
-            if let Some(error_code) = refused {
+            if let Some(error_code) = rejected {
                 return offset_delete::OffsetDeleteResponsePartition {
                     partition_index: one.partition_index,
                     error_code,
                 };
             }
             let result = results.next();
-            let why = result.and_then(|result| result.error);
-            let why = why.as_ref().map(ApiError::from_item);
+            let cause = result.and_then(|result| result.error);
+            let cause = cause.as_ref().map(ApiError::from_item);
             offset_delete::OffsetDeleteResponsePartition {
                 partition_index: one.partition_index,
-                error_code: why.map_or(0, |why| match why.reason {
+                error_code: cause.map_or(0, |cause| match cause.reason {
                     Some(Reason::GroupNotEmpty) => Code::GroupSubscribedToTopic.number(),
-                    _ => error::number(&why),
+                    _ => error::number(&cause),
                 }),
             }
         });

@@ -28,13 +28,13 @@ async fn append(member: &Member, batches: Vec<Bytes>) -> Result<i64, String> {
 async fn only_batches_that_continue_the_log_are_taken_and_none_twice() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     let record = |offset| at(offset, batch(&["a"], None));
     let first = vec![Batch::empty(0, 99, 0).into_bytes(), record(100)];
     assert_eq!(append(cluster.at(leader), first.clone()).await, Ok(101));
     cluster.at_mut(leader).crash(false).await;
     cluster.start_all().await;
-    let leader = cluster.at(cluster.settled_leader("t", 0).await);
+    let leader = cluster.at(cluster.preferred_leader("t", 0).await);
     for (batches, why) in [
         (first, "OFFSET_MISMATCH"),
         (vec![record(102)], "OFFSET_MISMATCH"),

@@ -95,7 +95,7 @@ async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs
     })
     .await;
     let topic = cluster.topic("t", 1, 3).await;
-    let hit = cluster.at(cluster.settled_leader("t", 0).await);
+    let hit = cluster.at(cluster.preferred_leader("t", 0).await);
     let large = "x".repeat(600_000);
     for _ in 0..24 {
         put(hit.channel(), once("t", 0, &large, None))
@@ -150,7 +150,7 @@ async fn a_broker_whose_metadata_log_is_damaged_gets_it_from_the_others() {
 async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     // The journal holds copies of small batches, but not of this one.
     let large = "x".repeat(600_000);
     for value in ["small", large.as_str()] {
@@ -203,7 +203,7 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     })
     .await;
     cluster.at_mut(behind).crash(false).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     for n in 0..10 {
         let request = once("t", 0, &value(n), None);
         put(cluster.at(leader).channel(), request).await.unwrap();
@@ -225,7 +225,7 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
 async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 1).await;
-    let only = cluster.settled_leader("t", 0).await;
+    let only = cluster.preferred_leader("t", 0).await;
     let all: Vec<(i64, String)> = (0..10).map(|n| (n as i64, value(n))).collect();
     for (_, value) in &all {
         let request = once("t", 0, value, None);
@@ -258,7 +258,7 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     cluster.in_sync("t", 3).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     let original = cluster.at(leader);
     let disk = original.disk.fork(7);
     disk.kill();
@@ -269,7 +269,7 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     assert!(why.contains("is already running"), "{why}");
     let request = once("t", 0, &value(0), None);
     put(cluster.at(leader).channel(), request).await.unwrap();
-    assert_eq!(cluster.settled_leader("t", 0).await, leader);
+    assert_eq!(cluster.preferred_leader("t", 0).await, leader);
     // Once the original stops, the copy replaces it and must catch up.
     cluster.at_mut(leader).crash(false).await;
     cluster.at_mut(leader).disk = disk;
@@ -279,7 +279,7 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
 }
 
 async fn put_some(cluster: &Cluster, range: std::ops::Range<usize>) {
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     for n in range {
         let request = once("t", 0, &value(n), None);
         put(cluster.at(leader).channel(), request).await.unwrap();
@@ -289,7 +289,7 @@ async fn put_some(cluster: &Cluster, range: std::ops::Range<usize>) {
 /// Two of three brokers form a majority without the newest records: one was offline, and the other
 /// was restored from an older copy.
 #[tokio::test]
-async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledged() {
+async fn vote_from_a_restored_directory_does_not_lose_acknowledged_records() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     put_some(&cluster, 0..10).await;
@@ -328,12 +328,12 @@ async fn an_older_copy_of_a_directory_does_not_vote_away_what_it_had_acknowledge
 
 /// The copy has the latest boot number, so only its journal reveals that it is older.
 #[tokio::test]
-async fn a_snapshot_of_a_running_broker_does_not_vote_away_what_it_had_acknowledged() {
+async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records() {
     let mut cluster = Cluster::start(5).await;
     cluster.topic("t", 1, 3).await;
     put_some(&cluster, 0..10).await;
     cluster.in_sync("t", 3).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     let mut followers = cluster.leader("t", 0).await.in_sync;
     followers.retain(|id| *id != leader);
     let (restored, away) = (followers[0], followers[1]);

@@ -8,7 +8,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::*;
 
 use crate::cluster::support::*;
-use crate::e2e::support::Answer;
+use crate::e2e::support::ProduceOutcome;
 
 #[tokio::test]
 async fn what_a_dead_leader_acknowledged_is_read_at_the_next_one() {
@@ -16,13 +16,13 @@ async fn what_a_dead_leader_acknowledged_is_read_at_the_next_one() {
     cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     for round in 0..3 {
-        load.goes_on(30).await;
+        load.await_acks(30).await;
         let before = cluster.leader("t", 0).await;
         let dead = before.leader_id.unwrap();
         cluster.at_mut(dead).crash(round == 1).await;
         let after = cluster.leader("t", 0).await;
         assert!(after.leader_epoch > before.leader_epoch);
-        load.goes_on(30).await;
+        load.await_acks(30).await;
         cluster.start_all().await;
         load.brokers.lock().clone_from(&cluster.addresses());
         cluster.in_sync("t", 3).await;
@@ -31,7 +31,7 @@ async fn what_a_dead_leader_acknowledged_is_read_at_the_next_one() {
 }
 
 #[tokio::test]
-async fn who_does_not_lead_says_who_does_on_a_stream_and_hands_a_single_call_on() {
+async fn a_follower_redirects_streams_and_forwards_unary_calls() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 2).await;
     let leads = cluster.leader("t", 0).await;
@@ -78,7 +78,7 @@ async fn who_does_not_lead_says_who_does_on_a_stream_and_hands_a_single_call_on(
 }
 
 #[tokio::test]
-async fn a_single_call_for_partitions_of_several_leaders_is_answered_by_all_of_them() {
+async fn one_request_can_span_several_leaders() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 6, 3).await;
     let record = |number: i32| ProduceRecord {
@@ -158,12 +158,14 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
 }
 
 /// Produces to the current leader of `t`, which may change to the preferred leader at any time.
-async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> Answer {
+async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> ProduceOutcome {
     until("a leader's answer", async || {
         let leader = cluster.leader("t", 0).await.leader_id.unwrap();
         let mut producing = Producing::open(cluster.at(leader).producer()).await;
         match producing.put(topic, batch.clone()).await {
-            Answer::Failure(_, error) if ["NOT_LEADER", "NO_LEADER"].contains(&&*error.reason) => {
+            ProduceOutcome::Failure(_, error)
+                if ["NOT_LEADER", "NO_LEADER"].contains(&&*error.reason) =>
+            {
                 None
             }
             answer => Some(answer),
@@ -230,11 +232,11 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
 }
 
 #[tokio::test]
-async fn streams_are_told_in_band_where_their_partition_went() {
+async fn streams_report_leader_changes_in_band() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     // Start with the preferred leader, which regains leadership at the end.
-    let first = cluster.settled_leader("t", 0).await;
+    let first = cluster.preferred_leader("t", 0).await;
     let mut producing = Producing::open(cluster.at(first).producer()).await;
     producing.put(&topic, batch(&["a"], None)).await.ack();
     let mut fetching = Fetching::open(cluster.at(first).consumer(), 0).await;
@@ -274,7 +276,7 @@ async fn streams_are_told_in_band_where_their_partition_went() {
     until("the produce stream names the next leader", async || {
         producing.send(&topic, 0, batch(&["b"], None)).await;
         loop {
-            let next = tokio::time::timeout(PATIENCE, producing.receiver.message());
+            let next = tokio::time::timeout(TEST_TIMEOUT, producing.receiver.message());
             match next.await.unwrap().unwrap().unwrap().kind.unwrap() {
                 produce_response::Kind::LeaderMoved(moved) => assert_ne!(moved.leader_id, first),
                 produce_response::Kind::Failure(failure) => {

@@ -16,11 +16,11 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(50).await;
+    load.await_acks(50).await;
     let lost = cluster.leader("t", 0).await.leader_id.unwrap();
     cluster.at_mut(lost).crash(false).await;
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     cluster.at_mut(lost).lose_disk();
     cluster.start_all().await;
     assert_eq!(
@@ -38,7 +38,7 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     }
     // The broker has all records again.
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     transfer(&cluster, "t", lost).await;
     load.check(&cluster).await;
     // The broker also rejoins the metadata quorum, as a new member.
@@ -62,7 +62,7 @@ async fn an_old_disk_that_is_put_back_is_as_good_as_an_empty_one() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     let lost = cluster.leader("t", 0).await.leader_id.unwrap();
     cluster.at_mut(lost).crash(false).await;
     let old = cluster.at(lost).disk.clone();
@@ -70,16 +70,16 @@ async fn an_old_disk_that_is_put_back_is_as_good_as_an_empty_one() {
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     cluster.at_mut(lost).crash(false).await;
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     cluster.at_mut(lost).disk = old;
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     load.brokers.lock().clone_from(&cluster.addresses());
     transfer(&cluster, "t", lost).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     load.check(&cluster).await;
 }
 
@@ -88,7 +88,7 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 3, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     // Fail a leader first, then a follower.
     for leads in [true, false] {
         let leader = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -105,7 +105,7 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
             (cluster.controller().await != broken).then_some(())
         })
         .await;
-        load.goes_on(20).await;
+        load.await_acks(20).await;
         let mut admin = cluster.at(broken).admin();
         let info = admin.cluster_info(ClusterInfoRequest {}).await;
         let info = info.unwrap().into_inner();
@@ -147,7 +147,7 @@ async fn a_lost_rack_of_three_leaves_every_partition_serving() {
     cluster.start_all().await;
     cluster.topic("t", 10, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     for rack in [[1, 4], [2, 5]] {
         for id in rack {
             cluster.at_mut(id).crash(false).await;
@@ -165,7 +165,7 @@ async fn a_lost_rack_of_three_leaves_every_partition_serving() {
             });
             led.await;
         }
-        load.goes_on(10).await;
+        load.await_acks(10).await;
         until("metadata are changed", async || {
             let any = cluster.up().next()?;
             let name = format!("after-{}", rack[0]);
@@ -184,7 +184,7 @@ async fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     let left = cluster.leader("t", 0).await.leader_id.unwrap();
     let lost: Vec<i32> = (1..=3).filter(|id| *id != left).collect();
     for id in &lost {
@@ -217,14 +217,14 @@ async fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
     cluster.at_mut(lost[0]).start().await.unwrap();
     cluster.all_live().await;
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     load.check(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_follower_that_is_left_alone_sends_nobody_to_a_dead_leader() {
+async fn isolated_follower_does_not_redirect_to_a_dead_leader() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -265,7 +265,7 @@ async fn replicas_of_a_broker_that_stays_away_are_rebuilt_elsewhere() {
     cluster.join(4).await;
     let topic = cluster.topic("t", 4, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     let away = cluster.leader("t", 0).await.leader_id.unwrap();
     cluster.at_mut(away).crash(false).await;
     load.brokers.lock().clone_from(&cluster.addresses());
@@ -278,7 +278,7 @@ async fn replicas_of_a_broker_that_stays_away_are_rebuilt_elsewhere() {
         Some(())
     })
     .await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     // The returning broker's replicas are obsolete.
     cluster.start_all().await;
     load.check(&cluster).await;
@@ -293,7 +293,7 @@ async fn replicas_of_a_broker_that_stays_away_are_rebuilt_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_is_full_leaves_the_lead_to_one_with_space() {
+async fn a_leader_with_a_full_disk_transfers_leadership() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let full = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -316,7 +316,7 @@ async fn a_leader_whose_disk_is_full_leaves_the_lead_to_one_with_space() {
     // Return leadership, as a controller unaware of the full disk would.
     disk.set_capacity(None);
     transfer(&cluster, "t", full).await;
-    let again = tokio::time::timeout(PATIENCE / 2, fill()).await;
+    let again = tokio::time::timeout(TEST_TIMEOUT / 2, fill()).await;
     again.expect("it leaves the lead a second time");
 }
 
@@ -354,7 +354,7 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
 }
 
 #[tokio::test]
-async fn a_controller_whose_syncs_hang_makes_the_changes_that_others_hand_on() {
+async fn a_controller_whose_syncs_hang_applies_forwarded_changes() {
     let mut cluster = Cluster::of(3);
     for member in cluster.members.values_mut() {
         member.gate = Some(Arc::default());
@@ -380,7 +380,7 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
     for fault in [Fault::WriteFull, Fault::WriteError] {
         let cluster = Cluster::start(3).await;
         let topic = cluster.topic("t", 1, 3).await;
-        let first = cluster.settled_leader("t", 0).await;
+        let first = cluster.preferred_leader("t", 0).await;
         let mut producing = Producing::open(cluster.at(first).producer()).await;
         producing.put(&topic, batch(&["a"], None)).await.ack();
         let mut fetching = Fetching::open(cluster.at(first).consumer(), 0).await;

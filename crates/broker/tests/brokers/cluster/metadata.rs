@@ -9,7 +9,7 @@ use timberline_proto::v1::*;
 use crate::cluster::support::*;
 
 #[tokio::test]
-async fn changes_asked_of_anybody_show_there_at_once() {
+async fn a_change_is_visible_at_once_on_the_broker_that_received_it() {
     let cluster = Cluster::start(3).await;
     let controller = cluster.controller().await;
     for member in cluster.up() {
@@ -150,7 +150,7 @@ async fn a_change_whose_controller_died_is_made_once() {
 }
 
 #[tokio::test]
-async fn producer_ids_are_given_once_whoever_controls() {
+async fn producer_ids_stay_unique_across_controllers() {
     let mut cluster = Cluster::start(3).await;
     let mut given = BTreeSet::new();
     for _ in 0..4 {
@@ -197,7 +197,7 @@ async fn producer_ids_are_given_once_whoever_controls() {
 }
 
 #[tokio::test]
-async fn a_deleted_topic_leaves_nothing_behind_and_its_name_is_another_topics() {
+async fn deleted_topic_is_fully_removed_and_its_name_is_reusable() {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.topic("t", 3, 3).await;
     put(
@@ -266,7 +266,7 @@ async fn a_deleted_topic_leaves_nothing_behind_and_its_name_is_another_topics() 
 }
 
 #[tokio::test]
-async fn a_watch_tells_of_leaders_and_of_brokers_that_go() {
+async fn watch_reports_leader_changes_and_lost_brokers() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -276,7 +276,7 @@ async fn a_watch_tells_of_leaders_and_of_brokers_that_go() {
     let mut watch = watch.unwrap().into_inner();
     let mut told = async |what: &str, seen: &dyn Fn(&GetMetadataResponse) -> bool| {
         loop {
-            let next = tokio::time::timeout(PATIENCE, watch.message());
+            let next = tokio::time::timeout(TEST_TIMEOUT, watch.message());
             let next = next.await.unwrap_or_else(|_| panic!("not told: {what}"));
             let metadata = next.unwrap().unwrap().metadata.unwrap();
             if seen(&metadata) {

@@ -92,7 +92,7 @@ async fn total(cluster: &Cluster, path: &str, name: &str, labels: &[(&str, &str)
     sum
 }
 
-async fn is_in_the_end(
+async fn eventually_equals(
     cluster: &Cluster,
     path: &str,
     name: &str,
@@ -162,7 +162,7 @@ async fn busy(cluster: &Cluster) -> Consumer {
 }
 
 #[tokio::test]
-async fn what_the_page_lists_is_served_and_nothing_else() {
+async fn exactly_the_documented_metrics_are_served() {
     let cluster = Cluster::start_with(3, quick).await;
     let _consumer = busy(&cluster).await;
     let documented = documented();
@@ -197,7 +197,7 @@ async fn what_the_page_lists_is_served_and_nothing_else() {
 
 /// Each broker writes to all three brokers over the Kafka protocol.
 #[tokio::test]
-async fn the_canary_goes_the_way_of_kafkas_clients() {
+async fn the_canary_can_use_the_kafka_protocol() {
     let cluster = Cluster::start_with(3, |config| {
         quick(config);
         config.canary.kafka = true;
@@ -222,7 +222,7 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
     let began = Instant::now();
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
-    let before = cluster.settled_leader("t", 0).await;
+    let before = cluster.preferred_leader("t", 0).await;
     cluster.in_sync("t", 3).await;
     let elections = "timberline_raft_elections_total";
     let gaps = "timberline_partition_unavailable_seconds_count";
@@ -269,7 +269,7 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
 }
 
 #[tokio::test]
-async fn a_hand_over_is_told_from_an_election() {
+async fn transfers_and_elections_are_counted_separately() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let before = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -297,8 +297,8 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
     cluster.in_sync("t", 3).await;
     let state = |state| [("state", state)];
     let partitions = "timberline_partitions";
-    is_in_the_end(&cluster, "/metrics", partitions, &state("led"), 5.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", partitions, &state("led"), 5.0).await;
+    eventually_equals(
         &cluster,
         "/metrics",
         partitions,
@@ -306,7 +306,7 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         0.0,
     )
     .await;
-    is_in_the_end(
+    eventually_equals(
         &cluster,
         "/metrics",
         "timberline_active_controller",
@@ -314,7 +314,7 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         1.0,
     )
     .await;
-    is_in_the_end(
+    eventually_equals(
         &cluster,
         "/metrics",
         "timberline_rack_loss_survivable",
@@ -322,7 +322,7 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         1.0,
     )
     .await;
-    is_in_the_end(
+    eventually_equals(
         &cluster,
         "/metrics",
         "timberline_rack_constraint_violations",
@@ -331,8 +331,8 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
     )
     .await;
     cluster.at_mut(3).crash(false).await;
-    is_in_the_end(&cluster, "/metrics", partitions, &state("led"), 5.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", partitions, &state("led"), 5.0).await;
+    eventually_equals(
         &cluster,
         "/metrics",
         partitions,
@@ -340,8 +340,8 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         5.0,
     )
     .await;
-    is_in_the_end(&cluster, "/metrics", partitions, &state("leaderless"), 0.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", partitions, &state("leaderless"), 0.0).await;
+    eventually_equals(
         &cluster,
         "/metrics",
         "timberline_rack_loss_survivable",
@@ -349,8 +349,8 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         0.0,
     )
     .await;
-    is_in_the_end(&cluster, "/metrics", "timberline_cluster_brokers", &[], 6.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", "timberline_cluster_brokers", &[], 6.0).await;
+    eventually_equals(
         &cluster,
         "/metrics",
         "timberline_cluster_brokers_live",
@@ -361,20 +361,20 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
     // An offline follower lags by exactly the records written meanwhile.
     let lag = "timberline_replication_lag_records";
     let away = [("broker", "3")];
-    is_in_the_end(&cluster, "/metrics", lag, &away, 0.0).await;
+    eventually_equals(&cluster, "/metrics", lag, &away, 0.0).await;
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
     for _ in 0..7 {
         let to = cluster.at(leader).channel();
         put(to, once("t", 0, "x", None)).await.unwrap();
     }
-    is_in_the_end(&cluster, "/metrics", lag, &away, 7.0).await;
+    eventually_equals(&cluster, "/metrics", lag, &away, 7.0).await;
     let of_one = "timberline_partition_replication_lag_records";
     let labels = [("broker", "3"), ("topic", "t"), ("partition", "0")];
-    is_in_the_end(&cluster, "/metrics/detailed", of_one, &labels, 7.0).await;
+    eventually_equals(&cluster, "/metrics/detailed", of_one, &labels, 7.0).await;
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
-    is_in_the_end(&cluster, "/metrics", lag, &away, 0.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", lag, &away, 0.0).await;
+    eventually_equals(
         &cluster,
         "/metrics",
         partitions,
@@ -412,13 +412,13 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     let records = "timberline_group_lag_records";
     let seconds = "timberline_group_lag_seconds";
     commit_at(&cluster, 1).await;
-    is_in_the_end(&cluster, "/metrics", records, &group, 6.0).await;
+    eventually_equals(&cluster, "/metrics", records, &group, 6.0).await;
     // The second record is no older than the first batch.
     let age = total(&cluster, "/metrics", seconds, &group).await.unwrap();
     let oldest = early.elapsed().as_secs_f64();
     assert!((0.7..=oldest).contains(&age), "{age} of {oldest}");
     commit_at(&cluster, 4).await;
-    is_in_the_end(&cluster, "/metrics", records, &group, 3.0).await;
+    eventually_equals(&cluster, "/metrics", records, &group, 3.0).await;
     let age = total(&cluster, "/metrics", seconds, &group).await.unwrap();
     assert!(age <= late.elapsed().as_secs_f64(), "{age}");
     // After a failover, only the new coordinator exports the series.
@@ -426,13 +426,13 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     cluster.in_sync("__groups", 3).await;
     cluster.in_sync("t", 3).await;
     cluster.at_mut(died).crash(false).await;
-    is_in_the_end(&cluster, "/metrics", records, &group, 3.0).await;
+    eventually_equals(&cluster, "/metrics", records, &group, 3.0).await;
     cluster.start_all().await;
-    is_in_the_end(&cluster, "/metrics", records, &group, 3.0).await;
+    eventually_equals(&cluster, "/metrics", records, &group, 3.0).await;
     commit_at(&cluster, 7).await;
-    is_in_the_end(&cluster, "/metrics", records, &group, 0.0).await;
-    is_in_the_end(&cluster, "/metrics", seconds, &group, 0.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics", records, &group, 0.0).await;
+    eventually_equals(&cluster, "/metrics", seconds, &group, 0.0).await;
+    eventually_equals(
         &cluster,
         "/metrics/kafka",
         "kafka_consumergroup_lag",
@@ -440,7 +440,7 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
         0.0,
     )
     .await;
-    is_in_the_end(
+    eventually_equals(
         &cluster,
         "/metrics/kafka",
         "kafka_consumergroup_current_offset",
@@ -449,9 +449,9 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     )
     .await;
     let newest = "kafka_topic_partition_current_offset";
-    is_in_the_end(&cluster, "/metrics/kafka", newest, &[("topic", "t")], 7.0).await;
-    is_in_the_end(&cluster, "/metrics/kafka", "kafka_brokers", &[], 3.0).await;
-    is_in_the_end(
+    eventually_equals(&cluster, "/metrics/kafka", newest, &[("topic", "t")], 7.0).await;
+    eventually_equals(&cluster, "/metrics/kafka", "kafka_brokers", &[], 3.0).await;
+    eventually_equals(
         &cluster,
         "/metrics/kafka",
         "kafka_topic_partitions",
@@ -459,7 +459,7 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
         2.0,
     )
     .await;
-    is_in_the_end(
+    eventually_equals(
         &cluster,
         "/metrics/kafka",
         "kafka_topic_partition_replicas",
@@ -480,7 +480,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
     let first = Consumer::start(&cluster, wants("a", &["t"]));
     let group = [("group", "a")];
     let members = "timberline_group_members";
-    is_in_the_end(&cluster, "/metrics", members, &group, 1.0).await;
+    eventually_equals(&cluster, "/metrics", members, &group, 1.0).await;
     let moved = async || {
         let name = "timberline_group_rebalances_total";
         total(&cluster, "/metrics", name, &group).await.unwrap()
@@ -491,7 +491,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
     .await;
     let before = moved().await;
     let second = Consumer::start(&cluster, wants("a", &["t"]));
-    is_in_the_end(&cluster, "/metrics", members, &group, 2.0).await;
+    eventually_equals(&cluster, "/metrics", members, &group, 2.0).await;
     until("half of it moves", async || {
         (moved().await > before).then_some(())
     })
@@ -503,8 +503,8 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
             .await
             .unwrap();
     }
-    is_in_the_end(&cluster, "/metrics", "timberline_groups", &[], 4.0).await;
-    is_in_the_end(&cluster, "/metrics", "timberline_groups_left_out", &[], 2.0).await;
+    eventually_equals(&cluster, "/metrics", "timberline_groups", &[], 4.0).await;
+    eventually_equals(&cluster, "/metrics", "timberline_groups_left_out", &[], 2.0).await;
     let scraped = scrape(cluster.at(1), "/metrics").await;
     assert_eq!(scraped.count("timberline_group_lag_records"), 2);
     assert_eq!(scraped.sum(members, &group), Some(2.0));
@@ -517,7 +517,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
 }
 
 #[tokio::test]
-async fn the_canary_feels_what_clients_feel() {
+async fn the_canary_observes_failovers() {
     let mut cluster = Cluster::start_with(3, quick).await;
     let trips = "timberline_canary_end_to_end_seconds_count";
     until("a canary of everybody to everybody", async || {
@@ -533,7 +533,7 @@ async fn the_canary_feels_what_clients_feel() {
     .await;
     cluster.in_sync("__canary", 3).await;
     for number in 0..3 {
-        cluster.settled_leader("__canary", number).await;
+        cluster.preferred_leader("__canary", number).await;
     }
     let gone = 2;
     let of_gone = [("broker", "2")];
@@ -597,7 +597,7 @@ async fn without_a_majority_the_canary_counts_until_there_is_one() {
 }
 
 #[tokio::test]
-async fn a_storm_of_scrapes_is_answered() {
+async fn burst_of_scrapes_is_served() {
     let cluster = Cluster::start(1).await;
     cluster.topic("t", 50, 1).await;
     let member = cluster.at(1);
@@ -619,11 +619,11 @@ async fn a_deleted_topic_leaves_the_pages() {
         .unwrap();
     let labels = [("topic", "t")];
     let name = "kafka_consumergroup_current_offset";
-    is_in_the_end(&cluster, "/metrics/kafka", name, &labels, 0.0).await;
+    eventually_equals(&cluster, "/metrics/kafka", name, &labels, 0.0).await;
     // kafka_exporter reports -1 for a partition without a committed offset.
     let lag = "kafka_consumergroup_lag";
     let other = [("topic", "t"), ("partition", "1")];
-    is_in_the_end(&cluster, "/metrics/kafka", lag, &other, -1.0).await;
+    eventually_equals(&cluster, "/metrics/kafka", lag, &other, -1.0).await;
     let request = DeleteTopicRequest {
         topic: Some(by_name("t")),
         ..Default::default()

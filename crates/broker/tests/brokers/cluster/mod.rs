@@ -6,18 +6,18 @@
 
 pub(crate) mod support;
 
+mod bootstrap;
 mod copies;
-mod currency;
-mod cut;
 mod damage;
 mod failover;
-mod founding;
+mod follower_reads;
 mod groups;
-mod last_resort;
 mod loss;
 mod metadata;
+mod metadata_snapshots;
 mod metrics;
-mod nearby;
 mod operations;
 mod refused;
+mod stale_metadata;
 mod transactions;
+mod unclean_recovery;

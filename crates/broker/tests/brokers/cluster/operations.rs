@@ -29,14 +29,14 @@ async fn a_drain_moves_leaderships_off_and_the_end_of_it_brings_them_back() {
     let load = Load::start(&cluster, "t", 0).await;
     let drained = cluster.leader("t", 0).await.leader_id.unwrap();
     let other = cluster.up().find(|one| one.id != drained).unwrap();
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     let operation = drain(other, drained).await;
     assert_eq!(operation.kind(), OperationKind::Drain);
     until("it leads nothing", async || {
         (led_by(&cluster, "t", 6, drained).await == 0).then_some(())
     })
     .await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     until("it may be stopped", async || {
         let stop = CanStopRequest { broker_id: drained };
         let stop = other.admin().can_stop(stop).await.unwrap();
@@ -61,18 +61,18 @@ async fn a_drain_moves_leaderships_off_and_the_end_of_it_brings_them_back() {
         (led_by(&cluster, "t", 6, drained).await == 2).then_some(())
     })
     .await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     load.check(&cluster).await;
 }
 
 #[tokio::test]
-async fn a_leadership_goes_where_it_is_asked_to() {
+async fn leadership_transfers_to_the_requested_broker() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     for to in [2, 3, 1, 3] {
         transfer(&cluster, "t", to).await;
-        load.goes_on(10).await;
+        load.await_acks(10).await;
     }
     load.check(&cluster).await;
     // A broker without a replica cannot become leader.
@@ -96,7 +96,7 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
     let load = Load::start(&cluster, "t", 0).await;
     cluster.join(4).await;
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     // Move a follower, then the leader, to the broker without a replica.
     for leads in [false, true] {
         let seen = cluster.leader("t", 0).await;
@@ -126,11 +126,11 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
         })
         .await;
         assert!(cluster.at(new).files_of(&topic) > 0);
-        load.goes_on(20).await;
+        load.await_acks(20).await;
     }
     // Verify that a new replica is complete by reading from it as leader.
     transfer(&cluster, "t", 4).await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     load.check(&cluster).await;
 }
 
@@ -140,7 +140,7 @@ async fn a_move_whose_leader_and_controller_die_still_ends() {
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     cluster.join(4).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     for _ in 0..3 {
         let seen = cluster.leader("t", 0).await;
         let leader = seen.leader_id.unwrap();
@@ -163,7 +163,7 @@ async fn a_move_whose_leader_and_controller_die_still_ends() {
         cluster.at_mut(leader).crash(false).await;
         let controller = cluster.controller().await;
         load.brokers.lock().clone_from(&cluster.addresses());
-        load.goes_on(5).await;
+        load.await_acks(5).await;
         cluster.start_all().await;
         cluster.at_mut(controller).crash(true).await;
         cluster.start_all().await;
@@ -173,7 +173,7 @@ async fn a_move_whose_leader_and_controller_die_still_ends() {
         cluster.in_sync("t", 3).await;
         assert_eq!(cluster.leader("t", 0).await.replicas, brokers);
     }
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     load.check(&cluster).await;
 }
 
@@ -183,7 +183,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     cluster.join(4).await;
     let topic = cluster.topic("t", 8, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     // Remove the controller, an initial broker, so that the metadata quorum must change too.
     let leaves = cluster.controller().await;
     assert!(cluster.at(leaves).files_of(&topic) > 0);
@@ -206,7 +206,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     let operation = begun.unwrap().into_inner().operation.unwrap();
     let operation = ended(cluster.at(other), &operation).await;
     assert_eq!(operation.state(), OperationState::Done, "{operation:?}");
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     for member in cluster.up() {
         until("it has no replicas", async || {
             let seen = member.sees_cluster().await?.brokers;
@@ -258,7 +258,7 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
         "{refused}"
     );
     load.brokers.lock().clone_from(&cluster.addresses());
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     // The three remaining brokers are the metadata voters and tolerate one failure.
     let controller = cluster.controller().await;
     cluster.at_mut(controller).crash(false).await;
@@ -283,7 +283,7 @@ async fn metric(member: &Member, name: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn a_broker_that_the_metadata_need_can_not_stop_and_without_them_nobody_is_ready() {
+async fn metadata_quorum_is_required_for_safe_stop_and_readiness() {
     let mut cluster = Cluster::start(3).await;
     cluster.all_live().await;
     let elections = async |cluster: &Cluster| {
@@ -350,7 +350,7 @@ async fn a_broker_that_the_metadata_need_can_not_stop_and_without_them_nobody_is
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_nobody_where_there_is_no_successor() {
+async fn shutdown_does_not_wait_without_a_successor() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("narrow", 3, 1).await;
     let leader = cluster.leader("narrow", 0).await.leader_id.unwrap();

@@ -7,7 +7,7 @@ use timberline_proto::internal as pb;
 use crate::cluster::support::*;
 
 /// The error message of a rejected start.
-fn refusal(result: Result<(), Error>) -> String {
+fn rejection(result: Result<(), Error>) -> String {
     match result {
         Err(error @ (Error::Start(_) | Error::NotLetIn(_))) => error.to_string(),
         Err(other) => panic!("refused otherwise: {other}"),
@@ -24,7 +24,7 @@ async fn either(one: &mut Member, other: &mut Member) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn seeds_that_disagree_are_told_so() {
+async fn conflicting_seeds_are_reported() {
     let seeds = [free_peer(), free_peer()];
     let mut one = Member::new(1, "a", &seeds[0], &seeds);
     let mut two = Member::new(
@@ -38,17 +38,17 @@ async fn seeds_that_disagree_are_told_so() {
         ],
     );
     // The second broker's seed list reaches the first broker under two names.
-    let why = refusal(either(&mut one, &mut two).await);
+    let why = rejection(either(&mut one, &mut two).await);
     assert!(why.contains("disagree") && why.contains("--seeds"), "{why}");
 }
 
 #[tokio::test]
-async fn two_seeds_with_one_id_are_told_so() {
+async fn duplicate_seed_ids_are_reported() {
     let seeds = [free_peer(), free_peer()];
     let mut one = Member::new(1, "a", &seeds[0], &seeds);
     let mut twin = Member::new(1, "b", &seeds[1], &seeds);
     twin.disk = timberline_storage::disk::FaultDisk::new(99);
-    let why = refusal(either(&mut one, &mut twin).await);
+    let why = rejection(either(&mut one, &mut twin).await);
     assert!(why.contains("broker id 1"), "{why}");
 }
 
@@ -57,7 +57,7 @@ async fn an_id_that_lives_is_not_given_twice() {
     let cluster = Cluster::start(3).await;
     let mut twin = Member::new(2, "x", &free_peer(), &cluster.seeds);
     twin.disk = timberline_storage::disk::FaultDisk::new(99);
-    let why = refusal(twin.start().await);
+    let why = rejection(twin.start().await);
     assert!(
         why.contains("BROKER_ID_IN_USE") && why.contains("broker 2"),
         "{why}"
@@ -77,7 +77,7 @@ async fn a_broker_of_another_cluster_is_refused() {
     // The broker has another cluster's directory but this cluster's seeds.
     let stranger = other.at_mut(1);
     stranger.config.cluster.seeds.0.clone_from(&cluster.seeds);
-    let why = refusal(stranger.start().await);
+    let why = rejection(stranger.start().await);
     assert!(
         why.contains("WRONG_CLUSTER") && why.contains(&id) && why.contains(&here),
         "{why}"
@@ -130,7 +130,7 @@ async fn more_replicas_than_brokers_are_refused() {
 }
 
 #[tokio::test]
-async fn brokers_on_each_others_directories_are_told_so() {
+async fn swapped_data_directories_are_reported() {
     let mut cluster = Cluster::start(3).await;
     for id in [1, 2] {
         cluster.at_mut(id).stop().await;

@@ -18,24 +18,24 @@ pub(crate) use peer::{exchange, hello, status};
 pub(crate) use requests::{channel, create, ended, once, put, transfer};
 
 /// Long enough for a slow machine, short enough to see a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks of a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Ports for listeners, below the ephemeral range.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Polls until the closure returns a value, or panics on timeout.
-pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+pub(crate) async fn until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(seen) = look().await {
+        if let Some(seen) = check().await {
             return seen;
         }
         assert!(
             tokio::time::Instant::now() < deadline,
             "waited in vain: {what}"
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

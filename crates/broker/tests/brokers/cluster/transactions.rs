@@ -49,7 +49,7 @@ async fn committed(client: &Client, topic: &str, partition: i32) -> Vec<String> 
     end.commit().await.unwrap();
     let mut values = Vec::new();
     loop {
-        let next = tokio::time::timeout(PATIENCE, consumer.recv()).await;
+        let next = tokio::time::timeout(TEST_TIMEOUT, consumer.recv()).await;
         let next = next.unwrap().unwrap().value.unwrap();
         let next = String::from_utf8(next.to_vec()).unwrap();
         if next == "end" {
@@ -90,7 +90,7 @@ async fn copy(consumer: &mut GroupConsumer, producer: &mut TransactionalProducer
 }
 
 #[tokio::test]
-async fn what_is_read_and_written_in_transactions_is_written_once_whoever_dies() {
+async fn transactional_copying_is_exactly_once_despite_crashes() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("in", PARTITIONS, 3).await;
     cluster.topic("out", PARTITIONS, 3).await;

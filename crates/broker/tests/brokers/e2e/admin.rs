@@ -44,7 +44,7 @@ async fn a_topic_is_created_once_for_a_request_id() {
 }
 
 #[tokio::test]
-async fn a_request_id_under_way_is_waited_for() {
+async fn duplicate_request_id_waits_for_the_in_flight_request() {
     let broker = TestBroker::start().await;
     let calls = (0..32).map(|_| {
         let mut admin = broker.admin();
@@ -184,7 +184,7 @@ async fn partitions_only_grow() {
     assert_eq!(reason(&status), "INVALID_ARGUMENT");
     let mut producing = broker.produce().await;
     producing.send(&topic, 3, batch(&["a"], None)).await;
-    producing.answer().await.ack();
+    producing.next_response().await.ack();
     drop(producing);
     broker.restart().await;
     let request = DescribeTopicRequest {
@@ -203,7 +203,7 @@ async fn partitions_only_grow() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_what_changes() {
+async fn a_watch_reports_changes() {
     let broker = TestBroker::start().await;
     let request = WatchMetadataRequest {
         topics: vec![by_name("t")],
@@ -219,7 +219,7 @@ async fn a_watch_tells_what_changes() {
     assert_eq!(first.metadata.unwrap().cluster.unwrap().brokers.len(), 1);
     broker.topic("other", 1, &[]).await;
     broker.topic("t", 2, &[]).await;
-    let second = tokio::time::timeout(PATIENCE, watch.message())
+    let second = tokio::time::timeout(TEST_TIMEOUT, watch.message())
         .await
         .unwrap()
         .unwrap()
@@ -229,7 +229,7 @@ async fn a_watch_tells_what_changes() {
 }
 
 #[tokio::test]
-async fn the_cluster_says_what_it_is() {
+async fn cluster_info_describes_the_cluster() {
     let broker = TestBroker::start().await;
     broker.topic("t", 3, &[]).await;
     let info = broker
@@ -291,7 +291,7 @@ async fn a_deleted_topic_leaves_no_files() {
         reason(&broker.admin().delete_topic(request).await.unwrap_err()),
         "UNKNOWN_TOPIC"
     );
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let left = segments_of(&broker, &topic);
         if left.is_empty() {

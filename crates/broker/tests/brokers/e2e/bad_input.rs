@@ -33,7 +33,7 @@ async fn damaged_and_forged_batches_are_refused_in_band() {
 }
 
 #[tokio::test]
-async fn too_large_is_said_and_not_retried() {
+async fn oversized_batches_get_a_permanent_error() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -139,7 +139,10 @@ async fn unknown_topics_and_partitions() {
     );
     for partition in [-1, 1, i32::MAX, i32::MIN] {
         producing.send(&topic, partition, batch(&["a"], None)).await;
-        assert_eq!(producing.answer().await.error().reason, "UNKNOWN_PARTITION");
+        assert_eq!(
+            producing.next_response().await.error().reason,
+            "UNKNOWN_PARTITION"
+        );
     }
     let request = FetchOnceRequest {
         topic: Some(by_name("nobody")),
@@ -159,7 +162,7 @@ async fn unknown_topics_and_partitions() {
 }
 
 #[tokio::test]
-async fn a_recreated_topic_is_not_the_old_ones_heir() {
+async fn a_recreated_topic_inherits_nothing() {
     let broker = TestBroker::start().await;
     let old = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -308,7 +311,7 @@ async fn hostile_names_are_refused_everywhere() {
 }
 
 #[tokio::test]
-async fn garbage_on_the_ports_disturbs_nobody() {
+async fn garbage_on_the_ports_does_not_affect_other_clients() {
     let broker = TestBroker::with(|config| {
         config.listen.handshake_timeout = timberline_broker::config::Span(200);
     })
@@ -324,7 +327,7 @@ async fn garbage_on_the_ports_disturbs_nobody() {
             stream.write_all(garbage).await.unwrap();
             // A client that sends nothing is disconnected too.
             let mut answer = Vec::new();
-            let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
+            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer));
             let _ = end.await.expect("the connection is closed");
         }
     }
@@ -340,7 +343,7 @@ async fn one_address_can_not_take_all_connections() {
         let request = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n";
         let mut answer = [0; 12];
         let _ = stream.write_all(request).await;
-        let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut answer));
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_exact(&mut answer));
         read.await.expect("an answer, or the end").is_ok()
     };
     let (mut first, mut second) = (connect().await, connect().await);
@@ -349,7 +352,7 @@ async fn one_address_can_not_take_all_connections() {
     drop(first);
     let begun = std::time::Instant::now();
     while !ask(&mut connect().await).await {
-        assert!(begun.elapsed() < PATIENCE, "the place is free again");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "the place is free again");
     }
     assert!(ask(&mut second).await);
 }

@@ -51,7 +51,7 @@ const WRITE: [&str; 2] = [
 ];
 
 #[tokio::test]
-async fn every_answer_keeps_a_browser_from_running_anything_else() {
+async fn every_response_has_security_headers() {
     let broker = TestBroker::start().await;
     for path in [
         "/console/",
@@ -155,7 +155,7 @@ async fn what_is_not_there_is_404_and_what_is_wrong_is_400_with_a_reason() {
 }
 
 #[tokio::test]
-async fn somebody_elses_name_is_refused() {
+async fn an_unknown_host_name_is_rejected() {
     let broker = TestBroker::start().await;
     let address = broker.broker().http_addr();
     let (status, _, body) = request(
@@ -246,7 +246,7 @@ async fn records_are_text_in_json_and_large_ones_are_cut() {
 }
 
 #[tokio::test]
-async fn it_only_reads_unless_it_is_told_otherwise() {
+async fn the_console_is_read_only_by_default() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let address = broker.broker().http_addr();
@@ -265,7 +265,7 @@ async fn it_only_reads_unless_it_is_told_otherwise() {
 }
 
 #[tokio::test]
-async fn a_change_comes_from_its_own_pages_and_says_what_is_wrong_with_it() {
+async fn changes_require_same_origin_and_report_validation_errors() {
     let broker = TestBroker::with(|config| config.console.write = true).await;
     broker.topic("t", 1, &[]).await;
     let address = broker.broker().http_addr();
@@ -340,7 +340,7 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
         client_software_name: "a-library".to_owned(),
         client_software_version: "1.2".to_owned(),
     };
-    client.ask(&hello, 3).await;
+    client.call(&hello, 3).await;
     let one = json("/console/api/brokers/1").await;
     let client = &one["kafka_clients"][0];
     assert_eq!(
@@ -392,14 +392,14 @@ async fn read_until(stream: &mut TcpStream, seen: &str) -> String {
             text += &String::from_utf8_lossy(&bytes[..count]);
         }
     };
-    tokio::time::timeout(PATIENCE, reading)
+    tokio::time::timeout(TEST_TIMEOUT, reading)
         .await
         .unwrap_or_else(|_| panic!("no `{seen}`"));
     text
 }
 
 #[tokio::test]
-async fn a_stream_tells_what_changes_and_that_it_lives() {
+async fn a_stream_sends_changes_and_heartbeats() {
     let broker = TestBroker::start().await;
     let mut stream = open(broker.broker().http_addr(), "topics").await;
     let text = read_until(&mut stream, "event: page").await;
@@ -416,7 +416,7 @@ async fn a_stream_tells_what_changes_and_that_it_lives() {
 }
 
 #[tokio::test]
-async fn streams_are_capped_and_give_their_place_back() {
+async fn streams_are_capped_and_release_their_slots() {
     let broker = TestBroker::with(|config| config.console.streams_max = 3).await;
     let address = broker.broker().http_addr();
     let mut silent = Vec::new();

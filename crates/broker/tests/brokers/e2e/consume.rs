@@ -38,7 +38,7 @@ async fn assignments_are_added_moved_and_dropped_in_the_stream() {
             producing
                 .send(&topic, partition, batch(&[&value], None))
                 .await;
-            producing.answer().await.ack();
+            producing.next_response().await.ack();
         }
     }
     let mut fetching = broker.fetch().await;
@@ -67,12 +67,12 @@ async fn assignments_are_added_moved_and_dropped_in_the_stream() {
     producing.put(&topic, batch(&["c0"], None)).await.ack();
     assert!(fetching.silent().await);
     producing.send(&topic, 1, batch(&["c1"], None)).await;
-    producing.answer().await.ack();
+    producing.next_response().await.ack();
     assert_eq!(fetching.values(1).await, ["c1"]);
 }
 
 #[tokio::test]
-async fn a_caught_up_reader_is_told_and_then_woken() {
+async fn caught_up_reader_is_notified_and_then_woken() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut fetching = broker.fetch().await;
@@ -162,7 +162,7 @@ async fn a_long_poll_waits_for_the_first_record() {
         .put(&topic, batch(&["a", "b"], None))
         .await
         .ack();
-    let got = tokio::time::timeout(PATIENCE, waiting)
+    let got = tokio::time::timeout(TEST_TIMEOUT, waiting)
         .await
         .unwrap()
         .unwrap()
@@ -316,7 +316,7 @@ async fn a_trim_moves_the_log_start() {
 }
 
 #[tokio::test]
-async fn a_reader_that_never_reads_costs_a_bound_and_disturbs_nobody() {
+async fn stalled_reader_has_bounded_cost_and_does_not_affect_others() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -325,7 +325,7 @@ async fn a_reader_that_never_reads_costs_a_bound_and_disturbs_nobody() {
         producing.send(&topic, 0, batch(&[&value], None)).await;
     }
     for _ in 0..100 {
-        producing.answer().await.ack();
+        producing.next_response().await.ack();
     }
     // The client grants unlimited credit but never reads, so HTTP/2 flow control applies.
     let stuck = broker.fetch().await;

@@ -36,8 +36,8 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
     let (mut taken, mut full) = (1, None);
     for _ in 0..400 {
         match producing.put(&topic, batch(&[&value], None)).await {
-            Answer::Ack(_) => taken += 1,
-            Answer::Failure(_, error) => {
+            ProduceOutcome::Ack(_) => taken += 1,
+            ProduceOutcome::Failure(_, error) => {
                 full = Some(error);
                 break;
             }
@@ -155,7 +155,7 @@ async fn what_was_acknowledged_survives_the_loss_of_power() {
         }
         let acknowledged = 20 + seed as usize;
         for _ in 0..acknowledged {
-            producing.answer().await.ack();
+            producing.next_response().await.ack();
         }
         // Simulate a power loss during appends and syncs.
         let left = disk.fork(seed + 100);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use timberline_node::config::Span;
 use timberline_node::{
-    AnswerTo, Caller, Lifecycle, Metrics, OwnHost, Phase, RunningNode, Sending, Session, Start,
+    Caller, Lifecycle, Metrics, OwnHost, Phase, ProduceMode, ReplyTo, RunningNode, Session, Start,
 };
 use timberline_proto::v1::CreateTopicRequest;
 use timberline_record::{BatchBuilder, BatchOptions, ProducerStamp};
@@ -15,7 +15,7 @@ use timberline_state::metadata::table::KafkaAddresses;
 use timberline_storage::disk::RealDisk;
 use tokio::sync::oneshot;
 
-use crate::e2e::support::{PATIENCE, config};
+use crate::e2e::support::{TEST_TIMEOUT, config};
 
 const TIMEOUT_MS: i32 = 1000;
 
@@ -28,7 +28,7 @@ async fn until<T>(what: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let seen = tokio::time::timeout(PATIENCE, look).await;
+    let seen = tokio::time::timeout(TEST_TIMEOUT, look).await;
     seen.unwrap_or_else(|_| panic!("{what}"))
 }
 
@@ -83,8 +83,8 @@ async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     let topic = session.topic_id("t").unwrap();
     let (answer, written) = oneshot::channel();
     // Simulate a coordinator that logged the participant and then lost that record.
-    let sending = Sending::InTransaction(1);
-    let taken = session.produce(topic.as_bytes(), 0, batch, sending, AnswerTo::Call(answer));
+    let sending = ProduceMode::InTransaction(1);
+    let taken = session.produce(topic.as_bytes(), 0, batch, sending, ReplyTo::Call(answer));
     taken.unwrap();
     written.await.unwrap().unwrap();
     let open = || session.producers("t", 0).unwrap()[0].open_since;

@@ -89,7 +89,7 @@ async fn a_taken_port_is_named() {
 }
 
 #[tokio::test]
-async fn a_drain_tells_streams_and_ends_them_well() {
+async fn drain_notifies_streams_and_ends_them_cleanly() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;

@@ -41,7 +41,7 @@ async fn observe(broker: &TestBroker) {
 }
 
 /// Stalls one thread on a disk operation, then releases it.
-async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
+async fn check_stalled_thread(thread: &'static str, name: &str) {
     let gate = Arc::new(Gate::default());
     let disk = StallDisk {
         inner: FaultDisk::new(1),
@@ -76,22 +76,22 @@ async fn a_stalled_thread_is_told(thread: &'static str, name: &str) {
     drop(held);
     probe_until(&broker, 200).await;
     assert_eq!(broker.http("/readyz").await.0, 200, "{thread}");
-    producing.answer().await.ack();
+    producing.next_response().await.ack();
     creating.await.unwrap().unwrap();
     broker.broker().shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_loop_that_does_not_turn_is_told_and_one_that_does_again_is_well() {
+async fn a_stalled_loop_is_reported_until_it_resumes() {
     tokio::join!(
-        a_stalled_thread_is_told("shard-", "shard 0 has been stalled for "),
-        a_stalled_thread_is_told("metadata", "the metadata thread has been stalled for "),
-        a_stalled_thread_is_told("flusher", "the flusher has been stalled for "),
+        check_stalled_thread("shard-", "shard 0 has been stalled for "),
+        check_stalled_thread("metadata", "the metadata thread has been stalled for "),
+        check_stalled_thread("flusher", "the flusher has been stalled for "),
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_worker_that_is_held_up_is_told() {
+async fn a_blocked_worker_is_reported() {
     let broker = TestBroker::start().await;
     assert_eq!(broker.http("/livez").await.0, 200);
     let (free, held) = std::sync::mpsc::channel::<()>();
@@ -153,7 +153,7 @@ async fn health_checks_follow_readiness() {
 }
 
 #[tokio::test]
-async fn whoever_watches_health_hears_of_a_drain_before_the_streams_end() {
+async fn health_watchers_see_a_drain_before_streams_end() {
     let broker = TestBroker::start().await;
     let mut health = HealthClient::new(broker.channel.clone());
     let request = HealthCheckRequest::default();

@@ -30,7 +30,7 @@ async fn thousands_of_partitions_in_one_topic_and_in_many() {
     let mut producing = broker.produce().await;
     for partition in (0..5_000).step_by(500) {
         producing.send(&topic, partition, batch(&["a"], None)).await;
-        producing.answer().await.ack();
+        producing.next_response().await.ack();
     }
     drop(producing);
     broker.restart().await;
@@ -104,7 +104,7 @@ async fn many_producers_on_one_partition_share_syncs() {
 }
 
 #[tokio::test]
-async fn images_of_the_metadata_carry_everything_over() {
+async fn metadata_snapshots_preserve_all_state() {
     let mut broker = TestBroker::with(|config| config.log.metadata_image_commands = 16).await;
     let mut kept = Vec::new();
     for n in 0..100 {

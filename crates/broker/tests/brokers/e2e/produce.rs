@@ -47,8 +47,8 @@ async fn a_repeated_batch_is_acknowledged_where_it_was() {
         .send(&topic, 0, batch(&["a", "b"], Some((id, 0, 0))))
         .await;
     let (original, copy) = (
-        producing.answer().await.ack(),
-        producing.answer().await.ack(),
+        producing.next_response().await.ack(),
+        producing.next_response().await.ack(),
     );
     assert_eq!((original.base_offset, copy.base_offset), (0, 0));
     assert_eq!((original.duplicate, copy.duplicate), (false, true));
@@ -100,9 +100,11 @@ async fn after_a_refused_batch_later_ones_are_refused_too() {
         .await;
     let mut reasons = Vec::new();
     for _ in 0..3 {
-        match producing.answer().await {
-            Answer::Ack(ack) => assert_eq!(ack.correlation_id, 1),
-            Answer::Failure(correlation, error) => reasons.push((correlation, error.reason)),
+        match producing.next_response().await {
+            ProduceOutcome::Ack(ack) => assert_eq!(ack.correlation_id, 1),
+            ProduceOutcome::Failure(correlation, error) => {
+                reasons.push((correlation, error.reason))
+            }
         }
     }
     reasons.sort();

@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// Long enough for a slow machine, short enough to see a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct TestBroker {
     pub(crate) dir: PathBuf,
@@ -265,23 +265,23 @@ pub(crate) struct Producing {
     next: u64,
 }
 
-pub(crate) enum Answer {
+pub(crate) enum ProduceOutcome {
     Ack(ProduceAck),
     Failure(u64, ItemError),
 }
 
-impl Answer {
+impl ProduceOutcome {
     pub(crate) fn ack(self) -> ProduceAck {
         match self {
-            Answer::Ack(ack) => ack,
-            Answer::Failure(_, error) => panic!("refused: {error:?}"),
+            ProduceOutcome::Ack(ack) => ack,
+            ProduceOutcome::Failure(_, error) => panic!("refused: {error:?}"),
         }
     }
 
     pub(crate) fn error(self) -> ItemError {
         match self {
-            Answer::Ack(ack) => panic!("taken: {ack:?}"),
-            Answer::Failure(_, error) => error,
+            ProduceOutcome::Ack(ack) => panic!("taken: {ack:?}"),
+            ProduceOutcome::Failure(_, error) => error,
         }
     }
 }
@@ -326,8 +326,8 @@ impl Producing {
         self.next
     }
 
-    pub(crate) async fn answer(&mut self) -> Answer {
-        let next = tokio::time::timeout(PATIENCE, self.receiver.message());
+    pub(crate) async fn next_response(&mut self) -> ProduceOutcome {
+        let next = tokio::time::timeout(TEST_TIMEOUT, self.receiver.message());
         match next
             .await
             .expect("an answer in time")
@@ -336,18 +336,18 @@ impl Producing {
             .kind
             .unwrap()
         {
-            produce_response::Kind::Ack(ack) => Answer::Ack(ack),
+            produce_response::Kind::Ack(ack) => ProduceOutcome::Ack(ack),
             produce_response::Kind::Failure(f) => {
-                Answer::Failure(f.correlation_id, f.error.unwrap())
+                ProduceOutcome::Failure(f.correlation_id, f.error.unwrap())
             }
             other => panic!("unexpected {other:?}"),
         }
     }
 
     /// Sends one batch and waits for the response.
-    pub(crate) async fn put(&mut self, topic: &Bytes, batch: Bytes) -> Answer {
+    pub(crate) async fn put(&mut self, topic: &Bytes, batch: Bytes) -> ProduceOutcome {
         self.send(topic, 0, batch).await;
-        self.answer().await
+        self.next_response().await
     }
 }
 
@@ -404,7 +404,7 @@ impl Fetching {
     }
 
     pub(crate) async fn next(&mut self) -> fetch_response::Kind {
-        let next = tokio::time::timeout(PATIENCE, self.receiver.message());
+        let next = tokio::time::timeout(TEST_TIMEOUT, self.receiver.message());
         next.await
             .expect("a response in time")
             .unwrap()

@@ -51,7 +51,7 @@ async fn batches_of_several_producers_that_come_at_once_are_each_in_their_own_tr
         }
     }
     for _ in 0..6 {
-        stream.answer().await.ack();
+        stream.next_response().await.ack();
     }
     for (id, producer) in ids.iter().zip(producers) {
         let request = EndTransactionRequest {

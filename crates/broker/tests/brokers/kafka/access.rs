@@ -57,11 +57,11 @@ async fn secured() -> TestBroker {
     broker
 }
 
-async fn say(client: &mut Client, message: String) -> sasl_authenticate::Response {
+async fn send_sasl(client: &mut Client, message: String) -> sasl_authenticate::Response {
     let request = sasl_authenticate::Request {
         auth_bytes: message.into(),
     };
-    client.ask(&request, 2).await
+    client.call(&request, 2).await
 }
 
 async fn try_log_in(
@@ -74,11 +74,11 @@ async fn try_log_in(
     let request = sasl_handshake::Request {
         mechanism: mechanism.name().to_owned(),
     };
-    assert_eq!(client.ask(&request, 1).await.error_code, 0);
+    assert_eq!(client.call(&request, 1).await.error_code, 0);
     let mut prover = Prover::new(mechanism, user, password);
-    let asked = say(&mut client, prover.first()).await;
-    let answer = prover.answer(&asked.auth_bytes).unwrap();
-    let last = say(&mut client, answer).await;
+    let asked = send_sasl(&mut client, prover.first()).await;
+    let answer = prover.respond(&asked.auth_bytes).unwrap();
+    let last = send_sasl(&mut client, answer).await;
     if last.error_code != 0 {
         return Err(last.error_code);
     }
@@ -91,7 +91,11 @@ async fn log_in(broker: &TestBroker, user: &str) -> Client {
     logged_in.unwrap_or_else(|code| panic!("{user}: {code}"))
 }
 
-fn beat(member: &str, epoch: i32, topics: &[&str]) -> consumer_group_heartbeat::Request {
+fn heartbeat_request(
+    member: &str,
+    epoch: i32,
+    topics: &[&str],
+) -> consumer_group_heartbeat::Request {
     consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: member.to_owned(),
@@ -105,7 +109,7 @@ fn beat(member: &str, epoch: i32, topics: &[&str]) -> consumer_group_heartbeat::
 
 /// After SaslHandshake version 0, clients send tokens without request headers.
 #[tokio::test]
-async fn old_clients_log_in_without_heads() {
+async fn old_clients_authenticate_with_raw_tokens() {
     let broker = secured().await;
     let mechanism = Mechanism::Sha256;
     for (password, fits) in [("pencil", true), ("pen", false)] {
@@ -113,11 +117,11 @@ async fn old_clients_log_in_without_heads() {
         let request = sasl_handshake::Request {
             mechanism: mechanism.name().to_owned(),
         };
-        assert_eq!(client.ask(&request, 0).await.error_code, 0);
+        assert_eq!(client.call(&request, 0).await.error_code, 0);
         let mut prover = Prover::new(mechanism, "ann", password);
-        client.say_bare(&prover.first()).await;
+        client.send_raw(&prover.first()).await;
         let asked = client.frame().await.unwrap();
-        client.say_bare(&prover.answer(&asked).unwrap()).await;
+        client.send_raw(&prover.respond(&asked).unwrap()).await;
         match client.frame().await {
             Some(last) if fits => prover.check(&last).unwrap(),
             last => {
@@ -130,7 +134,7 @@ async fn old_clients_log_in_without_heads() {
 }
 
 #[tokio::test]
-async fn nothing_is_answered_before_a_login() {
+async fn requests_require_authentication() {
     let broker = secured().await;
     let address = broker.broker().kafka_addr().unwrap();
     let mut stranger = Client::connect(address).await;
@@ -148,38 +152,45 @@ async fn nothing_is_answered_before_a_login() {
     let request = sasl_handshake::Request {
         mechanism: "PLAIN".to_owned(),
     };
-    assert_eq!(plain.ask(&request, 1).await.error_code, 0);
-    let told = say(&mut plain, "\0ann\0pencil".to_owned()).await;
-    assert!(told.error_message.unwrap().contains("over TLS only"));
+    assert_eq!(plain.call(&request, 1).await.error_code, 0);
+    let response = send_sasl(&mut plain, "\0ann\0pencil".to_owned()).await;
+    assert!(response.error_message.unwrap().contains("over TLS only"));
     // A SCRAM message without a handshake is rejected too.
-    let told = say(&mut plain, "n,,n=ann,r=x".to_owned()).await;
-    assert_eq!(told.error_code, Code::IllegalSaslState.number());
+    let response = send_sasl(&mut plain, "n,,n=ann,r=x".to_owned()).await;
+    assert_eq!(response.error_code, Code::IllegalSaslState.number());
     for mechanism in Mechanism::ALL {
         let mut ann = try_log_in(&broker, mechanism, "ann", "pencil")
             .await
             .unwrap_or_else(|code| panic!("{code}"));
-        let told = ann.ask(&metadata::Request::default(), 9).await;
-        assert_eq!(told.topics.len(), 1);
+        let response = ann.call(&metadata::Request::default(), 9).await;
+        assert_eq!(response.topics.len(), 1);
     }
 }
 
 #[tokio::test]
-async fn a_user_is_told_only_of_what_it_may_see() {
+async fn responses_contain_only_authorized_resources() {
     let broker = secured().await;
     let mut ann = log_in(&broker, "ann").await;
     let all = metadata::Request {
         topics: None,
         ..metadata::Request::default()
     };
-    let told = ann.ask(&all, 12).await;
-    let names: Vec<_> = told.topics.into_iter().filter_map(|one| one.name).collect();
+    let response = ann.call(&all, 12).await;
+    let names: Vec<_> = response
+        .topics
+        .into_iter()
+        .filter_map(|one| one.name)
+        .collect();
     assert_eq!(names, ["orders"]);
     let refused = Code::TopicAuthorizationFailed.number();
     // Existing and missing topics give the same error.
     for name in ["secret", "nothing"] {
-        let told = ann.topic(name).await;
-        assert_eq!((told.error_code, told.partitions.len()), (refused, 0));
-        assert!(told.topic_id.is_nil());
+        let response = ann.topic(name).await;
+        assert_eq!(
+            (response.error_code, response.partitions.len()),
+            (refused, 0)
+        );
+        assert!(response.topic_id.is_nil());
         let asked = describe_topic_partitions::Request {
             topics: vec![describe_topic_partitions::TopicRequest {
                 name: name.to_owned(),
@@ -187,8 +198,8 @@ async fn a_user_is_told_only_of_what_it_may_see() {
             response_partition_limit: 10,
             ..describe_topic_partitions::Request::default()
         };
-        let told = ann.ask(&asked, 0).await;
-        assert_eq!(told.topics[0].error_code, refused);
+        let response = ann.call(&asked, 0).await;
+        assert_eq!(response.topics[0].error_code, refused);
         let asked = delete_topics::Request {
             topics: vec![delete_topics::DeleteTopicState {
                 name: Some(name.to_owned()),
@@ -196,9 +207,9 @@ async fn a_user_is_told_only_of_what_it_may_see() {
             }],
             ..delete_topics::Request::default()
         };
-        let told = &ann.ask(&asked, 6).await.responses[0];
-        assert_eq!(told.error_code, refused);
-        assert!(told.topic_id.is_nil());
+        let response = &ann.call(&asked, 6).await.responses[0];
+        assert_eq!(response.error_code, refused);
+        assert!(response.topic_id.is_nil());
         let asked = offset_fetch::Request {
             groups: vec![offset_fetch::OffsetFetchRequestGroup {
                 group_id: "g".to_owned(),
@@ -211,26 +222,31 @@ async fn a_user_is_told_only_of_what_it_may_see() {
             }],
             ..offset_fetch::Request::default()
         };
-        let told = ann.ask(&asked, 9).await;
+        let response = ann.call(&asked, 9).await;
         assert_eq!(
-            told.groups[0].topics[0].partitions[0].error_code, refused,
+            response.groups[0].topics[0].partitions[0].error_code, refused,
             "{name}"
         );
     }
     let mut eve = log_in(&broker, "eve").await;
-    let told = eve.ask(&list_groups::Request::default(), 4).await;
-    assert_eq!((told.error_code, told.groups.len()), (0, 0));
-    let told = eve.ask(&describe_acls::Request::default(), 3).await;
-    assert_eq!(told.error_code, Code::ClusterAuthorizationFailed.number());
+    let response = eve.call(&list_groups::Request::default(), 4).await;
+    assert_eq!((response.error_code, response.groups.len()), (0, 0));
+    let response = eve.call(&describe_acls::Request::default(), 3).await;
+    assert_eq!(
+        response.error_code,
+        Code::ClusterAuthorizationFailed.number()
+    );
 }
 
 #[tokio::test]
-async fn a_membership_is_only_for_who_may_be_in_the_group() {
+async fn membership_requires_permission_on_the_group() {
     let broker = secured().await;
     let (mut ann, mut eve) = (log_in(&broker, "ann").await, log_in(&broker, "eve").await);
     let refused = Code::GroupAuthorizationFailed.number();
     let joined = loop {
-        let joined = ann.ask(&beat("ann-1", 0, &["orders"]), 1).await;
+        let joined = ann
+            .call(&heartbeat_request("ann-1", 0, &["orders"]), 1)
+            .await;
         if joined.error_code != Code::NotCoordinator.number() {
             break joined;
         }
@@ -238,8 +254,11 @@ async fn a_membership_is_only_for_who_may_be_in_the_group() {
     };
     assert_eq!(joined.error_code, 0, "{:?}", joined.error_message);
     let epoch = joined.member_epoch;
-    for request in [beat("ann-1", epoch, &["secret"]), beat("ann-1", -1, &[])] {
-        assert_eq!(eve.ask(&request, 1).await.error_code, refused);
+    for request in [
+        heartbeat_request("ann-1", epoch, &["secret"]),
+        heartbeat_request("ann-1", -1, &[]),
+    ] {
+        assert_eq!(eve.call(&request, 1).await.error_code, refused);
     }
     let leave = leave_group::Request {
         group_id: "g".to_owned(),
@@ -249,17 +268,21 @@ async fn a_membership_is_only_for_who_may_be_in_the_group() {
         }],
         ..leave_group::Request::default()
     };
-    assert_eq!(eve.ask(&leave, 5).await.error_code, refused);
-    let goes_on = ann.ask(&beat("ann-1", epoch, &["orders"]), 1).await;
+    assert_eq!(eve.call(&leave, 5).await.error_code, refused);
+    let goes_on = ann
+        .call(&heartbeat_request("ann-1", epoch, &["orders"]), 1)
+        .await;
     assert_eq!(goes_on.error_code, 0, "{:?}", goes_on.error_message);
     // Subscribing to unreadable topics is denied, by name or by pattern.
     let topic = Code::TopicAuthorizationFailed.number();
-    let changed = ann.ask(&beat("ann-1", epoch, &["secret"]), 1).await;
+    let changed = ann
+        .call(&heartbeat_request("ann-1", epoch, &["secret"]), 1)
+        .await;
     assert_eq!(changed.error_code, topic);
-    let mut pattern = beat("ann-2", 0, &[]);
+    let mut pattern = heartbeat_request("ann-2", 0, &[]);
     pattern.subscribed_topic_names = None;
     pattern.subscribed_topic_regex = Some(".*".to_owned());
-    assert_eq!(ann.ask(&pattern, 1).await.error_code, topic);
+    assert_eq!(ann.call(&pattern, 1).await.error_code, topic);
 }
 
 #[tokio::test]
@@ -276,18 +299,18 @@ async fn kafkas_tools_change_a_password() {
         ..Default::default()
     };
     let mut eve = log_in(&broker, "eve").await;
-    let told = eve.ask(&change(4096), 0).await;
+    let response = eve.call(&change(4096), 0).await;
     assert_eq!(
-        told.results[0].error_code,
+        response.results[0].error_code,
         Code::ClusterAuthorizationFailed.number()
     );
     let mut root = log_in(&broker, "root").await;
-    let told = root.ask(&change(100), 0).await;
+    let response = root.call(&change(100), 0).await;
     assert_eq!(
-        told.results[0].error_code,
+        response.results[0].error_code,
         Code::UnacceptableCredential.number()
     );
-    assert_eq!(root.ask(&change(4096), 0).await.results[0].error_code, 0);
+    assert_eq!(root.call(&change(4096), 0).await.results[0].error_code, 0);
     let old = try_log_in(&broker, Mechanism::Sha256, "ann", "pencil").await;
     assert!(old.is_err());
     // Operators may delete credentials that no longer exist.
@@ -298,12 +321,15 @@ async fn kafkas_tools_change_a_password() {
         }],
         ..Default::default()
     };
-    let told = root.ask(&missing, 0).await;
-    assert_eq!(told.results[0].error_code, Code::ResourceNotFound.number());
+    let response = root.call(&missing, 0).await;
+    assert_eq!(
+        response.results[0].error_code,
+        Code::ResourceNotFound.number()
+    );
 }
 
 #[tokio::test]
-async fn who_takes_more_than_its_limit_waits_and_others_do_not() {
+async fn only_clients_over_quota_are_throttled() {
     let broker = secured().await;
     let mut root = log_in(&broker, "root").await;
     let mut eve = log_in(&broker, "eve").await;
@@ -322,27 +348,27 @@ async fn who_takes_more_than_its_limit_waits_and_others_do_not() {
         validate_only: false,
     };
     for (key, value) in [("request_percentage", 0.0), ("connections", 1.0)] {
-        let refused = root.ask(&limit(key, value), 1).await;
+        let refused = root.call(&limit(key, value), 1).await;
         assert_ne!(refused.entries[0].error_code, 0, "{key}");
     }
     // A microsecond in each second: less than one request takes.
-    let set = root.ask(&limit("request_percentage", 0.0001), 1).await;
+    let set = root.call(&limit("request_percentage", 0.0001), 1).await;
     assert_eq!(set.entries[0].error_code, 0, "{set:?}");
     let asking = async {
         for _ in 0..100 {
-            eve.ask(&metadata::Request::default(), 9).await;
+            eve.call(&metadata::Request::default(), 9).await;
         }
     };
     let held = tokio::time::timeout(Duration::from_secs(1), asking).await;
     assert!(held.is_err());
     for _ in 0..100 {
-        root.ask(&metadata::Request::default(), 9).await;
+        root.call(&metadata::Request::default(), 9).await;
     }
 }
 
 /// Clients that know only byte quotas must not erase the request quota.
 #[tokio::test]
-async fn a_limit_in_bytes_leaves_the_one_in_time() {
+async fn setting_a_byte_quota_keeps_the_request_quota() {
     let broker = TestBroker::start().await;
     let address = broker.broker().grpc_addr().to_string();
     let client = timberline_client::Client::connect(ClientOptions::default().bootstrap([address]));

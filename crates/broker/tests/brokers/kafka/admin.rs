@@ -25,7 +25,7 @@ fn new(name: &str) -> create_topics::CreatableTopic {
 }
 
 #[tokio::test]
-async fn a_topic_that_is_not_made_is_not_said_to_be_there() {
+async fn a_rejected_topic_is_not_reported_as_existing() {
     let (_broker, mut kafka) = start().await;
     for (names, codes) in [
         (&["a.b"][..], &[Code::None][..]),
@@ -40,25 +40,25 @@ async fn a_topic_that_is_not_made_is_not_said_to_be_there() {
             timeout_ms: 10_000,
             ..create_topics::Request::default()
         };
-        let told = kafka.ask(&request, 7).await;
-        let told: Vec<i16> = told.topics.iter().map(|one| one.error_code).collect();
+        let response = kafka.call(&request, 7).await;
+        let response: Vec<i16> = response.topics.iter().map(|one| one.error_code).collect();
         let codes: Vec<i16> = codes.iter().map(|code| code.number()).collect();
-        assert_eq!(told, codes, "{names:?}");
+        assert_eq!(response, codes, "{names:?}");
     }
-    let told = kafka.topic("y").await;
-    assert_eq!(told.error_code, 0);
+    let response = kafka.topic("y").await;
+    assert_eq!(response.error_code, 0);
     let only_checked = create_topics::Request {
         topics: vec![new("z")],
         timeout_ms: 10_000,
         validate_only: true,
     };
-    let told = kafka.ask(&only_checked, 7).await;
-    assert_eq!(told.topics[0].error_code, 0);
-    assert!(told.topics[0].configs.is_some());
+    let response = kafka.call(&only_checked, 7).await;
+    assert_eq!(response.topics[0].error_code, 0);
+    assert!(response.topics[0].configs.is_some());
 }
 
 #[tokio::test]
-async fn replicas_are_where_who_creates_a_topic_wants_them() {
+async fn explicit_replica_assignments_are_honoured() {
     let (_broker, mut kafka) = start().await;
     let wrong = Code::InvalidReplicaAssignment;
     for (name, brokers, code) in [
@@ -81,8 +81,13 @@ async fn replicas_are_where_who_creates_a_topic_wants_them() {
             timeout_ms: 10_000,
             ..create_topics::Request::default()
         };
-        let told = &kafka.ask(&request, 7).await.topics[0];
-        assert_eq!(told.error_code, code.number(), "{:?}", told.error_message);
+        let response = &kafka.call(&request, 7).await.topics[0];
+        assert_eq!(
+            response.error_code,
+            code.number(),
+            "{:?}",
+            response.error_message
+        );
     }
 }
 
@@ -95,8 +100,8 @@ async fn value(kafka: &mut Client, key: &str) -> Option<String> {
         }],
         ..describe_configs::Request::default()
     };
-    let mut told = kafka.ask(&request, 4).await;
-    told.results.pop()?.configs.pop()?.value
+    let mut response = kafka.call(&request, 4).await;
+    response.results.pop()?.configs.pop()?.value
 }
 
 #[tokio::test]
@@ -151,9 +156,14 @@ async fn configurations_are_shown_and_changed_as_tools_expect() {
             "delete",
         ),
     ] {
-        let told = kafka.ask(&request, 1).await;
-        let told = &told.responses[0];
-        assert_eq!(told.error_code, code.number(), "{:?}", told.error_message);
+        let response = kafka.call(&request, 1).await;
+        let response = &response.responses[0];
+        assert_eq!(
+            response.error_code,
+            code.number(),
+            "{:?}",
+            response.error_message
+        );
         assert_eq!(value(&mut kafka, policy).await.as_deref(), Some(after));
     }
 }
@@ -163,7 +173,7 @@ async fn offsets_are_deleted_topic_by_topic() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     kafka.has_coordinator("g").await;
-    kafka.ask(&commit("g", ("", -1), "t", 1), 8).await;
+    kafka.call(&commit("g", ("", -1), "t", 1), 8).await;
     let topic = |name: &str| offset_delete::OffsetDeleteRequestTopic {
         name: name.to_owned(),
         partitions: vec![offset_delete::OffsetDeleteRequestPartition::default()],
@@ -172,10 +182,13 @@ async fn offsets_are_deleted_topic_by_topic() {
         group_id: "g".to_owned(),
         topics: vec![topic("missing"), topic("t")],
     };
-    let told = kafka.ask(&request, 0).await;
-    let codes = told.topics.iter().map(|one| one.partitions[0].error_code);
+    let response = kafka.call(&request, 0).await;
+    let codes = response
+        .topics
+        .iter()
+        .map(|one| one.partitions[0].error_code);
     let unknown = Code::UnknownTopicOrPartition.number();
-    assert_eq!(told.error_code, 0);
+    assert_eq!(response.error_code, 0);
     assert_eq!(codes.collect::<Vec<_>>(), [unknown, 0]);
 }
 
@@ -188,13 +201,13 @@ async fn the_quorum_is_the_brokers_that_keep_the_metadata() {
             partitions: vec![describe_quorum::PartitionData::default()],
         }],
     };
-    let told = kafka.ask(&request, 2).await;
-    let partition = &told.topics[0].partitions[0];
+    let response = kafka.call(&request, 2).await;
+    let partition = &response.topics[0].partitions[0];
     let voter = &partition.current_voters[0];
     assert_eq!(
-        (told.error_code, partition.leader_id),
+        (response.error_code, partition.leader_id),
         (0, voter.replica_id)
     );
-    assert_eq!(told.nodes[0].node_id, voter.replica_id);
+    assert_eq!(response.nodes[0].node_id, voter.replica_id);
     assert!(partition.high_watermark > 0 && voter.log_end_offset >= partition.high_watermark);
 }

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::client::{Client, from_offsets, read, to_partition};
-use crate::e2e::support::{PATIENCE, TestBroker, batch};
+use crate::e2e::support::{TEST_TIMEOUT, TestBroker, batch};
 
 /// Sends these bytes and reads until the broker closes the connection.
 async fn end_of(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
@@ -18,14 +18,14 @@ async fn end_of(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     let mut answer = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
+    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer));
     // A connection reset also counts as closed.
     let _ = read.await.expect("the end comes in time");
     answer
 }
 
 #[tokio::test]
-async fn strangers_are_told_what_listens_here_or_hung_up() {
+async fn other_protocols_get_an_error_or_are_disconnected() {
     let broker = TestBroker::start().await;
     let http = end_of(&broker, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let http = String::from_utf8(http).unwrap();
@@ -52,7 +52,7 @@ async fn strangers_are_told_what_listens_here_or_hung_up() {
 }
 
 #[tokio::test]
-async fn who_stops_in_the_middle_of_a_request_is_hung_up() {
+async fn a_client_that_stalls_mid_request_is_disconnected() {
     let broker = TestBroker::with(|config| config.kafka.stall_timeout = Span(200)).await;
     assert_eq!(end_of(&broker, &[0, 0]).await, b"");
     assert_eq!(end_of(&broker, &[0, 0, 1, 0, 0, 3]).await, b"");
@@ -77,7 +77,7 @@ async fn large_requests_wait_for_each_other_and_small_ones_do_not() {
     let request = to_partition("t", batch(&[&value], None), -1);
     large.send(&request, 9).await;
     drop(slow);
-    let told = large.answer::<timberline_kafka::messages::produce::Request>();
+    let told = large.receive::<timberline_kafka::messages::produce::Request>();
     let told = told.await;
     assert_eq!(told.responses[0].partition_responses[0].error_code, 0);
 }
@@ -123,7 +123,7 @@ async fn batches_that_lie_are_refused_one_by_one() {
     }
     assert_eq!(kafka.put("t", good).await, (0, 0));
     let wrong = kafka
-        .ask(&to_partition("t", batch(&["a"], None), 5), 9)
+        .call(&to_partition("t", batch(&["a"], None), 5), 9)
         .await;
     let code = wrong.responses[0].partition_responses[0].error_code;
     assert_eq!(code, Code::InvalidRequiredAcks.number());
@@ -136,7 +136,7 @@ async fn more_partitions_than_there_may_be_are_refused_by_themselves() {
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     kafka.put("t", batch(&["a"], None)).await;
     let many: Vec<(i32, i64)> = (0..1_000).map(|number| (number, 0)).collect();
-    let told = read(&kafka.ask(&from_offsets("t", &many), 12).await);
+    let told = read(&kafka.call(&from_offsets("t", &many), 12).await);
     assert_eq!(told[0], (0, 0, vec!["a".to_owned()]));
     assert_eq!(told.len(), 1_000);
     assert!(told[1..].iter().all(|(_, code, _)| *code > 0));
@@ -146,6 +146,6 @@ async fn more_partitions_than_there_may_be_are_refused_by_themselves() {
     kafka.send(&request, 12).await;
     assert_eq!(kafka.frame().await, None);
     let mut other = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-    let told = other.ask(&heartbeat::Request::default(), 4).await;
+    let told = other.call(&heartbeat::Request::default(), 4).await;
     assert_eq!(told.error_code, Code::InvalidGroupId.number());
 }

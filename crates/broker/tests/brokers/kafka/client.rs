@@ -9,13 +9,13 @@ use timberline_kafka::{Request, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::e2e::support::{PATIENCE, values_of};
+use crate::e2e::support::{TEST_TIMEOUT, values_of};
 
 pub(crate) struct Client {
     pub(super) stream: TcpStream,
     next: i32,
     /// Versions of the requests awaiting a response.
-    asked: VecDeque<i16>,
+    pending: VecDeque<i16>,
 }
 
 impl Client {
@@ -23,7 +23,7 @@ impl Client {
         Client {
             stream: TcpStream::connect(address).await.unwrap(),
             next: 0,
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
         }
     }
 
@@ -31,19 +31,19 @@ impl Client {
         self.next += 1;
         let frame = frame::request(request, version, self.next, "a-test").concat();
         self.stream.write_all(&frame).await.unwrap();
-        self.asked.push_back(version);
+        self.pending.push_back(version);
     }
 
     /// Sends length-prefixed bytes without a request header.
-    pub(super) async fn say_bare(&mut self, message: &str) {
+    pub(super) async fn send_raw(&mut self, message: &str) {
         self.stream.write_u32(message.len() as u32).await.unwrap();
         self.stream.write_all(message.as_bytes()).await.unwrap();
     }
 
     /// Like [`Client::send`], for a request without a response.
-    pub(super) async fn tell<R: Request>(&mut self, request: &R, version: i16) {
+    pub(super) async fn send_one_way<R: Request>(&mut self, request: &R, version: i16) {
         self.send(request, version).await;
-        self.asked.pop_back();
+        self.pending.pop_back();
     }
 
     /// Returns the next frame, or `None` if the broker closed the connection.
@@ -54,23 +54,23 @@ impl Client {
             self.stream.read_exact(&mut bytes).await.ok()?;
             Some(Bytes::from(bytes))
         };
-        let read = tokio::time::timeout(PATIENCE, read);
+        let read = tokio::time::timeout(TEST_TIMEOUT, read);
         read.await.expect("an answer, or the end, in time")
     }
 
     /// The response to the oldest pending request.
-    pub(super) async fn answer<R: Request>(&mut self) -> R::Response {
+    pub(super) async fn receive<R: Request>(&mut self) -> R::Response {
         let frame = self.frame().await.expect("an answer");
-        let version = self.asked.pop_front().unwrap();
+        let version = self.pending.pop_front().unwrap();
         let (id, response) = frame::read_response::<R>(frame, version).unwrap();
-        let expected = self.next - self.asked.len() as i32;
+        let expected = self.next - self.pending.len() as i32;
         assert_eq!(id, expected, "answers come in the order of requests");
         response
     }
 
-    pub(crate) async fn ask<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
+    pub(crate) async fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
         self.send(request, version).await;
-        self.answer::<R>().await
+        self.receive::<R>().await
     }
 
     /// Metadata of one topic, which is created if it is not there.
@@ -82,8 +82,8 @@ impl Client {
             }]),
             ..metadata::Request::default()
         };
-        let mut told = self.ask(&request, 12).await;
-        told.topics.pop().unwrap()
+        let mut response = self.call(&request, 12).await;
+        response.topics.pop().unwrap()
     }
 
     /// The broker ID and port of a group's coordinator.
@@ -92,8 +92,8 @@ impl Client {
             coordinator_keys: vec![group.to_owned()],
             ..find_coordinator::Request::default()
         };
-        let told = self.ask(&request, 4).await;
-        let found = &told.coordinators[0];
+        let response = self.call(&request, 4).await;
+        let found = &response.coordinators[0];
         (found.error_code == 0).then_some((found.node_id, found.port))
     }
 
@@ -106,9 +106,9 @@ impl Client {
 
     /// Writes a batch to partition 0 and returns the error code and offset.
     pub(super) async fn put(&mut self, topic: &str, batch: Bytes) -> (i16, i64) {
-        let told = self.ask(&to_partition(topic, batch, -1), 9).await;
-        let told = &told.responses[0].partition_responses[0];
-        (told.error_code, told.base_offset)
+        let response = self.call(&to_partition(topic, batch, -1), 9).await;
+        let response = &response.responses[0].partition_responses[0];
+        (response.error_code, response.base_offset)
     }
 }
 

@@ -33,19 +33,19 @@ async fn topic(cluster: &Cluster, name: &str) -> i32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_says_who_leads_and_where() {
+async fn a_not_leader_error_names_the_leader_and_its_endpoint() {
     let cluster = Cluster::start(3).await;
     let leader = topic(&cluster, "t").await;
     let other = leader % 3 + 1;
     let mut kafka = at(&cluster, other).await;
-    let told = kafka
-        .ask(&to_partition("t", batch(&["a"], None), -1), 10)
+    let response = kafka
+        .call(&to_partition("t", batch(&["a"], None), -1), 10)
         .await;
-    let refused = &told.responses[0].partition_responses[0];
+    let refused = &response.responses[0].partition_responses[0];
     assert_eq!(refused.error_code, Code::NotLeaderOrFollower.number());
     assert_eq!(refused.current_leader.leader_id, leader);
     let port = cluster.at(leader).broker().kafka_addr().unwrap().port();
-    let endpoint = &told.node_endpoints[0];
+    let endpoint = &response.node_endpoints[0];
     assert_eq!((endpoint.node_id, endpoint.port), (leader, port.into()));
     let address: SocketAddr = format!("{}:{}", endpoint.host, endpoint.port)
         .parse()
@@ -56,21 +56,21 @@ async fn a_refusal_says_who_leads_and_where() {
     let mut near = from_offsets("t", &[(0, 0)]);
     near.rack_id = rack(other);
     let near_one = until("the follower is known to be in sync", async || {
-        let told = leading.ask(&near, 12).await;
-        let nearer = told.responses[0].partitions[0].preferred_read_replica;
+        let response = leading.call(&near, 12).await;
+        let nearer = response.responses[0].partitions[0].preferred_read_replica;
         (nearer == other).then_some(nearer)
     });
     assert_eq!(near_one.await, other);
     until("it is read there", async || {
-        let told = kafka.ask(&near, 12).await;
-        (read(&told)[0].2 == ["a"]).then_some(())
+        let response = kafka.call(&near, 12).await;
+        (read(&response)[0].2 == ["a"]).then_some(())
     })
     .await;
 }
 
 /// An incremental fetch omits the unchanged partition.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_in_a_session_is_told_that_another_leads() {
+async fn fetch_session_reports_a_leader_change() {
     let cluster = Cluster::start(3).await;
     let leader = topic(&cluster, "t").await;
     cluster.in_sync("t", 3).await;
@@ -80,22 +80,22 @@ async fn a_reader_in_a_session_is_told_that_another_leads() {
     let mut begin = from_offsets("t", &[(0, 1)]);
     begin.session_epoch = 0;
     begin.topics[0].partitions[0].current_leader_epoch = epoch;
-    let told = kafka.ask(&begin, 12).await;
-    assert_eq!(read(&told), [(0, 0, vec![])]);
+    let response = kafka.call(&begin, 12).await;
+    assert_eq!(read(&response), [(0, 0, vec![])]);
     transfer(&cluster, "t", leader % 3 + 1).await;
     let mut session_epoch = 1;
     let code = until("the reader is told", async || {
         let next = fetch::Request {
-            session_id: told.session_id,
+            session_id: response.session_id,
             session_epoch,
             max_wait_ms: 100,
             min_bytes: 1,
             ..fetch::Request::default()
         };
-        let told = kafka.ask(&next, 12).await;
-        assert_eq!(told.error_code, 0);
+        let response = kafka.call(&next, 12).await;
+        assert_eq!(response.error_code, 0);
         session_epoch += 1;
-        read(&told)
+        read(&response)
             .first()
             .map(|(_, code, _)| *code)
             .filter(|code| *code != 0)
@@ -157,7 +157,7 @@ async fn a_classic_group_survives_its_coordinator() {
     let next = until("the next coordinator answers", async || {
         let next = coordinator(&cluster).await;
         let mut kafka = at(&cluster, next).await;
-        let code = kafka.ask(&beat, 4).await.error_code;
+        let code = kafka.call(&beat, 4).await.error_code;
         if moves(code) {
             return None;
         }
@@ -165,17 +165,17 @@ async fn a_classic_group_survives_its_coordinator() {
         Some(kafka)
     });
     let mut kafka = next.await;
-    let told = kafka
-        .ask(&commit("g", (&member, generation), "t", 0), 8)
+    let response = kafka
+        .call(&commit("g", (&member, generation), "t", 0), 8)
         .await;
-    assert_eq!(told.topics[0].partitions[0].error_code, 0);
-    let told: fetch::Response = kafka.ask(&from_offsets("t", &[(0, 0)]), 4).await;
-    assert_eq!(told.error_code, 0);
+    assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    let response: fetch::Response = kafka.call(&from_offsets("t", &[(0, 0)]), 4).await;
+    assert_eq!(response.error_code, 0);
 }
 
 /// librdkafka sends only changes since its last heartbeat, even to a new coordinator.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordinator() {
+async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 4, 3).await;
     let first = replicated_coordinator(&cluster).await;
@@ -195,9 +195,9 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
             topic_partitions: Some(Vec::new()),
             ..beat(id, 0)
         };
-        let told = kafka.ask(&request, 1).await;
-        assert_eq!((told.error_code, told.error_message), (0, None));
-        members.push((id, told.member_epoch, told.assignment.unwrap()));
+        let response = kafka.call(&request, 1).await;
+        assert_eq!((response.error_code, response.error_message), (0, None));
+        members.push((id, response.member_epoch, response.assignment.unwrap()));
     }
     until("each has two partitions", async || {
         for (id, epoch, assignment) in &mut members {
@@ -205,10 +205,10 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
                 topic_partitions: Some(assignment.topic_partitions.clone()),
                 ..beat(id, *epoch)
             };
-            let told = kafka.ask(&request, 1).await;
-            assert_eq!(told.error_code, 0);
-            *epoch = told.member_epoch;
-            *assignment = told.assignment.unwrap_or_else(|| assignment.clone());
+            let response = kafka.call(&request, 1).await;
+            assert_eq!(response.error_code, 0);
+            *epoch = response.member_epoch;
+            *assignment = response.assignment.unwrap_or_else(|| assignment.clone());
         }
         let parts = |at: usize| Some(members[at].2.topic_partitions.first()?.partitions.len());
         (parts(0) == Some(2) && parts(1) == Some(2)).then_some(())
@@ -218,16 +218,19 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
     for (id, epoch, assignment) in members {
         // The second member leaves, which releases its partitions immediately.
         let (leaves, epoch) = (id == "b", if id == "b" { -1 } else { epoch });
-        let told = until("the next coordinator answers", async || {
+        let response = until("the next coordinator answers", async || {
             let mut kafka = at(&cluster, coordinator(&cluster).await).await;
-            let told = kafka.ask(&beat(id, epoch), 1).await;
-            (!moves(told.error_code)).then_some(told)
+            let response = kafka.call(&beat(id, epoch), 1).await;
+            (!moves(response.error_code)).then_some(response)
         })
         .await;
-        assert_eq!((told.error_code, told.error_message), (0, None));
-        assert_eq!(told.member_epoch, epoch);
+        assert_eq!((response.error_code, response.error_message), (0, None));
+        assert_eq!(response.member_epoch, epoch);
         if !leaves {
-            assert_eq!(told.assignment.unwrap_or(assignment.clone()), assignment);
+            assert_eq!(
+                response.assignment.unwrap_or(assignment.clone()),
+                assignment
+            );
         }
     }
     until("the one that stays has all", async || {
@@ -236,8 +239,8 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
             group_ids: vec!["g".to_owned()],
             ..consumer_group_describe::Request::default()
         };
-        let told = kafka.ask(&asked, 1).await;
-        let members = &told.groups.first()?.members;
+        let response = kafka.call(&asked, 1).await;
+        let members = &response.groups.first()?.members;
         let target = &members.first()?.target_assignment.topic_partitions;
         (members.len() == 1 && target.first()?.partitions.len() == 4).then_some(())
     })
@@ -247,7 +250,7 @@ async fn a_member_that_says_nothing_new_keeps_its_partitions_at_the_next_coordin
 /// Kafka clients pipeline batches, so the first may reach the old leader and the second the new
 /// one.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_sent_behind_a_refused_batch_waits_for_it() {
+async fn batches_after_a_rejected_batch_wait_for_its_retry() {
     let cluster = Cluster::start(3).await;
     let leader = topic(&cluster, "t").await;
     let (mut other, mut kafka) = (
@@ -281,7 +284,7 @@ async fn what_was_sent_behind_a_refused_batch_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_stops_tells_who_writes_that_others_lead() {
+async fn a_stopping_broker_redirects_its_producers() {
     let cluster = Cluster::start(3).await;
     let leader = topic(&cluster, "t").await;
     cluster.in_sync("t", 3).await;
@@ -303,7 +306,7 @@ async fn a_broker_that_stops_tells_who_writes_that_others_lead() {
 /// Mimics sarama's idempotent producer, which asks any broker for the leader, resends immediately
 /// and fails after three errors.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_refused_learns_from_any_broker_who_leads() {
+async fn after_a_rejection_every_broker_knows_the_new_leader() {
     let cluster = Cluster::start(3).await;
     let mut leader = topic(&cluster, "t").await;
     cluster.in_sync("t", 3).await;
@@ -313,8 +316,8 @@ async fn who_is_refused_learns_from_any_broker_who_leads() {
         let writes = async {
             while kafka.put("t", batch(&["a"], None)).await.0 == 0 {}
             for _ in 0..3 {
-                let told = cluster.at(any).sees_partition("t", 0).await;
-                let leads = told.and_then(|partition| partition.leader_id);
+                let response = cluster.at(any).sees_partition("t", 0).await;
+                let leads = response.and_then(|partition| partition.leader_id);
                 let mut kafka = at(&cluster, leads.unwrap_or(any)).await;
                 if kafka.put("t", batch(&["b"], None)).await.0 == 0 {
                     return;
@@ -329,7 +332,7 @@ async fn who_is_refused_learns_from_any_broker_who_leads() {
 
 /// The leader does not change, and has no followers left to trigger an update.
 #[tokio::test(flavor = "multi_thread")]
-async fn replicas_that_were_taken_away_are_in_no_list_and_nobody_is_sent_there() {
+async fn removed_replicas_are_neither_listed_nor_redirected_to() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 1).await;
     let leader = until("a leader", async || {
@@ -352,14 +355,17 @@ async fn replicas_that_were_taken_away_are_in_no_list_and_nobody_is_sent_there()
     }
     let seen = leading.sees_partition("t", 0).await.unwrap();
     assert_eq!((seen.replicas, seen.in_sync), (vec![leader], vec![leader]));
-    let told = &kafka.topic("t").await.partitions[0];
-    assert_eq!(told.isr_nodes, [leader]);
+    let response = &kafka.topic("t").await.partitions[0];
+    assert_eq!(response.isr_nodes, [leader]);
     for other in (1..=3).filter(|id| *id != leader) {
         let mut near = from_offsets("t", &[(0, 0)]);
         near.rack_id = rack(other);
-        let told = kafka.ask(&near, 12).await;
-        assert_eq!(told.responses[0].partitions[0].preferred_read_replica, -1);
-        assert_eq!(read(&told), [(0, 0, vec!["a".to_owned()])]);
+        let response = kafka.call(&near, 12).await;
+        assert_eq!(
+            response.responses[0].partitions[0].preferred_read_replica,
+            -1
+        );
+        assert_eq!(read(&response), [(0, 0, vec!["a".to_owned()])]);
     }
     until("the leader knows that it is alone", async || {
         let (_, page) = leading.http("/metrics/detailed").await;
@@ -397,7 +403,7 @@ async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_whose_disk_has_failed_hangs_up_on_who_asks_for_a_newer_topic() {
+async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
     let cluster = Cluster::start(3).await;
     let failed = cluster.controller().await % 3 + 1;
     let well = cluster.at(failed % 3 + 1);
@@ -441,7 +447,7 @@ async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
         topics: Some(Vec::new()),
         ..Default::default()
     };
-    assert_eq!(kafka.ask(&only_brokers, 12).await.brokers.len(), 3);
+    assert_eq!(kafka.call(&only_brokers, 12).await.brokers.len(), 3);
     assert_eq!(kafka.topic("t").await.partitions[0].leader_id, -1);
     assert_eq!(kafka.frame().await, None);
 }
@@ -459,7 +465,7 @@ async fn without_a_controller_clients_get_codes_that_they_retry() {
         key: "g".to_owned(),
         ..find_coordinator::Request::default()
     };
-    let (init, find) = tokio::join!(producer.ask(&init, 4), consumer.ask(&find, 3));
+    let (init, find) = tokio::join!(producer.call(&init, 4), consumer.call(&find, 3));
     // Version 1 has no error code for the whole group.
     let offsets = offset_fetch::Request {
         group_id: "g".to_owned(),
@@ -469,7 +475,7 @@ async fn without_a_controller_clients_get_codes_that_they_retry() {
         }]),
         ..offset_fetch::Request::default()
     };
-    let offsets = consumer.ask(&offsets, 1).await;
+    let offsets = consumer.call(&offsets, 1).await;
     assert_eq!(
         offsets.topics[0].partitions[0].error_code,
         Code::NotCoordinator.number()

@@ -49,7 +49,7 @@ async fn damage_to_the_only_replica_never_commits_part_of_a_transaction() {
         let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
         succeeds(async || {
             let code = kafka
-                .ask(&list_transactions::Request::default(), 1)
+                .call(&list_transactions::Request::default(), 1)
                 .await
                 .error_code;
             assert!(

@@ -13,7 +13,7 @@ use crate::e2e::support::{batch, by_name};
 async fn write(kafka: &mut Client, partition: i32, value: &str) {
     let mut request = to_partition("t", batch(&[value], None), -1);
     request.topic_data[0].partition_data[0].index = partition;
-    let response = kafka.ask(&request, 9).await;
+    let response = kafka.call(&request, 9).await;
     assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
 }
 
@@ -38,7 +38,7 @@ impl FetchSession {
             max_bytes,
             ..from_offsets("t", offsets)
         };
-        let response = kafka.ask(&request, 12).await;
+        let response = kafka.call(&request, 12).await;
         (self.id, self.epoch) = (response.session_id, self.epoch + 1);
         response
     }
@@ -112,10 +112,10 @@ async fn a_fetch_completes_as_soon_as_min_bytes_are_available() {
     write(&mut writer, 0, "a").await;
     kafka.send(&request, 12).await;
     write(&mut writer, 0, "b").await;
-    assert_eq!(values(&kafka.answer::<fetch::Request>().await), ["a", "b"]);
+    assert_eq!(values(&kafka.receive::<fetch::Request>().await), ["a", "b"]);
     // The second batch counts although it does not fit.
     request.max_bytes = 100;
-    assert_eq!(values(&kafka.ask(&request, 12).await), ["a"]);
+    assert_eq!(values(&kafka.call(&request, 12).await), ["a"]);
 }
 
 #[tokio::test]
@@ -138,10 +138,10 @@ async fn a_quota_limits_the_response_and_holds_across_connections() {
         }],
         validate_only: false,
     };
-    assert_eq!(kafka.ask(&quota, 1).await.entries[0].error_code, 0);
+    assert_eq!(kafka.call(&quota, 1).await.entries[0].error_code, 0);
     for records in [1, 0] {
         let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-        let response = kafka.ask(&from_offsets("t", &[(0, 0), (1, 0)]), 12).await;
+        let response = kafka.call(&from_offsets("t", &[(0, 0), (1, 0)]), 12).await;
         assert_eq!(values(&response).len(), records);
         assert!(response.throttle_time_ms > 0);
     }
@@ -213,7 +213,7 @@ async fn gaps_are_skipped_and_the_log_ends_in_a_record_or_a_marker() {
             max_bytes,
             ..from_offsets("t", &[from])
         };
-        let response = kafka.ask(&request, version).await;
+        let response = kafka.call(&request, version).await;
         assert_eq!(shape(&response), expected, "{from:?}, v{version}");
     }
 }

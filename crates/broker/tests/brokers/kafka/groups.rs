@@ -33,9 +33,9 @@ pub(super) fn join(group: &str, member: &str, topic: &str) -> join_group::Reques
 /// Joins as the only member and assigns partition 0. Returns the member ID and generation.
 pub(super) async fn alone(kafka: &mut Client, group: &str, topic: &str) -> (String, i32) {
     kafka.has_coordinator(group).await;
-    let first = kafka.ask(&join(group, "", topic), 7).await;
+    let first = kafka.call(&join(group, "", topic), 7).await;
     assert_eq!(first.error_code, Code::MemberIdRequired.number());
-    let joined = kafka.ask(&join(group, &first.member_id, topic), 7).await;
+    let joined = kafka.call(&join(group, &first.member_id, topic), 7).await;
     assert_eq!((joined.error_code, joined.members.len()), (0, 1));
     let share = timberline_kafka::consumer::Assignment {
         assigned_partitions: vec![timberline_kafka::consumer::TopicPartitions {
@@ -54,7 +54,7 @@ pub(super) async fn alone(kafka: &mut Client, group: &str, topic: &str) -> (Stri
         }],
         ..sync_group::Request::default()
     };
-    let synced = kafka.ask(&request, 5).await;
+    let synced = kafka.call(&request, 5).await;
     assert_eq!(synced.error_code, 0);
     assert_eq!(synced.assignment, timberline_kafka::consumer::write(&share));
     (joined.member_id, joined.generation_id)
@@ -90,15 +90,15 @@ async fn a_classic_group_is_seen_by_the_other_protocol_with_its_offsets_and_lag(
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     kafka.put("t", batch(&["a", "b", "c"], None)).await;
     let (member, generation) = alone(&mut kafka, "g", "t").await;
-    let code = |told: &offset_commit::Response| told.topics[0].partitions[0].error_code;
+    let code = |response: &offset_commit::Response| response.topics[0].partitions[0].error_code;
     let mine = commit("g", (&member, generation), "t", 1);
-    assert_eq!(code(&kafka.ask(&mine, 8).await), 0);
+    assert_eq!(code(&kafka.call(&mine, 8).await), 0);
     let old = commit("g", (&member, generation - 1), "t", 2);
     let illegal = Code::IllegalGeneration.number();
-    assert_eq!(code(&kafka.ask(&old, 8).await), illegal);
+    assert_eq!(code(&kafka.call(&old, 8).await), illegal);
     let nobody = commit("g", ("", -1), "t", 2);
     let unknown = Code::UnknownMemberId.number();
-    assert_eq!(code(&kafka.ask(&nobody, 8).await), unknown);
+    assert_eq!(code(&kafka.call(&nobody, 8).await), unknown);
     let asked = DescribeGroupRequest {
         group_id: "g".to_owned(),
         ..DescribeGroupRequest::default()
@@ -128,16 +128,19 @@ async fn members_of_the_new_protocol_share_as_any_others() {
         topic_partitions: topic.map(|_| Vec::new()),
         ..consumer_group_heartbeat::Request::default()
     };
-    let count = |told: &consumer_group_heartbeat::Response| {
-        let told = told.assignment.as_ref().map(|all| &all.topic_partitions);
-        told.map(|all| all.iter().map(|one| one.partitions.len()).sum::<usize>())
+    let count = |response: &consumer_group_heartbeat::Response| {
+        let response = response
+            .assignment
+            .as_ref()
+            .map(|all| &all.topic_partitions);
+        response.map(|all| all.iter().map(|one| one.partitions.len()).sum::<usize>())
     };
     let mut a = Client::connect(address).await;
     a.has_coordinator("g").await;
-    let first = a.ask(&beat("a", 0, Some("t")), 1).await;
+    let first = a.call(&beat("a", 0, Some("t")), 1).await;
     assert_eq!((first.error_code, count(&first)), (0, Some(4)));
     let mut b = Client::connect(address).await;
-    let second = b.ask(&beat("b", 0, Some("t")), 1).await;
+    let second = b.call(&beat("b", 0, Some("t")), 1).await;
     assert_eq!((second.error_code, count(&second)), (0, Some(0)));
     // `b` receives partitions only after `a` has revoked them.
     let mut owned = first.assignment.unwrap().topic_partitions;
@@ -146,14 +149,14 @@ async fn members_of_the_new_protocol_share_as_any_others() {
     for _ in 0..200 {
         let mut request = beat("a", epoch, None);
         request.topic_partitions = Some(owned.clone());
-        let told = a.ask(&request, 1).await;
-        assert_eq!(told.error_code, 0);
-        epoch = told.member_epoch;
-        if let Some(assignment) = told.assignment {
+        let response = a.call(&request, 1).await;
+        assert_eq!(response.error_code, 0);
+        epoch = response.member_epoch;
+        if let Some(assignment) = response.assignment {
             owned = assignment.topic_partitions;
         }
-        let told = b.ask(&beat("b", second.member_epoch, None), 1).await;
-        of_b = count(&told).unwrap_or(of_b);
+        let response = b.call(&beat("b", second.member_epoch, None), 1).await;
+        of_b = count(&response).unwrap_or(of_b);
         if of_b == 2 {
             break;
         }
@@ -161,9 +164,9 @@ async fn members_of_the_new_protocol_share_as_any_others() {
     }
     assert_eq!((owned[0].partitions.len(), of_b), (2, 2));
     // An unknown member must rejoin, and a leaving member releases its partitions.
-    let stranger = b.ask(&beat("x", 5, None), 1).await;
+    let stranger = b.call(&beat("x", 5, None), 1).await;
     assert_eq!(stranger.error_code, Code::FencedMemberEpoch.number());
-    let left = b.ask(&beat("b", -1, None), 1).await;
+    let left = b.call(&beat("b", -1, None), 1).await;
     assert_eq!((left.error_code, left.member_epoch), (0, -1));
 }
 
@@ -181,25 +184,25 @@ async fn a_member_may_want_no_topic_yet() {
         topic_partitions: Some(Vec::new()),
         ..consumer_group_heartbeat::Request::default()
     };
-    let told = kafka.ask(&request, 1).await;
-    assert_eq!((told.error_code, told.error_message), (0, None));
+    let response = kafka.call(&request, 1).await;
+    assert_eq!((response.error_code, response.error_message), (0, None));
     broker.topic("t", 2, &[]).await;
     (request.member_epoch, request.subscribed_topic_names) =
-        (told.member_epoch, Some(vec!["t".to_owned()]));
+        (response.member_epoch, Some(vec!["t".to_owned()]));
     let mut parts = 0;
     while parts == 0 {
-        let told = kafka.ask(&request, 1).await;
-        assert_eq!((told.error_code, told.error_message), (0, None));
-        request.member_epoch = told.member_epoch;
+        let response = kafka.call(&request, 1).await;
+        assert_eq!((response.error_code, response.error_message), (0, None));
+        request.member_epoch = response.member_epoch;
         request.topic_partitions = None;
-        let given = told.assignment.map(|all| all.topic_partitions);
+        let given = response.assignment.map(|all| all.topic_partitions);
         parts = given.map_or(0, |all| all.iter().map(|one| one.partitions.len()).sum());
     }
     assert_eq!(parts, 2);
 }
 
 #[tokio::test]
-async fn commits_that_are_under_way_together_share_syncs_and_keep_their_order() {
+async fn concurrent_commits_share_syncs_and_keep_their_order() {
     const RUN: i64 = 50;
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
@@ -240,11 +243,11 @@ async fn commits_that_are_under_way_together_share_syncs_and_keep_their_order() 
     let refusals = [Code::IllegalGeneration, Code::InvalidGroupId].map(Code::number);
     for run in 1..=4 {
         for expected in [0; RUN as usize].into_iter().chain(refusals) {
-            let told = kafka.answer::<offset_commit::Request>().await;
-            assert_eq!(told.topics[0].partitions[0].error_code, expected);
+            let response = kafka.receive::<offset_commit::Request>().await;
+            assert_eq!(response.topics[0].partitions[0].error_code, expected);
         }
-        let told = kafka.answer::<offset_fetch::Request>().await;
-        let committed = told.groups[0].topics[0].partitions[0].committed_offset;
+        let response = kafka.receive::<offset_fetch::Request>().await;
+        let committed = response.groups[0].topics[0].partitions[0].committed_offset;
         assert_eq!(committed, run * RUN);
     }
     let shared = syncs().await - before;
@@ -269,45 +272,45 @@ async fn offsets_of_groups_that_are_not_there_are_none() {
         groups: vec![group],
         ..offset_fetch::Request::default()
     };
-    let offset = |told: &offset_fetch::Response| {
-        let group = &told.groups[0];
+    let offset = |response: &offset_fetch::Response| {
+        let group = &response.groups[0];
         (
             group.error_code,
             group.topics[0].partitions[0].committed_offset,
         )
     };
-    assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, -1));
+    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, -1));
     // An empty group accepts any offset from a non-member.
-    let told = kafka.ask(&commit("g", ("", -1), "t", 70), 8).await;
-    assert_eq!(told.topics[0].partitions[0].error_code, 0);
-    assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, 70));
+    let response = kafka.call(&commit("g", ("", -1), "t", 70), 8).await;
+    assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, 70));
     // KafkaJS resets its position this way.
-    let told = kafka.ask(&commit("g", ("", -1), "t", -2), 8).await;
-    assert_eq!(told.topics[0].partitions[0].error_code, 0);
-    assert_eq!(offset(&kafka.ask(&asked, 8).await), (0, -1));
+    let response = kafka.call(&commit("g", ("", -1), "t", -2), 8).await;
+    assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, -1));
 }
 
 /// After UNKNOWN_MEMBER_ID, the two members would replace each other forever.
 #[tokio::test]
-async fn a_static_member_that_was_replaced_is_told_so_when_it_commits() {
+async fn replaced_static_member_is_fenced_on_commit() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     kafka.has_coordinator("g").await;
     let mut request = join("g", "", "t");
     request.group_instance_id = Some("pod-0".to_owned());
-    let old = kafka.ask(&request, 7).await;
-    let new = kafka.ask(&request, 7).await;
+    let old = kafka.call(&request, 7).await;
+    let new = kafka.call(&request, 7).await;
     assert_eq!((old.error_code, new.error_code), (0, 0));
     let mut late = commit("g", (&old.member_id, old.generation_id), "t", 1);
     late.group_instance_id = request.group_instance_id;
-    let told = kafka.ask(&late, 8).await;
+    let response = kafka.call(&late, 8).await;
     let fenced = Code::FencedInstanceId.number();
-    assert_eq!(told.topics[0].partitions[0].error_code, fenced);
+    assert_eq!(response.topics[0].partitions[0].error_code, fenced);
 }
 
 #[tokio::test]
-async fn the_place_of_a_static_member_is_free_when_it_is_gone() {
+async fn instance_id_is_reusable_after_a_static_member_is_gone() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
@@ -322,14 +325,14 @@ async fn the_place_of_a_static_member_is_free_when_it_is_gone() {
     };
     let mut runs = Client::connect(address).await;
     runs.has_coordinator("g").await;
-    assert_eq!(runs.ask(&first("a"), 1).await.error_code, 0);
+    assert_eq!(runs.call(&first("a"), 1).await.error_code, 0);
     let mut comes = Client::connect(address).await;
     let held = Code::UnreleasedInstanceId.number();
-    assert_eq!(comes.ask(&first("b"), 1).await.error_code, held);
+    assert_eq!(comes.call(&first("b"), 1).await.error_code, held);
     drop(runs);
     let mut code = held;
     while code == held {
-        code = comes.ask(&first("b"), 1).await.error_code;
+        code = comes.call(&first("b"), 1).await.error_code;
     }
     assert_eq!(code, 0);
 }
@@ -352,10 +355,10 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
         ..consumer_group_heartbeat::Request::default()
     };
     let mut new = Client::connect(address).await;
-    let mut told = new.ask(&beat(0, Some("t")), 1).await;
-    assert_eq!(told.error_code, 0, "{:?}", told.error_message);
+    let mut response = new.call(&beat(0, Some("t")), 1).await;
+    assert_eq!(response.error_code, 0, "{:?}", response.error_message);
     // The classic member owned partition 0 and may commit it until it must rejoin.
-    let commits = old.ask(&commit("g", (&id, first), "t", 0), 8).await;
+    let commits = old.call(&commit("g", (&id, first), "t", 0), 8).await;
     assert_eq!(commits.topics[0].partitions[0].error_code, 0);
     let again = Code::RebalanceInProgress.number();
     let mut share = async |generation: i32| {
@@ -365,10 +368,10 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
             member_id: id.clone(),
             ..heartbeat::Request::default()
         };
-        while old.ask(&lives, 4).await.error_code != again {
+        while old.call(&lives, 4).await.error_code != again {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
-        let joined = old.ask(&join("g", &id, "t"), 7).await;
+        let joined = old.call(&join("g", &id, "t"), 7).await;
         assert_eq!((joined.error_code, joined.members.len()), (0, 0));
         let asked = sync_group::Request {
             group_id: "g".to_owned(),
@@ -376,7 +379,7 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
             member_id: id.clone(),
             ..sync_group::Request::default()
         };
-        let synced = old.ask(&asked, 5).await;
+        let synced = old.call(&asked, 5).await;
         assert_eq!(synced.error_code, 0);
         let all = timberline_kafka::consumer::read(synced.assignment).unwrap();
         let all: timberline_kafka::consumer::Assignment = all;
@@ -386,13 +389,13 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     };
     let (generation, mut parts) = share(first).await;
     assert_eq!(parts.len(), 2, "{parts:?}");
-    while told.assignment.as_ref().is_none_or(|all| {
+    while response.assignment.as_ref().is_none_or(|all| {
         let all = all.topic_partitions.iter();
         all.map(|one| one.partitions.len()).sum::<usize>() < 2
     }) {
-        let epoch = told.member_epoch;
+        let epoch = response.member_epoch;
         let mut owns = beat(epoch, None);
-        owns.topic_partitions = told.assignment.take().map(|all| {
+        owns.topic_partitions = response.assignment.take().map(|all| {
             let all = all.topic_partitions.into_iter();
             all.map(|one| consumer_group_heartbeat::TopicPartitions {
                 topic_id: one.topic_id,
@@ -400,14 +403,14 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
             })
             .collect()
         });
-        told = new.ask(&owns, 1).await;
-        assert_eq!(told.error_code, 0);
+        response = new.call(&owns, 1).await;
+        assert_eq!(response.error_code, 0);
     }
-    let new_ones = told.assignment.unwrap().topic_partitions.remove(0);
+    let new_ones = response.assignment.unwrap().topic_partitions.remove(0);
     parts.extend(new_ones.partitions);
     parts.sort_unstable();
     assert_eq!(parts, [0, 1, 2, 3], "each is read by one");
-    assert_eq!(new.ask(&beat(-1, None), 1).await.error_code, 0);
+    assert_eq!(new.call(&beat(-1, None), 1).await.error_code, 0);
     let (_, parts) = share(generation).await;
     assert_eq!(parts.len(), 4, "the last one has all");
 }
@@ -422,10 +425,10 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     let mut old = Client::connect(address).await;
     old.has_coordinator("g").await;
     // A member receives its ID and never rejoins, so the group has only a commit.
-    old.ask(&join("promised", "", "t"), 7).await;
-    let told = old.ask(&commit("promised", ("", -1), "t", 0), 8).await;
-    assert_eq!(told.topics[0].partitions[0].error_code, 0);
-    let first = old.ask(&join("g", "", "t"), 7).await;
+    old.call(&join("promised", "", "t"), 7).await;
+    let response = old.call(&commit("promised", ("", -1), "t", 0), 8).await;
+    assert_eq!(response.topics[0].partitions[0].error_code, 0);
+    let first = old.call(&join("g", "", "t"), 7).await;
     old.send(&join("g", &first.member_id, "t"), 7).await;
     let beat = consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
@@ -436,8 +439,8 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
         ..consumer_group_heartbeat::Request::default()
     };
     let mut new = Client::connect(address).await;
-    assert_eq!(new.ask(&beat, 1).await.error_code, 0);
-    let again = old.answer::<join_group::Request>().await;
+    assert_eq!(new.call(&beat, 1).await.error_code, 0);
+    let again = old.receive::<join_group::Request>().await;
     assert_eq!(again.error_code, Code::RebalanceInProgress.number());
     drop((old, new));
     broker.restart().await;

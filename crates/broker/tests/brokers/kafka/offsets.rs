@@ -28,7 +28,7 @@ async fn list(
         }],
         ..list_offsets::Request::default()
     };
-    let response = kafka.ask(&request, 7).await;
+    let response = kafka.call(&request, 7).await;
     let results = response.topics[0].partitions.iter();
     results
         .map(|result| (result.error_code, result.offset))
@@ -85,7 +85,7 @@ async fn delete_records_needs_the_delete_policy() {
             }],
             timeout_ms: 10_000,
         };
-        let response = kafka.ask(&request, 2).await;
+        let response = kafka.call(&request, 2).await;
         assert_eq!(response.topics[0].partitions[0].error_code, code.number());
         assert_eq!(
             broker.offsets(topic).await,

@@ -41,20 +41,20 @@ async fn what_one_protocol_writes_the_other_reads() {
     assert_eq!(values.collect::<Vec<_>>(), ["a", "b", "c"]);
     let abc = || vec![(0, 0, ["a", "b", "c"].map(str::to_owned).to_vec())];
     for version in [4, 11, 12] {
-        let told = kafka.ask(&from_offsets("t", &[(0, 0)]), version).await;
-        assert_eq!(read(&told), abc(), "{version}");
+        let response = kafka.call(&from_offsets("t", &[(0, 0)]), version).await;
+        assert_eq!(read(&response), abc(), "{version}");
     }
     // Fetching by topic ID from the middle of a batch returns the whole batch, as in Kafka.
     let mut by_id = from_offsets("", &[(0, 1)]);
     by_id.topics[0].topic_id = uuid::Uuid::from_slice(&id).unwrap();
-    assert_eq!(read(&kafka.ask(&by_id, 16).await), abc());
+    assert_eq!(read(&kafka.call(&by_id, 16).await), abc());
     by_id.topics[0].topic_id = uuid::Uuid::new_v4();
     let unknown = Code::UnknownTopicId.number();
-    assert_eq!(read(&kafka.ask(&by_id, 16).await)[0].1, unknown);
+    assert_eq!(read(&kafka.call(&by_id, 16).await)[0].1, unknown);
 }
 
 #[tokio::test]
-async fn batches_are_written_once_and_in_order_however_many_are_under_way() {
+async fn pipelined_batches_are_written_once_and_in_order() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     for sequence in 0..20 {
@@ -62,9 +62,9 @@ async fn batches_are_written_once_and_in_order_however_many_are_under_way() {
         kafka.send(&to_partition("t", batch, -1), 9).await;
     }
     for offset in 0..20 {
-        let told = kafka.answer::<produce::Request>().await;
-        let told = &told.responses[0].partition_responses[0];
-        assert_eq!((told.error_code, told.base_offset), (0, offset));
+        let response = kafka.receive::<produce::Request>().await;
+        let response = &response.responses[0].partition_responses[0];
+        assert_eq!((response.error_code, response.base_offset), (0, offset));
     }
     // Resend a batch as if its response was lost, then send one with a sequence gap.
     let again = batch(&["19"], Some((7, 0, 19)));
@@ -74,14 +74,14 @@ async fn batches_are_written_once_and_in_order_however_many_are_under_way() {
     assert_eq!(kafka.put("t", gap).await.0, out_of_order);
     // With acks=0 there is no response, and an error closes the connection.
     kafka
-        .tell(&to_partition("t", batch(&["x"], None), 0), 9)
+        .send_one_way(&to_partition("t", batch(&["x"], None), 0), 9)
         .await;
     assert_eq!(kafka.put("t", batch(&["y"], None)).await.0, 0);
 }
 
 /// Idle producers expire, and a deleted topic may be recreated.
 #[tokio::test]
-async fn a_producer_goes_on_where_nobody_knows_it() {
+async fn an_unknown_producer_can_continue_its_sequence() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     for (sequence, offset) in [(70, 0), (71, 1), (70, 0)] {
@@ -92,7 +92,7 @@ async fn a_producer_goes_on_where_nobody_knows_it() {
 
 /// Some clients send producer ID 0 when they have none.
 #[tokio::test]
-async fn a_producer_gets_an_id_of_its_own_whatever_it_says_it_had() {
+async fn producer_gets_a_new_id_regardless_of_its_previous_id() {
     let (_broker, mut kafka) = start().await;
     let mut ids = std::collections::HashSet::new();
     for had in [-1, 0, 0, 77] {
@@ -100,9 +100,13 @@ async fn a_producer_gets_an_id_of_its_own_whatever_it_says_it_had() {
             producer_id: had,
             ..init_producer_id::Request::default()
         };
-        let told = kafka.ask(&asked, 5).await;
-        assert_eq!((told.error_code, told.producer_epoch), (0, 0), "{had}");
-        assert!(told.producer_id > 0 && ids.insert(told.producer_id));
+        let response = kafka.call(&asked, 5).await;
+        assert_eq!(
+            (response.error_code, response.producer_epoch),
+            (0, 0),
+            "{had}"
+        );
+        assert!(response.producer_id > 0 && ids.insert(response.producer_id));
     }
 }
 
@@ -113,9 +117,9 @@ async fn a_fetch_session_names_what_has_changed() {
     kafka.put("t", batch(&["a"], None)).await;
     let mut all = from_offsets("t", &[(0, 0), (1, 0), (2, 0)]);
     all.session_epoch = 0;
-    let told = kafka.ask(&all, 12).await;
-    assert_eq!(read(&told).len(), 3, "the first answer has all of them");
-    let id = told.session_id;
+    let response = kafka.call(&all, 12).await;
+    assert_eq!(read(&response).len(), 3, "the first answer has all of them");
+    let id = response.session_id;
     assert!(id != 0);
     let next = |epoch, offsets: &[(i32, i64)]| fetch::Request {
         session_id: id,
@@ -123,45 +127,45 @@ async fn a_fetch_session_names_what_has_changed() {
         ..from_offsets("t", offsets)
     };
     // The client did not advance its offset, so the records are sent again.
-    let values = |told: &fetch::Response| read(told).concat_values();
-    assert_eq!(values(&kafka.ask(&next(1, &[]), 12).await), ["a"]);
-    assert!(read(&kafka.ask(&next(2, &[(0, 1)]), 12).await).is_empty());
+    let values = |response: &fetch::Response| read(response).concat_values();
+    assert_eq!(values(&kafka.call(&next(1, &[]), 12).await), ["a"]);
+    assert!(read(&kafka.call(&next(2, &[(0, 1)]), 12).await).is_empty());
     kafka.put("t", batch(&["b"], None)).await;
-    let told = kafka.ask(&next(3, &[]), 12).await;
-    assert_eq!(read(&told), [(0, 0, vec!["b".to_owned()])]);
+    let response = kafka.call(&next(3, &[]), 12).await;
+    assert_eq!(read(&response), [(0, 0, vec!["b".to_owned()])]);
     let mut without = next(4, &[]);
     without.forgotten_topics_data = vec![fetch::ForgottenTopic {
         topic: "t".to_owned(),
         partitions: vec![0],
         ..Default::default()
     }];
-    assert!(read(&kafka.ask(&without, 12).await).is_empty());
-    let wrong = kafka.ask(&next(9, &[]), 12).await;
+    assert!(read(&kafka.call(&without, 12).await).is_empty());
+    let wrong = kafka.call(&next(9, &[]), 12).await;
     assert_eq!(wrong.error_code, Code::InvalidFetchSessionEpoch.number());
-    let gone = kafka.ask(&next(5, &[]), 12).await;
+    let gone = kafka.call(&next(5, &[]), 12).await;
     assert_eq!(gone.error_code, Code::FetchSessionIdNotFound.number());
 }
 
 /// Java clients list a partition again only when its parameters change.
 #[tokio::test]
-async fn what_a_session_was_refused_once_comes_when_it_is_there() {
+async fn a_fetch_session_serves_a_topic_that_is_created_later() {
     let (broker, mut kafka) = start().await;
     let mut all = from_offsets("later", &[(0, 0)]);
     all.session_epoch = 0;
-    let told = kafka.ask(&all, 12).await;
+    let response = kafka.call(&all, 12).await;
     let unknown = Code::UnknownTopicOrPartition.number();
-    assert_eq!(read(&told)[0].1, unknown);
+    assert_eq!(read(&response)[0].1, unknown);
     let next = |epoch| fetch::Request {
-        session_id: told.session_id,
+        session_id: response.session_id,
         session_epoch: epoch,
         topics: Vec::new(),
         ..from_offsets("later", &[])
     };
-    assert_eq!(read(&kafka.ask(&next(1), 12).await)[0].1, unknown);
+    assert_eq!(read(&kafka.call(&next(1), 12).await)[0].1, unknown);
     broker.topic("later", 1, &[]).await;
     kafka.put("later", batch(&["a"], None)).await;
-    let told = kafka.ask(&next(2), 12).await;
-    assert_eq!(read(&told), [(0, 0, vec!["a".to_owned()])]);
+    let response = kafka.call(&next(2), 12).await;
+    assert_eq!(read(&response), [(0, 0, vec!["a".to_owned()])]);
 }
 
 trait Values {
@@ -185,10 +189,10 @@ async fn a_fetch_waits_for_news_and_no_longer_than_it_may() {
     kafka.send(&patient, 12).await;
     other.put("t", batch(&["news"], None)).await;
     assert_eq!(
-        read(&kafka.answer::<fetch::Request>().await).concat_values(),
+        read(&kafka.receive::<fetch::Request>().await).concat_values(),
         ["news"]
     );
-    let out = kafka.ask(&from_offsets("t", &[(0, 99)]), 12).await;
+    let out = kafka.call(&from_offsets("t", &[(0, 99)]), 12).await;
     let partition = &out.responses[0].partitions[0];
     assert_eq!(partition.error_code, Code::OffsetOutOfRange.number());
     // A one-byte limit still returns a whole batch, so that the client makes progress.
@@ -197,11 +201,14 @@ async fn a_fetch_waits_for_news_and_no_longer_than_it_may() {
         small.max_bytes,
         small.topics[0].partitions[0].partition_max_bytes,
     ) = (1, 1);
-    assert_eq!(read(&kafka.ask(&small, 12).await).concat_values(), ["news"]);
+    assert_eq!(
+        read(&kafka.call(&small, 12).await).concat_values(),
+        ["news"]
+    );
 }
 
 #[tokio::test]
-async fn places_are_found_by_time_and_by_epoch() {
+async fn offsets_are_found_by_time_and_by_epoch() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     kafka.put("t", batch(&["a", "b", "c"], None)).await;
@@ -217,9 +224,9 @@ async fn places_are_found_by_time_and_by_epoch() {
             }],
             ..list_offsets::Request::default()
         };
-        let told = kafka.ask(&request, 9).await;
-        let told = &told.topics[0].partitions[0];
-        (told.error_code, told.offset, told.timestamp)
+        let response = kafka.call(&request, 9).await;
+        let response = &response.topics[0].partitions[0];
+        (response.error_code, response.offset, response.timestamp)
     };
     assert_eq!(ask(-1).await, (0, 3, -1));
     assert_eq!(ask(-2).await, (0, 0, -1));
@@ -243,14 +250,14 @@ async fn places_are_found_by_time_and_by_epoch() {
             }],
             ..offset_for_leader_epoch::Request::default()
         };
-        let told = kafka.ask(&request, 4).await;
-        let told = &told.topics[0].partitions[0];
-        assert_eq!((told.leader_epoch, told.end_offset), end);
+        let response = kafka.call(&request, 4).await;
+        let response = &response.topics[0].partitions[0];
+        assert_eq!((response.leader_epoch, response.end_offset), end);
     }
 }
 
 #[tokio::test]
-async fn topics_are_created_for_who_asks_unless_somebody_objects() {
+async fn topics_are_auto_created_unless_disabled() {
     let (broker, mut kafka) = start().await;
     let made = kafka.topic("made").await;
     assert_eq!((made.error_code, made.partitions.len()), (0, 3));
@@ -268,16 +275,16 @@ async fn topics_are_created_for_who_asks_unless_somebody_objects() {
         ..metadata::Request::default()
     };
     let unknown = Code::UnknownTopicOrPartition.number();
-    assert_eq!(kafka.ask(&request, 12).await.topics[0].error_code, unknown);
+    assert_eq!(kafka.call(&request, 12).await.topics[0].error_code, unknown);
     let strict = TestBroker::with(|config| config.kafka.auto_create_topics = false).await;
     let mut kafka = Client::connect(strict.broker().kafka_addr().unwrap()).await;
     request.allow_auto_topic_creation = true;
-    assert_eq!(kafka.ask(&request, 12).await.topics[0].error_code, unknown);
+    assert_eq!(kafka.call(&request, 12).await.topics[0].error_code, unknown);
     drop(broker);
 }
 
 #[tokio::test]
-async fn who_asks_in_a_version_to_come_is_told_which_there_are() {
+async fn a_future_version_gets_the_supported_versions() {
     let (_broker, mut kafka) = start().await;
     // The request has an unknown format; the response uses version 0.
     let mut frame = vec![0, 0, 0, 20, 0, 18, 0, 99, 0, 0, 0, 1];
@@ -286,34 +293,38 @@ async fn who_asks_in_a_version_to_come_is_told_which_there_are() {
         .await
         .unwrap();
     let frame = kafka.frame().await.unwrap();
-    let (id, told) =
+    let (id, response) =
         timberline_kafka::frame::read_response::<api_versions::Request>(frame, 0).unwrap();
     let unsupported = Code::UnsupportedVersion.number();
-    assert_eq!((id, told.error_code), (1, unsupported));
-    let own = told.api_keys.iter().find(|one| one.api_key == 18).unwrap();
+    assert_eq!((id, response.error_code), (1, unsupported));
+    let own = response
+        .api_keys
+        .iter()
+        .find(|one| one.api_key == 18)
+        .unwrap();
     assert!(own.max_version >= 4);
     let again = api_versions::Request::default();
-    assert_eq!(kafka.ask(&again, own.max_version).await.error_code, 0);
+    assert_eq!(kafka.call(&again, own.max_version).await.error_code, 0);
 }
 
 /// If several partitions exceed the client's limit, each response has one batch, from each
 /// partition in turn.
 #[tokio::test]
-async fn only_the_first_batch_of_an_answer_may_be_too_large() {
+async fn only_the_first_batch_of_a_response_may_exceed_the_limit() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 3, &[]).await;
     let large = "x".repeat(10_000);
     for partition in 0..3 {
         let mut request = to_partition("t", batch(&[&large], None), -1);
         request.topic_data[0].partition_data[0].index = partition;
-        let told = kafka.ask(&request, 9).await;
-        assert_eq!(told.responses[0].partition_responses[0].error_code, 0);
+        let response = kafka.call(&request, 9).await;
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
     }
     let mut all = from_offsets("t", &[(0, 0), (1, 0), (2, 0)]);
     all.max_bytes = 1_000;
-    let told = read(&kafka.ask(&all, 12).await);
-    let with_records = told.iter().filter(|(.., values)| !values.is_empty());
-    assert_eq!(with_records.count(), 1, "{told:?}");
+    let response = read(&kafka.call(&all, 12).await);
+    let with_records = response.iter().filter(|(.., values)| !values.is_empty());
+    assert_eq!(with_records.count(), 1, "{response:?}");
 }
 
 #[tokio::test]
@@ -327,7 +338,7 @@ async fn a_topic_is_found_by_its_id_beside_an_empty_name() {
         }]),
         ..metadata::Request::default()
     };
-    let told = kafka.ask(&asked, 12).await;
-    assert_eq!(told.topics[0].error_code, 0);
-    assert_eq!(told.topics[0].name.as_deref(), Some("t"));
+    let response = kafka.call(&asked, 12).await;
+    assert_eq!(response.topics[0].error_code, 0);
+    assert_eq!(response.topics[0].name.as_deref(), Some("t"));
 }

@@ -34,7 +34,7 @@ pub(super) async fn start_with(broker: TestBroker) -> (TestBroker, Client) {
         coordinator_keys: vec![ID.to_owned()],
         ..find_coordinator::Request::default()
     };
-    while client.ask(&find, 4).await.coordinators[0].error_code != 0 {
+    while client.call(&find, 4).await.coordinators[0].error_code != 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     (broker, client)
@@ -65,7 +65,7 @@ impl Client {
             transaction_timeout_ms,
             ..init_producer_id::Request::default()
         };
-        self.ask(&request, 4).await
+        self.call(&request, 4).await
     }
 
     pub(super) async fn begin_producer(&mut self) -> Producer {
@@ -74,9 +74,9 @@ impl Client {
 
     pub(super) async fn begin_as(&mut self, id: &str, timeout_ms: i32) -> Producer {
         loop {
-            let told = self.init(id, timeout_ms).await;
-            match told.error_code {
-                0 => return (told.producer_id, told.producer_epoch),
+            let response = self.init(id, timeout_ms).await;
+            match response.error_code {
+                0 => return (response.producer_id, response.producer_epoch),
                 // The coordinator is loading, or completing an open transaction.
                 14..=16 | 51 => tokio::time::sleep(Duration::from_millis(10)).await,
                 code => panic!("{code}"),
@@ -105,14 +105,14 @@ impl Client {
             producer_epoch,
             topics: vec![topic],
         };
-        let told = self.ask(&request, 3).await;
-        told.results_by_topic[0].results_by_partition[0].partition_error_code
+        let response = self.call(&request, 3).await;
+        response.results_by_topic[0].results_by_partition[0].partition_error_code
     }
 
     pub(super) async fn write(&mut self, producer: Producer, base_sequence: i32) -> i16 {
         let request = writing(producer, base_sequence);
-        let told = self.ask(&request, 9).await;
-        told.responses[0].partition_responses[0].error_code
+        let response = self.call(&request, 9).await;
+        response.responses[0].partition_responses[0].error_code
     }
 
     async fn commit_offset_of(&mut self, (producer_id, producer_epoch): Producer) -> i16 {
@@ -128,7 +128,7 @@ impl Client {
             topics: vec![topic],
             ..txn_offset_commit::Request::default()
         };
-        self.ask(&request, 5).await.topics[0].partitions[0].error_code
+        self.call(&request, 5).await.topics[0].partitions[0].error_code
     }
 
     pub(super) async fn end(
@@ -142,7 +142,7 @@ impl Client {
             producer_epoch,
             committed,
         };
-        self.ask(&request, 3).await.error_code
+        self.call(&request, 3).await.error_code
     }
 
     /// A `read_committed` fetch of partition 0: the last stable offset, the first offsets of
@@ -152,12 +152,12 @@ impl Client {
             isolation_level: 1,
             ..from_offsets("t", &[(0, 0)])
         };
-        let mut told = self.ask(&request, 11).await;
-        let told = told.responses.remove(0).partitions.remove(0);
-        let aborted = told.aborted_transactions.unwrap_or_default();
-        let records = told.records.iter().flat_map(|records| &records.0);
+        let mut response = self.call(&request, 11).await;
+        let response = response.responses.remove(0).partitions.remove(0);
+        let aborted = response.aborted_transactions.unwrap_or_default();
+        let records = response.records.iter().flat_map(|records| &records.0);
         (
-            told.last_stable_offset,
+            response.last_stable_offset,
             aborted.iter().map(|one| one.first_offset).collect(),
             records.map(Bytes::len).sum::<usize>() > 0,
         )
@@ -179,21 +179,24 @@ async fn readers_of_committed_records_see_a_transaction_when_it_has_ended() {
         state_filters: vec!["Ongoing".to_owned(), "Odd".to_owned()],
         ..list_transactions::Request::default()
     };
-    let told = kafka.ask(&list, 1).await;
-    assert_eq!(told.unknown_state_filters, ["Odd"]);
-    assert_eq!(told.transaction_states[0].transactional_id, ID);
+    let response = kafka.call(&list, 1).await;
+    assert_eq!(response.unknown_state_filters, ["Odd"]);
+    assert_eq!(response.transaction_states[0].transactional_id, ID);
     let describe = describe_transactions::Request {
         transactional_ids: vec![ID.to_owned(), "nobody".to_owned()],
     };
-    let told = kafka.ask(&describe, 0).await.transaction_states;
-    let topics = &told[0].topics;
+    let response = kafka.call(&describe, 0).await.transaction_states;
+    let topics = &response[0].topics;
     assert_eq!(
         (topics[0].topic.as_str(), &topics[0].partitions),
         ("t", &vec![0])
     );
-    assert_eq!((told[0].producer_id, told[0].producer_epoch), producer);
+    assert_eq!(
+        (response[0].producer_id, response[0].producer_epoch),
+        producer
+    );
     let unknown = Code::TransactionalIdNotFound.number();
-    assert_eq!(told[1].error_code, unknown);
+    assert_eq!(response[1].error_code, unknown);
 
     assert_eq!(kafka.end(producer, true).await, 0);
     assert_eq!(kafka.committed().await, (2, vec![], true));
@@ -201,7 +204,7 @@ async fn readers_of_committed_records_see_a_transaction_when_it_has_ended() {
         duration_filter: 0,
         ..list_transactions::Request::default()
     };
-    assert_eq!(kafka.ask(&long, 1).await.transaction_states.len(), 0);
+    assert_eq!(kafka.call(&long, 1).await.transaction_states.len(), 0);
 
     // The next transaction is aborted, and fetch responses identify the records to skip.
     assert_eq!(kafka.add(producer, 0).await, 0);
@@ -243,16 +246,16 @@ async fn partitions_of_one_request_join_a_transaction_together() {
     let unknown = Code::UnknownTopicOrPartition.number();
     // Only the newer version adds partition 1 by itself.
     for (version, code) in [(11, Code::TransactionAbortable.number()), (12, 0)] {
-        let told = kafka.ask(&request, version).await;
-        let told = told.responses[0].partition_responses.iter();
-        let codes: Vec<i16> = told.map(|one| one.error_code).collect();
+        let response = kafka.call(&request, version).await;
+        let response = response.responses[0].partition_responses.iter();
+        let codes: Vec<i16> = response.map(|one| one.error_code).collect();
         assert_eq!(codes, [code, code, unknown]);
     }
     let describe = describe_transactions::Request {
         transactional_ids: vec![ID.to_owned()],
     };
-    let told = kafka.ask(&describe, 0).await.transaction_states;
-    assert_eq!(told[0].topics[0].partitions, [0, 1]);
+    let response = kafka.call(&describe, 0).await.transaction_states;
+    assert_eq!(response[0].topics[0].partitions, [0, 1]);
     assert_eq!(kafka.end(producer, true).await, 0);
     assert_eq!(kafka.committed().await, (2, vec![], true));
 }
@@ -288,7 +291,7 @@ async fn fill_coordinator(disk: &FaultDisk, kafka: &mut Client, id: &str) {
     let describe = describe_transactions::Request {
         transactional_ids: vec![id.to_owned()],
     };
-    succeeds(async || kafka.ask(&describe, 0).await.transaction_states[0].error_code).await;
+    succeeds(async || kafka.call(&describe, 0).await.transaction_states[0].error_code).await;
 }
 
 pub(super) async fn succeeds(mut call: impl AsyncFnMut() -> i16) {
@@ -403,7 +406,7 @@ async fn a_timeout_fences_the_producer() {
     })
     .await;
     for version in [7, 11, 12] {
-        let response = kafka.ask(&writing(producer, 0), version).await;
+        let response = kafka.call(&writing(producer, 0), version).await;
         let code = response.responses[0].partition_responses[0].error_code;
         assert_eq!(code, Code::InvalidProducerEpoch.number(), "v{version}");
     }
@@ -430,7 +433,7 @@ async fn a_producer_continues_after_its_state_in_a_partition_expired() {
     };
     for sequence in 0..2 {
         until("no producer state", async || {
-            let response = kafka.ask(&describe, 0).await;
+            let response = kafka.call(&describe, 0).await;
             let producers = &response.topics[0].partitions[0].active_producers;
             producers.is_empty().then_some(())
         })

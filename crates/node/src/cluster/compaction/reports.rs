@@ -7,17 +7,17 @@ use timberline_proto::internal as pb;
 use timberline_storage::{CompactionReport, CompactionState, ReplicaId};
 
 use crate::core::Core;
-use crate::peer::question;
+use crate::peer::internal_request;
 
 /// The request's method name.
 pub(crate) const REPORTS: &str = "internal.CompactionReports";
 
 /// Maximum replicas per request, so that the response fits in one message.
 const REPLICAS_MAX: usize = 4096;
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches a broker's reports for these replicas, stopping at the first failure.
-pub(super) async fn ask(
+pub(super) async fn fetch(
     core: &Core,
     broker: i32,
     replicas: &[u64],
@@ -30,10 +30,10 @@ pub(super) async fn ask(
         let request = pb::CompactionReportsRequest {
             replicas: some.to_vec(),
         };
-        let answer = peers.ask_within(
+        let answer = peers.request_within(
             broker,
-            question(REPORTS, request.encode_to_vec().into()),
-            ANSWER_WITHIN,
+            internal_request(REPORTS, request.encode_to_vec().into()),
+            RESPONSE_TIMEOUT,
         );
         let Ok(Ok(answer)) = answer.await.map(pb::CompactionReportsResponse::decode) else {
             break;
@@ -47,7 +47,7 @@ pub(super) async fn ask(
 }
 
 /// Handles another broker's request for compaction reports.
-pub(crate) fn answer(
+pub(crate) fn respond(
     core: &Core,
     wanted: &pb::CompactionReportsRequest,
 ) -> pb::CompactionReportsResponse {

@@ -9,10 +9,10 @@ use timberline_storage::{Log, LogConfig, ReplicaId, ReplicaSpec};
 use uuid::Uuid;
 
 use super::Backend;
-use super::planted::Bug;
+use super::injected::Bug;
 use crate::Error;
-use crate::metadata::committed::bury;
-use crate::metadata::group::{found_group, open_group, trust};
+use crate::metadata::committed::delete_replica;
+use crate::metadata::group::{bootstrap_group, open_group, trust};
 use crate::metadata::recover;
 use crate::partition::{Partition, TopicHandle};
 use timberline_state::metadata::table::{self, Topic};
@@ -184,7 +184,7 @@ impl Backend {
         let is_founder = founders.iter().any(|member| member.node == replica);
         let mut begun = Ok(());
         if partition.founding && is_founder {
-            begun = found_group(&log, founders.clone(), topic.created_at_ms);
+            begun = bootstrap_group(&log, founders.clone(), topic.created_at_ms);
         }
         if let Some(recovery) = recovery {
             begun = begun.and_then(|()| recover::begin(&log, &recovery, self.broker_id));
@@ -220,9 +220,9 @@ impl Backend {
     /// Creates a missing replica.
     fn make(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>, Error> {
         let log = self.store.create_replica(spec, config)?;
-        let doubt = self.doubt.as_ref();
+        let doubt = self.possible_loss.as_ref();
         if let Some(doubt) = doubt.filter(|doubt| spec.replica.0 < doubt.below) {
-            log.mark_tail_lost(doubt.why.to_string());
+            log.mark_tail_lost(doubt.reason.to_string());
         }
         Ok(log)
     }
@@ -292,13 +292,13 @@ impl Backend {
         {
             handle.set(number, None);
         }
-        self.bury_when_released(replica);
+        self.delete_when_released(replica);
     }
 
-    pub(super) fn bury_when_released(&self, replica: ReplicaId) {
+    pub(super) fn delete_when_released(&self, replica: ReplicaId) {
         let (store, committed) = (self.store.clone(), Arc::clone(&self.committed));
         // Appends may be in progress, so delete only after the shard has released the replica.
-        let then = Box::new(move || bury(&store, &committed, replica));
+        let then = Box::new(move || delete_replica(&store, &committed, replica));
         self.shards.release(replica, then);
     }
 
@@ -322,7 +322,7 @@ impl Backend {
         };
         self.cluster.forget(topic.id);
         for partition in handle.hosted() {
-            self.bury_when_released(partition.replica);
+            self.delete_when_released(partition.replica);
         }
     }
 }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::Backend;
 use crate::Error;
-use crate::metadata::images::{self, is_long};
+use crate::metadata::snapshots::{self, is_long};
 
 /// Whether the error means missing entries that a peer or snapshot can replace.
 pub(super) fn is_missing(error: &Error) -> bool {
@@ -33,7 +33,7 @@ impl Backend {
         if !matches!(&replayed, Err(error) if is_missing(error)) {
             return replayed;
         }
-        let image = images::begin(&self.log)?;
+        let image = snapshots::begin(&self.log)?;
         if image <= self.next_index {
             return replayed;
         }
@@ -49,10 +49,10 @@ impl Backend {
     }
 
     /// Replays the log starting at a snapshot.
-    pub(super) fn replay_from(&mut self, image: u64, reconcile: bool) -> Result<(), Error> {
-        let before = std::mem::replace(&mut self.next_index, image);
+    pub(super) fn replay_from(&mut self, snapshot: u64, reconcile: bool) -> Result<(), Error> {
+        let before = std::mem::replace(&mut self.next_index, snapshot);
         let replayed = self.replay(reconcile);
-        if self.next_index == image {
+        if self.next_index == snapshot {
             // The snapshot itself was not applied.
             self.next_index = before;
         }
@@ -98,7 +98,7 @@ impl Backend {
     /// tombstone.
     fn let_go(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         match self.committed.may_delete(&self.store, replica) {
-            true => self.bury_when_released(replica),
+            true => self.delete_when_released(replica),
             false => self.retire_replica(topic, number, replica),
         }
     }
@@ -113,7 +113,7 @@ impl Backend {
     /// Deletes segments that a snapshot covers, once all brokers support that. A removed broker
     /// keeps the entries that record its removal.
     pub(in crate::metadata) fn cut(&self) {
-        let Some(index) = self.committed.images.lock().cut() else {
+        let Some(index) = self.committed.snapshots.lock().cut() else {
             return;
         };
         let may_cut = {

@@ -6,8 +6,8 @@
 //!   that the simulator must find.
 
 mod host;
+pub(super) mod injected;
 mod jump;
-pub(super) mod planted;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use timberline_consensus::{NodeId, Timing};
 use timberline_proto::internal as pb;
 use timberline_storage::{EntryKind, EntryRef, Log, ReplicaId, Store};
 
-use self::planted::Bug;
-use super::committed::{Committed, bury};
+use self::injected::Bug;
+use super::committed::{Committed, delete_replica};
 use super::group::{open_group, trust};
-use super::images;
 use super::regain;
+use super::snapshots;
 use super::waiting::TRY_EVERY;
 use crate::Error;
 use crate::events::Followed;
@@ -83,13 +83,13 @@ pub(crate) struct Backend {
     /// Whether replicas may be created ([`Committed::admit`]).
     pub(crate) is_admitted: bool,
     /// Missing replicas that may have existed in this directory before.
-    pub(crate) doubt: Option<Doubt>,
-    pub(crate) planted: Option<Bug>,
+    pub(crate) possible_loss: Option<PossiblyLost>,
+    pub(crate) injected_bug: Option<Bug>,
 }
 
 /// Replicas that the directory should have, and may have lost.
-pub(crate) struct Doubt {
-    why: Arc<str>,
+pub(crate) struct PossiblyLost {
+    reason: Arc<str>,
     /// Replicas with this ID or higher are new.
     below: u64,
 }
@@ -113,7 +113,7 @@ impl Backend {
             // The only voter is a majority, so every recovered entry is committed.
             self.log.commit_to(self.log.last_index());
         }
-        let replayed = match images::begin(&self.log)? {
+        let replayed = match snapshots::begin(&self.log)? {
             1 => self.replay(false),
             image => self.replay_from(image, false),
         };
@@ -167,7 +167,7 @@ impl Backend {
             let is_lossy =
                 table.brokers().is_empty() || self.committed.lacks_entries.load(Ordering::Relaxed);
             match is_lossy && self.is_only_member() {
-                true => regain::image(&table, on_disk, self.broker_id),
+                true => regain::rebuild_snapshot(&table, on_disk, self.broker_id),
                 false => None,
             }
         };
@@ -191,7 +191,7 @@ impl Backend {
     }
 
     /// Quarantines replicas that no topic claims. The table may lag after a crash, so deletion and
-    /// reporting wait until it is confirmed ([`Committed::carry_out`]).
+    /// reporting wait until it is confirmed ([`Committed::delete_obsolete`]).
     fn settle_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
         for (replica, log) in on_disk {
             let spec = log.spec();
@@ -201,7 +201,7 @@ impl Backend {
         }
         if self.has(Bug::DeleteUnknown) {
             for replica in on_disk.keys() {
-                bury(&self.store, &self.committed, *replica);
+                delete_replica(&self.store, &self.committed, *replica);
             }
         }
     }
@@ -213,8 +213,8 @@ impl Backend {
         }
         self.is_admitted = true;
         let below = self.committed.table.read().next_replica_id();
-        let doubt = self.committed.doubted();
-        self.doubt = doubt.map(|why| Doubt { why, below });
+        let doubt = self.committed.stale_reason();
+        self.possible_loss = doubt.map(|why| PossiblyLost { reason: why, below });
         self.host_all();
     }
 
@@ -244,7 +244,7 @@ impl Backend {
                 true => self.next_index,
                 false => u64::MAX,
             };
-            followed.look(&self.committed.table.read(), self.cluster.events());
+            followed.record_changes(&self.committed.table.read(), self.cluster.events());
             self.publish();
         }
     }
@@ -267,7 +267,7 @@ impl Backend {
     }
 
     fn has(&self, bug: Bug) -> bool {
-        self.planted == Some(bug)
+        self.injected_bug == Some(bug)
     }
 
     fn topics(&self) -> Vec<Arc<Topic>> {
@@ -409,7 +409,7 @@ impl Backend {
         }
         let applied = self.committed.table.write().apply(index, &command);
         let is_image = applied == Ok(Effect::Replaced);
-        self.committed.images.lock().note(index, bytes, is_image);
+        self.committed.snapshots.lock().note(index, bytes, is_image);
         match applied {
             Ok(effect) => Ok(Some(effect)),
             Err(Rejected::UnknownKind) => Err(Error::Metadata(format!(

@@ -8,7 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::super::hello::{VERSION_MAX, VERSION_MIN};
-use super::support::{CLUSTER, Node, beat, commits, pair};
+use super::support::{CLUSTER, Node, commits, heartbeat, pair};
 use super::*;
 
 fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
@@ -19,11 +19,11 @@ fn hello(broker_id: i32, receiver: i32) -> pb::PeerHello {
         directory: identity.directory,
         boot: identity.boot,
         boot_id: identity.boot_id,
-        recovered_cycle: 0,
+        recovered_group_commit: 0,
         is_older: false,
         rack: String::new(),
         address: String::new(),
-        lane: LaneId::Prompt,
+        lane: LaneId::Priority,
     }
     .to_wire(receiver, VERSION_MAX)
 }
@@ -47,7 +47,7 @@ fn batch(bytes: impl Into<bytes::Bytes>) -> pb::PeerMessage {
 /// A raw stream that the test writes directly.
 struct Raw {
     messages: mpsc::Sender<pb::PeerMessage>,
-    answers: Streaming<pb::PeerAnswer>,
+    responses: Streaming<pb::PeerAnswer>,
 }
 
 impl Raw {
@@ -63,12 +63,15 @@ impl Raw {
             .exchange(ReceiverStream::new(stream))
             .await?
             .into_inner();
-        Ok(Raw { messages, answers })
+        Ok(Raw {
+            messages,
+            responses: answers,
+        })
     }
 
     /// Reads the next response.
-    async fn answer(&mut self) -> pb::peer_answer::Answer {
-        let answer = self.answers.message().await.unwrap();
+    async fn next_response(&mut self) -> pb::peer_answer::Answer {
+        let answer = self.responses.message().await.unwrap();
         answer.unwrap().answer.unwrap()
     }
 }
@@ -119,7 +122,7 @@ fn a_hello_out_of_form_is_refused_with_a_reason() {
         .block_on(Raw::open(&b.address, greeting(newer)))
         .ok()
         .unwrap();
-    match b.block_on(raw.answer()) {
+    match b.block_on(raw.next_response()) {
         pb::peer_answer::Answer::Accepted(accepted) => {
             assert_eq!((accepted.broker_id, accepted.version), (2, VERSION_MAX));
         }
@@ -146,14 +149,14 @@ fn a_stream_that_breaks_the_form_ends_and_others_go_on() {
     for (message, expected) in forged {
         let ended = b.block_on(async {
             let mut raw = Raw::open(&b.address, greeting(hello(3, 2))).await?;
-            raw.answer().await;
+            raw.next_response().await;
             raw.messages.send(message).await.unwrap();
-            raw.answers.message().await.map(|_| ())
+            raw.responses.message().await.map(|_| ())
         });
         assert_eq!(reason(&ended.unwrap_err()), Some(expected));
     }
     assert_eq!(b.peers.stats().malformed, count);
-    a.peers.send(2, vec![beat(1)]);
+    a.peers.send(2, vec![heartbeat(1)]);
     b.seen.wait("a message of a sound stream", |events| {
         (commits(events, 1) == [1]).then_some(())
     });
@@ -161,7 +164,7 @@ fn a_stream_that_breaks_the_form_ends_and_others_go_on() {
 }
 
 #[test]
-fn bytes_that_are_not_http_hurt_nobody() {
+fn non_http_bytes_do_not_affect_other_peers() {
     let (a, b) = pair();
     for bytes in [
         &b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..],
@@ -173,7 +176,7 @@ fn bytes_that_are_not_http_hurt_nobody() {
         // The broker closes the connection, with or without a response.
         let _ = socket.read_to_end(&mut Vec::new());
     }
-    a.peers.send(2, vec![beat(1)]);
+    a.peers.send(2, vec![heartbeat(1)]);
     b.seen.wait("a message", |events| {
         (commits(events, 1) == [1]).then_some(())
     });
@@ -184,16 +187,16 @@ fn a_message_over_the_bound_is_refused_by_its_length() {
     let b = Node::start(2);
     let code = b.block_on(async {
         let mut raw = Raw::open(&b.address, greeting(hello(1, 2))).await?;
-        raw.answer().await;
+        raw.next_response().await;
         let large = vec![0; limits::MESSAGE_BYTES_MAX + 1];
         raw.messages.send(batch(large)).await.unwrap();
-        raw.answers.message().await.map(|_| ())
+        raw.responses.message().await.map(|_| ())
     });
     assert_eq!(code.unwrap_err().code(), tonic::Code::OutOfRange);
 }
 
 #[test]
-fn a_newer_stream_takes_the_place_of_one_and_an_older_boot_is_refused() {
+fn a_newer_stream_replaces_the_old_one_and_an_older_boot_is_rejected() {
     use pb::peer_answer::Answer;
     let b = Node::start(2);
     let at_boot = |boot| pb::PeerHello {
@@ -205,21 +208,24 @@ fn a_newer_stream_takes_the_place_of_one_and_an_older_boot_is_refused() {
             .await
             .ok()
             .unwrap();
-        assert!(matches!(first.answer().await, Answer::Accepted(_)));
+        assert!(matches!(first.next_response().await, Answer::Accepted(_)));
         let mut second = Raw::open(&b.address, greeting(at_boot(5)))
             .await
             .ok()
             .unwrap();
-        assert!(matches!(second.answer().await, Answer::Accepted(_)));
-        assert!(matches!(first.answer().await, Answer::Goodbye(_)));
+        assert!(matches!(second.next_response().await, Answer::Accepted(_)));
+        assert!(matches!(first.next_response().await, Answer::Goodbye(_)));
         let older = Raw::open(&b.address, greeting(at_boot(4))).await;
         assert_eq!(reason(&older.err().unwrap()), Some(Reason::DuplicateBroker));
         let mut restarted = Raw::open(&b.address, greeting(at_boot(6)))
             .await
             .ok()
             .unwrap();
-        assert!(matches!(restarted.answer().await, Answer::Accepted(_)));
-        assert!(matches!(second.answer().await, Answer::Goodbye(_)));
+        assert!(matches!(
+            restarted.next_response().await,
+            Answer::Accepted(_)
+        ));
+        assert!(matches!(second.next_response().await, Answer::Goodbye(_)));
     });
 }
 
@@ -236,7 +242,7 @@ fn a_sender_that_never_reads_costs_nothing() {
             raw.messages.send(batch("")).await.unwrap();
         }
     });
-    a.peers.send(2, vec![beat(1)]);
+    a.peers.send(2, vec![heartbeat(1)]);
     b.seen.wait("a message", |events| {
         (commits(events, 1) == [1]).then_some(())
     });

@@ -19,7 +19,7 @@ use crate::metrics::Metrics;
 
 pub(super) const CLUSTER: &str = "c1";
 /// A test fails if it waits longer than this.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// An event that does not occur within this time is assumed never to occur.
 const SOON: Duration = Duration::from_millis(500);
 
@@ -28,10 +28,10 @@ pub(super) enum Event {
     Connected(i32),
     Lost(i32, bool),
     Unreachable(i32),
-    HasRoom(u16),
+    CapacityAvailable(u16),
     Message(i32, Box<Envelope>),
     Leaderships(i32, Vec<pb::Leadership>),
-    ShardBeats(i32, ShardBeats),
+    ShardHeartbeats(i32, ShardHeartbeats),
 }
 
 impl Event {
@@ -66,7 +66,7 @@ pub(super) fn commits(events: &[Event], group: u64) -> Vec<u64> {
 }
 
 /// A priority message of group 1.
-pub(super) fn beat(commit: u64) -> Envelope {
+pub(super) fn heartbeat(commit: u64) -> Envelope {
     Envelope {
         group: 1,
         from: 1,
@@ -106,7 +106,7 @@ pub(super) fn append(group: u64, commit: u64, bytes: usize) -> Envelope {
     Envelope {
         group,
         body: Body::Append(append),
-        ..beat(0)
+        ..heartbeat(0)
     }
 }
 
@@ -170,7 +170,7 @@ impl Recorder {
 
     /// Waits until the closure returns `Some` for the recorded events.
     pub(super) fn wait<T>(&self, what: &str, look: impl Fn(&[Event]) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut events = self.events.lock();
         loop {
             if let Some(found) = look(&events) {
@@ -215,8 +215,8 @@ impl PeerHandler for Recorder {
         self.changed.notify_all();
     }
 
-    fn shard_beats(&self, from: i32, beats: ShardBeats) {
-        self.record(Event::ShardBeats(from, beats));
+    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats) {
+        self.record(Event::ShardHeartbeats(from, beats));
     }
 
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>) {
@@ -235,8 +235,8 @@ impl PeerHandler for Recorder {
         self.record(Event::Unreachable(broker));
     }
 
-    fn has_room(&self, shard: u16) {
-        self.record(Event::HasRoom(shard));
+    fn capacity_available(&self, shard: u16) {
+        self.record(Event::CapacityAvailable(shard));
     }
 
     async fn takes_entries(&self) {
@@ -283,7 +283,7 @@ pub(super) struct Serving(mpsc::Receiver<()>);
 impl Serving {
     pub(super) fn wait_end(&self) {
         // A disconnect also means that the task ended, since it owned the sender.
-        let timed_out = self.0.recv_timeout(PATIENCE) == Err(mpsc::RecvTimeoutError::Timeout);
+        let timed_out = self.0.recv_timeout(TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout);
         assert!(!timed_out, "the listener goes on");
     }
 }
@@ -306,7 +306,7 @@ impl Node {
             directory: Uuid::from_u128(broker_id as u128),
             boot: 1,
             boot_id: 0,
-            recovered_cycle: 0,
+            recovered_group_commit: 0,
             address: String::new(),
             listener: ([127, 0, 0, 1], 0).into(),
             version: VERSION_MAX,
@@ -379,7 +379,7 @@ impl Node {
     /// Stops everything at once, like a process crash.
     pub(super) fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_timeout(PATIENCE);
+            runtime.shutdown_timeout(TIMEOUT);
         }
     }
 
@@ -406,7 +406,7 @@ impl Node {
 
     /// Polls until a link reaches the desired state, because not every state change emits an event.
     pub(super) fn wait_state<T>(&self, broker: i32, look: impl Fn(PeerState) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let state = self.peers.state(broker).unwrap();
             if let Some(found) = look(state.clone()) {
@@ -418,21 +418,21 @@ impl Node {
     }
 
     pub(super) fn wait_connected(&self, broker: i32) {
-        self.wait_state(broker, |state| (state.prompt && state.bulk).then_some(()));
+        self.wait_state(broker, |state| (state.priority && state.bulk).then_some(()));
     }
 
     /// Waits until a reconnect attempt has failed on both the priority and the bulk connection.
     pub(super) fn wait_down(&self, broker: i32) {
         let links = self.peers.shared.links.load();
         let link = &links[&broker];
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let is_down = |line: &super::super::link::Line| {
             line.last_error
                 .lock()
                 .as_ref()
                 .is_some_and(|error| error.message.contains("refused"))
         };
-        while !(is_down(&link.prompt) && is_down(&link.bulk)) {
+        while !(is_down(&link.priority) && is_down(&link.bulk)) {
             assert!(Instant::now() < deadline, "not down");
             std::thread::yield_now();
         }

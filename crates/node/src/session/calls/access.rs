@@ -20,7 +20,7 @@ const SHOWN_MAX: usize = 20;
 ///
 /// # Errors
 /// `UNSUPPORTED_VERSION`, naming a broker that is too old.
-async fn begin(
+async fn enable_feature(
     session: &Session,
     plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
 ) -> Result<(), ApiError> {
@@ -42,7 +42,7 @@ pub(super) async fn alter_user(
     request: v1::AlterUserRequest,
 ) -> Result<v1::AlterUserResponse, ApiError> {
     let plan = |table: &_| plan::alter_user(table, &request);
-    begin(session, plan).await?;
+    enable_feature(session, plan).await?;
     let metadata = &session.core().metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterUserResponse {})
@@ -52,7 +52,7 @@ pub(super) async fn list_users(
     session: &Session,
     _: v1::ListUsersRequest,
 ) -> Result<v1::ListUsersResponse, ApiError> {
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let rights = session.core().metadata.rights();
     let users = rights.access().users.iter().map(|(name, user)| UserInfo {
         name: name.clone(),
@@ -75,7 +75,7 @@ pub(super) async fn alter_acls(
     request: v1::AlterAclsRequest,
 ) -> Result<v1::AlterAclsResponse, ApiError> {
     let plan = |table: &_| plan::alter_acls(table, &request);
-    begin(session, plan).await?;
+    enable_feature(session, plan).await?;
     let metadata = &session.core().metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterAclsResponse {})
@@ -85,7 +85,7 @@ pub(super) async fn list_acls(
     session: &Session,
     _: v1::ListAclsRequest,
 ) -> Result<v1::ListAclsResponse, ApiError> {
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let rights = session.core().metadata.rights();
     Ok(v1::ListAclsResponse {
         acls: rights.access().acls.iter().map(Acl::to_proto).collect(),
@@ -97,7 +97,7 @@ pub(super) async fn alter_quota(
     request: v1::AlterQuotaRequest,
 ) -> Result<v1::AlterQuotaResponse, ApiError> {
     let plan = |table: &_| plan::alter_quota(table, request.quota.as_ref());
-    begin(session, plan).await?;
+    enable_feature(session, plan).await?;
     let metadata = &session.core().metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterQuotaResponse {})
@@ -107,7 +107,7 @@ pub(super) async fn list_quotas(
     session: &Session,
     _: v1::ListQuotasRequest,
 ) -> Result<v1::ListQuotasResponse, ApiError> {
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let rights = session.core().metadata.rights();
     let quotas = rights.access().quotas.iter();
     Ok(v1::ListQuotasResponse {
@@ -131,7 +131,7 @@ pub(super) async fn explain(
     if request.user.is_empty() {
         return Err(unset("user"));
     }
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let rights = session.core().metadata.rights();
     let question = AccessRequest {
         user: &request.user,
@@ -159,7 +159,7 @@ pub(super) async fn explain(
         }
         Decision::Denied(None) => (None, format!("no ACL lets {user} {question}")),
     };
-    if let (None, Some(host)) = (&acl, elsewhere(&rights, &question)) {
+    if let (None, Some(host)) = (&acl, allowed_host(&rights, &question)) {
         why.push_str(&format!(", except from {host}"));
     }
     if !control.is_enforced() {
@@ -201,7 +201,7 @@ pub(in crate::session) fn subject(request: &dyn Any) -> String {
 }
 
 /// If the request names no host, finds one from which the operation would be allowed.
-fn elsewhere<'a>(rights: &'a AclIndex, question: &AccessRequest<'_>) -> Option<&'a str> {
+fn allowed_host<'a>(rights: &'a AclIndex, question: &AccessRequest<'_>) -> Option<&'a str> {
     if !question.host.is_empty() {
         return None;
     }

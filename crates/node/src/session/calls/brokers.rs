@@ -23,7 +23,7 @@ const METADATA_NAME: &str = "(the cluster's metadata)";
 /// Maximum damaged groups per response.
 const DAMAGED_GROUPS_MAX: usize = 100;
 /// How long producer evictions are reported after the last one.
-const FORGOTTEN_TOLD_MS: i64 = 600_000;
+const EVICTION_REPORT_MS: i64 = 600_000;
 /// Maximum at-risk partitions per response.
 const AT_RISK_MAX: usize = 1000;
 
@@ -59,17 +59,21 @@ pub(super) async fn cluster_info(
     _: v1::ClusterInfoRequest,
 ) -> Result<v1::ClusterInfoResponse, ApiError> {
     let core = session.core();
-    core.nearly_certain().await;
+    core.try_confirm_metadata().await;
     let table = core.metadata.table();
     let cluster = describe_cluster(session, &table);
     let stats = core.store.stats();
-    let groups = session.node.coordinators.troubles();
+    let groups = session.node.coordinators.problems();
     let damaged = groups.damaged.iter().take(DAMAGED_GROUPS_MAX);
     let damaged: Vec<String> = damaged.map(ToString::to_string).collect();
     let now_ms = core.clock.now_ms();
     let last_ms = stats.producer_dropped_ms;
-    let is_told = last_ms.is_some_and(|at| now_ms.saturating_sub(at) <= FORGOTTEN_TOLD_MS);
-    let forgotten = if is_told { stats.producers_dropped } else { 0 };
+    let is_recent = last_ms.is_some_and(|at| now_ms.saturating_sub(at) <= EVICTION_REPORT_MS);
+    let evicted = if is_recent {
+        stats.producers_dropped
+    } else {
+        0
+    };
     let brokers = cluster
         .brokers
         .iter()
@@ -84,7 +88,7 @@ pub(super) async fn cluster_info(
         damaged_partitions: Some(core.metadata.partition_counts().1 as i32),
         damaged_groups: damaged.clone(),
         unreadable_group_partitions: groups.broken.clone(),
-        producers_forgotten: forgotten as i64,
+        producers_forgotten: evicted as i64,
         not_ready: core.not_ready_while_serving().unwrap_or_default(),
         warnings: [
             core.lifecycle.warnings.all(),
@@ -178,7 +182,7 @@ pub(super) async fn can_stop(
     request: v1::CanStopRequest,
 ) -> Result<v1::CanStopResponse, ApiError> {
     let core = session.core();
-    core.nearly_certain().await;
+    core.try_confirm_metadata().await;
     let table = core.metadata.table();
     plan::known_broker(&table, request.broker_id)?;
     // The leader may not have noticed yet that a broker is offline.

@@ -15,7 +15,7 @@ use crate::core::Core;
 use crate::debug::{is_secret, without_userinfo};
 use crate::partition::{Ends, Signal};
 use crate::refusals;
-use crate::session::reader::{Isolation, Reader, Reading};
+use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Operation, Session, blocking};
 
 /// Maximum replicas per response.
@@ -147,8 +147,8 @@ pub(super) async fn browse(
     let partition = session.core().readable(&topic, request.partition)?;
     let ends = partition.settled_ends()?;
     let log = Arc::clone(&partition.log);
-    let from = blocking(move || begin(&log, ends, request.from)).await??;
-    let reading = Reading {
+    let from = blocking(move || start_offset(&log, ends, request.from)).await??;
+    let reading = ReadOptions {
         offset: from,
         any_replica: false,
         isolation: Isolation::Uncommitted,
@@ -162,14 +162,14 @@ pub(super) async fn browse(
     };
     let wanted = usize::try_from(request.records).unwrap_or(0);
     let prefix = usize::try_from(request.prefix_bytes).unwrap_or(0);
-    let (began, bell) = (Instant::now(), Signal::new());
+    let (began, signal) = (Instant::now(), Signal::new());
     let mut bytes = 0;
     while found.records.len() < wanted
         && found.next_offset < ends.high_watermark
         && bytes < LIST_BYTES_MAX
         && began.elapsed() < LIST_TIME_MAX
     {
-        let batches = match reader.there(READ_BYTES, &bell).await {
+        let batches = match reader.read_available(READ_BYTES, &signal).await {
             Ok(Some(batches)) => batches,
             Ok(None) => break,
             // Return the records before the damage. The next request reports the error.
@@ -189,7 +189,7 @@ pub(super) async fn browse(
 }
 
 /// Resolves a listing's start offset. Blocking.
-fn begin(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError> {
+fn start_offset(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError> {
     let (start, end) = (ends.log_start, ends.high_watermark);
     Ok(match from {
         Some(From::Offset(offset)) if offset < start || offset > end => {

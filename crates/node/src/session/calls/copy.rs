@@ -7,7 +7,7 @@ use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use tokio::sync::oneshot;
 
 use crate::refusals;
-use crate::session::{AnswerTo, Flow, Operation, Sending, Session};
+use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
 /// Maximum batches per call.
 const BATCHES_MAX: usize = 4096;
@@ -17,8 +17,8 @@ pub(super) async fn append(
     request: AppendCopyRequest,
 ) -> Result<AppendCopyResponse, ApiError> {
     let core = session.core();
-    session.settle(Flow::Produce, "").await;
-    session.pace(Flow::Produce, "", request.encoded_len());
+    session.await_quota(Flow::Produce, "").await;
+    session.charge_quota(Flow::Produce, "", request.encoded_len());
     if !(1..=BATCHES_MAX).contains(&request.batches.len()) {
         return Err(ApiError::invalid(
             "batches",
@@ -27,7 +27,7 @@ pub(super) async fn append(
     }
     let is_allowed = || core.metadata.table().feature_level() >= COMPACTION_LEVEL;
     if !is_allowed() {
-        session.certain().await?;
+        session.confirm_metadata().await?;
     }
     if !is_allowed() {
         let why = format!(
@@ -37,7 +37,8 @@ pub(super) async fn append(
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
     let partition = core.led(&topic, request.partition)?;
-    let check = |batch| core.check_batch(&topic.config.load(), batch, Sending::AtItsOffset);
+    let check =
+        |batch| core.check_batch(&topic.config.load(), batch, ProduceMode::AtOriginalOffset);
     let batches = request
         .batches
         .into_iter()
@@ -57,8 +58,8 @@ pub(super) async fn append(
             core.tracing.arrived(),
             &topic,
             &partition,
-            (batch, Sending::AtItsOffset),
-            AnswerTo::Call(sender),
+            (batch, ProduceMode::AtOriginalOffset),
+            ReplyTo::Call(sender),
         )?;
         outcomes.push(outcome);
     }

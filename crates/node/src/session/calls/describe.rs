@@ -17,7 +17,7 @@ use crate::session::{Operation, Resource, Session};
 /// Maximum topics per request.
 const TOPICS_MAX: usize = 100_000;
 /// Maximum partitions per response. Clients of larger clusters must list their topics.
-const ANSWER_PARTITIONS_MAX: usize = 250_000;
+const RESPONSE_PARTITIONS_MAX: usize = 250_000;
 
 pub(super) async fn get_metadata(
     session: &Session,
@@ -26,19 +26,19 @@ pub(super) async fn get_metadata(
     let core = session.core();
     check_count(&request.topics)?;
     match request.no_topics {
-        true => core.nearly_certain().await,
-        false if request.topics.is_empty() => session.certain().await?,
+        true => core.try_confirm_metadata().await,
+        false if request.topics.is_empty() => session.confirm_metadata().await?,
         false if !all_known(core, &request.topics, request.partitions) => {
-            core.certain().await?;
+            core.await_current_metadata().await?;
         }
         // A known topic may have gained partitions, but leader discovery must not depend on a
         // controller.
-        false if !core.cluster.currency().is_current() => core.nearly_certain().await,
+        false if !core.cluster.currency().is_current() => core.try_confirm_metadata().await,
         false => {}
     }
-    let mut answer = metadata(session, &request.topics, request.no_topics)?;
-    answer.time_ms = core.clock.now_ms();
-    Ok(answer)
+    let mut response = metadata(session, &request.topics, request.no_topics)?;
+    response.time_ms = core.clock.now_ms();
+    Ok(response)
 }
 
 /// # Errors
@@ -87,7 +87,7 @@ pub(in crate::session) fn metadata(
     if no_topics {
         return Ok(response);
     }
-    let (found, mut unknown) = plan::resolve_all(&table, topics, ANSWER_PARTITIONS_MAX)?;
+    let (found, mut unknown) = plan::resolve_all(&table, topics, RESPONSE_PARTITIONS_MAX)?;
     for topic in found {
         if session.sees(&topic.name) {
             response.topics.push(describe_topic(core, topic));

@@ -13,29 +13,29 @@ use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::partition::Signal;
 use crate::refusals;
-use crate::session::hand_on::{LEADER_WAIT, leader_in};
-use crate::session::reader::{Isolation, Reader, Reading};
+use crate::session::forward::{LEADER_WAIT, leader_in};
+use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Flow, Operation, Session, blocking};
 
 const RECORDS_DEFAULT: usize = 1000;
 const RECORDS_MAX: usize = 1_000_000;
 const BYTES_DEFAULT: usize = 1 << 20;
 /// Fits gRPC's default 4 MiB receive limit, with room for framing.
-const BYTES_MAX_UNASKED: usize = 3 << 20;
+const BYTES_MAX_DEFAULT_LIMIT: usize = 3 << 20;
 const BYTES_MAX: usize = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy)]
-struct Wanted {
+struct FetchBounds {
     offset: i64,
     records: usize,
     bytes: usize,
     deadline: Instant,
 }
 
-fn wanted(request: &FetchOnceRequest) -> Result<Wanted, ApiError> {
+fn wanted(request: &FetchOnceRequest) -> Result<FetchBounds, ApiError> {
     let non_negative = |field: &str, value: i64| {
         usize::try_from(value).map_err(|_| ApiError::invalid(field, format!("{field} is negative")))
     };
@@ -45,12 +45,12 @@ fn wanted(request: &FetchOnceRequest) -> Result<Wanted, ApiError> {
     };
     let bytes = match non_negative("max_bytes", request.max_bytes)? {
         0 => BYTES_DEFAULT,
-        bytes if bytes <= BYTES_MAX_UNASKED => bytes,
+        bytes if bytes <= BYTES_MAX_DEFAULT_LIMIT => bytes,
         bytes => bytes.min(BYTES_MAX),
     };
     let wait = non_negative("max_wait_ms", request.max_wait_ms)?;
     non_negative("offset", request.offset)?;
-    Ok(Wanted {
+    Ok(FetchBounds {
         offset: request.offset,
         records,
         bytes,
@@ -63,12 +63,12 @@ pub(super) async fn fetch_once(
     session: &Session,
     request: FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
-    session.settle(Flow::Consume, "").await;
-    let answer = fetch(session, request).await?;
+    session.await_quota(Flow::Consume, "").await;
+    let response = fetch(session, request).await?;
     if !session.is_of_peer() {
-        session.pace(Flow::Consume, "", answer.encoded_len());
+        session.charge_quota(Flow::Consume, "", response.encoded_len());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn fetch(
@@ -84,16 +84,16 @@ async fn fetch(
         return Err(error);
     };
     let request = FetchOnceRequest {
-        max_bytes: request.max_bytes.min(BYTES_MAX_UNASKED as i64),
+        max_bytes: request.max_bytes.min(BYTES_MAX_DEFAULT_LIMIT as i64),
         ..request
     };
     // If too many polls are being forwarded, redirect the caller.
-    let Ok(_place) = core.polls_elsewhere.try_acquire() else {
+    let Ok(_permit) = core.polls_elsewhere.try_acquire() else {
         return Err(error);
     };
     let timeout = WAIT_MAX + LEADER_WAIT;
     let answer = tokio::select! {
-        answer = session.ask_leader((leader, &error), &request, timeout) => answer,
+        answer = session.forward_to_leader((leader, &error), &request, timeout) => answer,
         () = core.lifecycle.reached(Phase::Draining) => return Err(refusals::draining()),
     };
     // If this broker cannot reach the leader, redirect the caller.
@@ -111,7 +111,7 @@ async fn fetch_here(
     let mut wanted = wanted(request)?;
     wanted.bytes = wanted.bytes.min(session.fetch_bytes_max(""));
     let topic = session.topic(Operation::Read, request.topic.as_ref())?;
-    let reading = Reading {
+    let reading = ReadOptions {
         offset: wanted.offset,
         any_replica: false,
         isolation: match request.isolation() {
@@ -122,7 +122,7 @@ async fn fetch_here(
     let mut reader = Reader::new(core, &topic, request.partition, reading)?;
     let page = read(core, &mut reader, &wanted)
         .await
-        .map_err(|error| reader.refusal(error))?;
+        .map_err(|error| reader.client_error(error))?;
     let bytes = page.records.iter().map(|one| one.encoded_len() as u64);
     core.metrics.sent(page.records.len() as u64, bytes.sum());
     let ends = reader.ends();
@@ -136,17 +136,17 @@ async fn fetch_here(
 
 /// Reads records within the bounds, waiting until the deadline for the first. The first record is
 /// returned whatever its size.
-async fn read(core: &Core, reader: &mut Reader, wanted: &Wanted) -> Result<Page, ApiError> {
+async fn read(core: &Core, reader: &mut Reader, wanted: &FetchBounds) -> Result<Page, ApiError> {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
-    let bell = Signal::new();
+    let signal = Signal::new();
     let mut page = Page {
         records: Vec::new(),
         bytes: 0,
         next_offset: wanted.offset,
     };
     loop {
-        match reader.there(READ_BYTES, &bell).await {
+        match reader.read_available(READ_BYTES, &signal).await {
             Ok(Some(batches)) => {
                 let wanted = *wanted;
                 // Decompression must not block the network thread.
@@ -162,8 +162,8 @@ async fn read(core: &Core, reader: &mut Reader, wanted: &Wanted) -> Result<Page,
             }
             Ok(None) if page.next_offset > wanted.offset => return Ok(page),
             Ok(None) => tokio::select! {
-                rang = timeout_at(wanted.deadline, bell.wait()) => match rang {
-                    Ok(()) => drop(reader.rang()),
+                woken = timeout_at(wanted.deadline, signal.wait()) => match woken {
+                    Ok(()) => drop(reader.take_wakeup()),
                     Err(_) => return Ok(page),
                 },
                 () = &mut draining => return Err(refusals::draining()),
@@ -183,7 +183,7 @@ struct Page {
 
 impl Page {
     /// Adds batches to the page. Returns true when the page is full.
-    fn take_all(&mut self, batches: Vec<Bytes>, wanted: &Wanted) -> Result<bool, ApiError> {
+    fn take_all(&mut self, batches: Vec<Bytes>, wanted: &FetchBounds) -> Result<bool, ApiError> {
         for batch in batches {
             if self.take(batch, wanted)? {
                 return Ok(true);
@@ -193,7 +193,7 @@ impl Page {
     }
 
     /// Adds a batch's records to the page. Returns true when the page is full.
-    fn take(&mut self, batch: Bytes, wanted: &Wanted) -> Result<bool, ApiError> {
+    fn take(&mut self, batch: Bytes, wanted: &FetchBounds) -> Result<bool, ApiError> {
         let batch = Batch::parse(batch).map_err(|error| refusals::from_record(&error))?;
         if batch.header().is_control() {
             self.next_offset = batch.header().next_offset();

@@ -28,7 +28,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{internal as pb, v1};
 
 use self::Resource::{Cluster, Group, Named, Topic, TransactionalId, Visible};
-use super::hand_on::{decode, name_of};
+use super::forward::{decode, name_of};
 use super::{Call, Operation, Resource, Session};
 
 /// `change` calls modify metadata on the controller. `led` calls read state that only the

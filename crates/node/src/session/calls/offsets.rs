@@ -11,8 +11,8 @@ use timberline_proto::v1::{
 use timberline_state::metadata::table::id_bytes;
 
 use crate::refusals;
-use crate::session::certain::denies;
-use crate::session::hand_on::{LEADER_WAIT, leader_in};
+use crate::session::confirm::may_be_stale;
+use crate::session::forward::{LEADER_WAIT, leader_in};
 use crate::session::{Operation, Session, blocking};
 
 /// Maximum items per request.
@@ -34,60 +34,67 @@ pub(super) async fn list(
     }
     let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
     // Known partitions are served even if the metadata cannot be confirmed.
-    let doubt = match request.items.iter().all(known) {
+    let confirm_error = match request.items.iter().all(known) {
         true => None,
-        false => core.certain().await.err(),
+        false => core.await_current_metadata().await.err(),
     };
-    let unsure = session.unsure_ends(&request.items).await;
+    let unconfirmed = session.unconfirmed_ends(&request.items).await;
     let mut results = Vec::with_capacity(request.items.len());
-    let mut items = request.items.clone().into_iter().zip(unsure).peekable();
+    let mut items = request
+        .items
+        .clone()
+        .into_iter()
+        .zip(unconfirmed)
+        .peekable();
     while items.peek().is_some() {
         let chunk: Vec<_> = items.by_ref().take(ITEMS_PER_TASK).collect();
-        let (session, doubt) = (session.clone(), doubt.clone());
+        let (session, confirm_error) = (session.clone(), confirm_error.clone());
         let found = blocking(move || {
-            let list = |(item, is_unsure)| list_one(&session, item, is_unsure, doubt.as_ref());
+            let list = |(item, is_unconfirmed)| {
+                list_one(&session, item, is_unconfirmed, confirm_error.as_ref())
+            };
             chunk.into_iter().map(list).collect::<Vec<_>>()
         });
         results.extend(found.await?);
     }
     if !session.is_of_peer() {
-        ask_leaders(session, &request.items, &mut results).await;
+        forward_to_leaders(session, &request.items, &mut results).await;
     }
     Ok(ListOffsetsResponse { results })
 }
 
 /// Forwards items to their leaders. An item keeps its error if its leader is unreachable.
-async fn ask_leaders(
+async fn forward_to_leaders(
     session: &Session,
     items: &[ListOffsetsItem],
     results: &mut [ListOffsetsResult],
 ) {
-    type Answered = (Vec<usize>, Result<ListOffsetsResponse, ApiError>);
+    type IndexedResponse = (Vec<usize>, Result<ListOffsetsResponse, ApiError>);
     let mut led: BTreeMap<i32, (ApiError, Vec<usize>)> = BTreeMap::new();
     for (at, result) in results.iter().enumerate() {
         let Some(error) = result.error.as_ref().map(ApiError::from_item) else {
             continue;
         };
         if let Some(leader) = leader_in(&error) {
-            let (_, places) = led.entry(leader).or_insert_with(|| (error, Vec::new()));
-            places.push(at);
+            let (_, indexes) = led.entry(leader).or_insert_with(|| (error, Vec::new()));
+            indexes.push(at);
         }
     }
-    let asked = led
+    let requests = led
         .into_iter()
-        .map(|(leader, (refusal, places))| async move {
-            let items = places.iter().map(|&at| items[at].clone()).collect();
+        .map(|(leader, (redirect, indexes))| async move {
+            let items = indexes.iter().map(|&at| items[at].clone()).collect();
             let request = ListOffsetsRequest { items };
-            let answer = session
-                .ask_leader((leader, &refusal), &request, LEADER_WAIT)
+            let response = session
+                .forward_to_leader((leader, &redirect), &request, LEADER_WAIT)
                 .await;
-            (places, answer)
+            (indexes, response)
         });
-    let answered: Vec<Answered> = join_all(asked).await;
-    for (places, answer) in answered {
-        match answer {
-            Ok(answer) if answer.results.len() == places.len() => {
-                for (at, result) in places.into_iter().zip(answer.results) {
+    let answered: Vec<IndexedResponse> = join_all(requests).await;
+    for (indexes, response) in answered {
+        match response {
+            Ok(response) if response.results.len() == indexes.len() => {
+                for (at, result) in indexes.into_iter().zip(response.results) {
                     results[at] = result;
                 }
             }
@@ -102,17 +109,22 @@ async fn ask_leaders(
 fn list_one(
     session: &Session,
     item: ListOffsetsItem,
-    is_unsure: bool,
-    doubt: Option<&ApiError>,
+    is_unconfirmed: bool,
+    confirm_error: Option<&ApiError>,
 ) -> ListOffsetsResult {
     let number = item.partition;
-    let found = match is_unsure {
+    let found = match is_unconfirmed {
         true => Err(refusals::end_unknown()),
         false => look_up(session, item),
     };
     found.unwrap_or_else(|error| ListOffsetsResult {
         partition: number,
-        error: Some(doubt.filter(|_| denies(&error)).unwrap_or(&error).to_item()),
+        error: Some(
+            confirm_error
+                .filter(|_| may_be_stale(&error))
+                .unwrap_or(&error)
+                .to_item(),
+        ),
         ..ListOffsetsResult::default()
     })
 }

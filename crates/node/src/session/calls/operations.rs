@@ -17,7 +17,7 @@ pub(super) async fn get(
     request: v1::GetOperationRequest,
 ) -> Result<v1::GetOperationResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let id = parse(&request.operation_id)?;
     let table = core.metadata.table();
     let operation = plan::known_operation(&table, id)?;
@@ -31,7 +31,7 @@ pub(super) async fn list(
     request: v1::ListOperationsRequest,
 ) -> Result<v1::ListOperationsResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let table = core.metadata.table();
     let all = table.operations().iter();
     let asked = all.filter(|one| request.include_ended || one.ended.is_none());

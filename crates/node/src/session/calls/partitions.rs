@@ -28,14 +28,14 @@ pub(super) async fn move_partition(
     let core = session.core();
     let plan = |table: &Table| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
-        let wish = plan::MovePartition {
+        let change = plan::MovePartition {
             topic,
             partition: request.partition,
             brokers: &request.brokers,
             operation: Uuid::new_v4(),
             now_ms: core.clock.now_ms(),
         };
-        plan::move_partition(table, &wish)
+        plan::move_partition(table, &change)
     };
     if request.validate_only {
         core.metadata.check_only(plan)?;
@@ -52,7 +52,7 @@ pub(super) async fn list_reassignments(
     request: v1::ListReassignmentsRequest,
 ) -> Result<v1::ListReassignmentsResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let table = core.metadata.table();
     let only = match &request.topic {
         Some(_) => Some(plan::resolve(&table, request.topic.as_ref())?.id),
@@ -214,7 +214,7 @@ pub(super) async fn force_recover(
     };
     let (claimed_term, in_sync) = core.cluster.last_claim(id, number);
     let lost: BTreeSet<i32> = request.lost.iter().copied().collect();
-    let wish = plan::RecoverPartition {
+    let change = plan::RecoverPartition {
         topic: &topic,
         partition: number,
         lost: &lost,
@@ -223,7 +223,7 @@ pub(super) async fn force_recover(
         claimed_term,
         now_ms: core.clock.now_ms(),
     };
-    let taken = plan::select_survivor(&core.metadata.table(), &wish)?;
+    let taken = plan::select_survivor(&core.metadata.table(), &change)?;
     if request.take.is_none() {
         let indexes = left.iter().map(|left| left.report.commit_index).collect();
         let of = (taken.broker, taken.survivor);
@@ -231,7 +231,7 @@ pub(super) async fn force_recover(
         plan::compare(&taken, &left, &chains)?;
     }
     if !request.validate_only {
-        let plan = |table: &Table| taken.command(table, &wish);
+        let plan = |table: &Table| taken.command(table, &change);
         core.metadata.change(&request.request_id, plan).await?;
         let mut changes = core.cluster.changes();
         let led = changes.wait_for(|_| {
@@ -255,20 +255,20 @@ pub(super) async fn force_recover(
 }
 
 fn surviving(left: &plan::SurvivingReplica) -> v1::SurvivingReplica {
-    let told = &left.report;
+    let report = &left.report;
     v1::SurvivingReplica {
         broker_id: left.broker,
-        replica_id: told.replica_id,
-        last_index: told.last_index,
-        last_term: told.last_term,
-        commit_index: told.commit_index,
-        log_start: told.log_start,
-        high_watermark: told.high_watermark,
-        end_offset: told.end_offset,
-        bytes: told.bytes as i64,
-        chain: told.chain,
-        unproven: told.unproven.clone(),
-        damaged_ranges: told.damaged_ranges as i32,
-        checked_index: told.checked_index,
+        replica_id: report.replica_id,
+        last_index: report.last_index,
+        last_term: report.last_term,
+        commit_index: report.commit_index,
+        log_start: report.log_start,
+        high_watermark: report.high_watermark,
+        end_offset: report.end_offset,
+        bytes: report.bytes as i64,
+        chain: report.chain,
+        unproven: report.unproven.clone(),
+        damaged_ranges: report.damaged_ranges as i32,
+        checked_index: report.checked_index,
     }
 }

@@ -19,9 +19,9 @@ use tokio::sync::oneshot;
 use crate::core::Core;
 use crate::partition::{Outcome, Partition, TopicHandle};
 use crate::refusals;
-use crate::session::hand_on::{LEADER_WAIT, leader_in};
+use crate::session::forward::{LEADER_WAIT, leader_in};
 use crate::session::produce::too_large;
-use crate::session::{AnswerTo, Flow, Operation, Sending, Session};
+use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
 /// Maximum records per call.
 const RECORDS_MAX: usize = 100_000;
@@ -37,21 +37,23 @@ struct Sent {
 }
 
 /// Records to forward to another leader, and their indexes in the request.
-struct HandedOn {
+struct Forwarded {
     leader: i32,
-    refusal: ApiError,
-    places: Vec<usize>,
+    redirect: ApiError,
+    indexes: Vec<usize>,
     request: ProduceOnceRequest,
 }
 
-impl HandedOn {
+impl Forwarded {
     async fn perform(
         self,
         session: &Session,
     ) -> (Vec<usize>, Result<ProduceOnceResponse, ApiError>) {
-        let to = (self.leader, &self.refusal);
-        let answer = session.ask_leader(to, &self.request, LEADER_WAIT).await;
-        (self.places, answer)
+        let to = (self.leader, &self.redirect);
+        let response = session
+            .forward_to_leader(to, &self.request, LEADER_WAIT)
+            .await;
+        (self.indexes, response)
     }
 }
 
@@ -62,9 +64,9 @@ pub(super) async fn produce_once(
     mut request: ProduceOnceRequest,
 ) -> Result<ProduceOnceResponse, ApiError> {
     let core = session.core();
-    session.settle(Flow::Produce, "").await;
+    session.await_quota(Flow::Produce, "").await;
     if !session.is_of_peer() {
-        session.pace(Flow::Produce, "", request.encoded_len());
+        session.charge_quota(Flow::Produce, "", request.encoded_len());
     }
     if request.records.is_empty() || request.records.len() > RECORDS_MAX {
         return Err(ApiError::invalid(
@@ -103,7 +105,7 @@ pub(super) async fn produce_once(
         return Err(error.clone());
     }
     let mut sent = Vec::new();
-    let mut handed_on = Vec::new();
+    let mut forwarded = Vec::new();
     for (partition, records) in led {
         match partition {
             Ok(partition) => {
@@ -119,18 +121,18 @@ pub(super) async fn produce_once(
             }
             Err(error) => match elsewhere(&error) {
                 Some(leader) => {
-                    let (places, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
-                    let number = places.first().map(|&at| results[at].partition);
+                    let (indexes, records): (Vec<_>, Vec<_>) = records.into_iter().unzip();
+                    let number = indexes.first().map(|&at| results[at].partition);
                     let request = ProduceOnceRequest {
                         topic: request.topic.clone(),
                         partition: number,
                         records,
                         ..request
                     };
-                    handed_on.push(HandedOn {
+                    forwarded.push(Forwarded {
                         leader,
-                        refusal: error,
-                        places,
+                        redirect: error,
+                        indexes,
                         request,
                     });
                 }
@@ -142,17 +144,17 @@ pub(super) async fn produce_once(
             },
         }
     }
-    let handed_on = handed_on.into_iter().map(|one| one.perform(session));
-    for (places, answer) in join_all(handed_on).await {
-        match answer {
-            Ok(answer) => {
-                for (at, result) in places.into_iter().zip(answer.results) {
+    let forwarded = forwarded.into_iter().map(|one| one.perform(session));
+    for (indexes, response) in join_all(forwarded).await {
+        match response {
+            Ok(response) => {
+                for (at, result) in indexes.into_iter().zip(response.results) {
                     results[at] = result;
                 }
             }
             // All records failed, so fail the whole call, as a local leader would.
-            Err(error) if places.len() == results.len() => return Err(error),
-            Err(error) => fail(&places, &error, &mut results),
+            Err(error) if indexes.len() == results.len() => return Err(error),
+            Err(error) => fail(&indexes, &error, &mut results),
         }
     }
     for batch in sent {
@@ -235,10 +237,10 @@ fn choose(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
         return partition_of_key(key, count);
     }
     let count = count.max(1) as u32;
-    let turn = ROUND_ROBIN.fetch_add(1, Ordering::Relaxed) % count;
-    let mut in_turn = (0..count).map(|step| ((turn + step) % count) as i32);
-    let led = in_turn.find(|number| core.cluster.leader_of(topic.id, *number).is_some());
-    led.unwrap_or(turn as i32)
+    let first = ROUND_ROBIN.fetch_add(1, Ordering::Relaxed) % count;
+    let mut candidates = (0..count).map(|step| ((first + step) % count) as i32);
+    let led = candidates.find(|number| core.cluster.leader_of(topic.id, *number).is_some());
+    led.unwrap_or(first as i32)
 }
 
 /// The partition for a key, given the partition count.
@@ -289,7 +291,7 @@ impl Part<'_> {
             ..BatchOptions::default()
         };
         let mut builder = BatchBuilder::with_options(options);
-        let mut places = Vec::new();
+        let mut indexes = Vec::new();
         let now_ms = self.core.clock.now_ms();
         for (at, record) in records {
             let headers = headers(record.headers);
@@ -300,22 +302,22 @@ impl Part<'_> {
             // A sequence number identifies one batch, so idempotent writes cannot be split.
             if appended.is_err() && !builder.is_empty() && self.stamp.is_none() {
                 let full = std::mem::replace(&mut builder, BatchBuilder::with_options(options));
-                self.submit(full, std::mem::take(&mut places));
+                self.submit(full, std::mem::take(&mut indexes));
                 appended = builder.append(timestamp, key, value, &headers);
             }
             match appended {
-                Ok(()) => places.push(at),
+                Ok(()) => indexes.push(at),
                 Err(error) if self.stamp.is_some() => {
                     // All or nothing: the next sequence must not depend on which records were
                     // taken.
-                    places.push(at);
-                    return fail(&places, &limit_error(&error, &config), self.results);
+                    indexes.push(at);
+                    return fail(&indexes, &limit_error(&error, &config), self.results);
                 }
                 Err(error) => fail(&[at], &limit_error(&error, &config), self.results),
             }
         }
         if !builder.is_empty() {
-            self.submit(builder, places);
+            self.submit(builder, indexes);
         }
     }
 }
@@ -330,32 +332,32 @@ fn limit_error(error: &timberline_record::Error, config: &TopicConfig) -> ApiErr
     }
 }
 
-fn fail(places: &[usize], error: &ApiError, results: &mut [ProduceOnceResult]) {
-    for &at in places {
+fn fail(indexes: &[usize], error: &ApiError, results: &mut [ProduceOnceResult]) {
+    for &at in indexes {
         results[at].error = Some(error.to_item());
     }
 }
 
 impl Part<'_> {
-    fn submit(&mut self, builder: BatchBuilder, places: Vec<usize>) {
+    fn submit(&mut self, builder: BatchBuilder, indexes: Vec<usize>) {
         let (sender, outcome) = oneshot::channel();
         let arrived = self.core.tracing.arrived();
         let built = builder
             .build(self.stamp)
             .map_err(|error| ApiError::new(Reason::Internal, error.to_string()));
         let submitted = built.and_then(|batch| {
-            let answer = AnswerTo::Call(sender);
-            let batch = (batch, Sending::InTurn);
+            let response = ReplyTo::Call(sender);
+            let batch = (batch, ProduceMode::Sequential);
             self.core
-                .submit(arrived, self.topic, self.partition, batch, answer)
+                .submit(arrived, self.topic, self.partition, batch, response)
         });
         match submitted {
             Ok(()) => self.sent.push(Sent {
                 partition: self.partition.number,
-                records: places,
+                records: indexes,
                 outcome,
             }),
-            Err(error) => fail(&places, &error, self.results),
+            Err(error) => fail(&indexes, &error, self.results),
         }
     }
 }

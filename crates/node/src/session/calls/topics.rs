@@ -51,7 +51,7 @@ async fn create_at(
         )
         .with_field("name"));
     }
-    let keeps = check_kept(core, request.config.iter())?;
+    let keeps = needs_retention_level(core, request.config.iter())?;
     let live = core.cluster.live_brokers();
     let new = NewTopic {
         name: &request.name,
@@ -70,7 +70,7 @@ async fn create_at(
         return Ok(v1::CreateTopicResponse::default());
     }
     if keeps && core.metadata.check_only(plan).is_ok() {
-        keep(core).await;
+        raise_retention_level(core).await;
     }
     let change = core.metadata.change(&request.request_id, plan);
     let id = change.await?;
@@ -164,7 +164,7 @@ pub(super) async fn list(
     request: v1::ListTopicsRequest,
 ) -> Result<v1::ListTopicsResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let table = core.metadata.table();
     let shown = |topic: &&Arc<Topic>| {
         (request.include_internal || !is_internal(&topic.name)) && session.sees(&topic.name)
@@ -183,7 +183,7 @@ pub(super) async fn describe(
     request: v1::DescribeTopicRequest,
 ) -> Result<v1::DescribeTopicResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let topic = plan::resolve(&core.metadata.table(), request.topic.as_ref())?.clone();
     let handle = core
         .directory
@@ -201,7 +201,7 @@ pub(super) async fn config(
     request: v1::DescribeConfigRequest,
 ) -> Result<v1::DescribeConfigResponse, ApiError> {
     let core = session.core();
-    session.certain().await?;
+    session.confirm_metadata().await?;
     let topic = plan::resolve(&core.metadata.table(), request.topic.as_ref())?.clone();
     Ok(v1::DescribeConfigResponse {
         entries: config_entries(core, &topic),
@@ -215,7 +215,7 @@ pub(super) async fn configure(
     let core = session.core();
     let set = request.changes.iter();
     let set = set.filter_map(|one| Some((&one.key, one.value.as_ref()?)));
-    let keeps = check_kept(core, set)?;
+    let keeps = needs_retention_level(core, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         plan::alter_config(topic, &request.changes, &core.metadata.bounds)
@@ -225,7 +225,7 @@ pub(super) async fn configure(
         return Ok(v1::AlterConfigResponse::default());
     }
     if keeps && core.metadata.check_only(plan).is_ok() {
-        keep(core).await;
+        raise_retention_level(core).await;
     }
     let id = core.metadata.change(&request.request_id, plan).await?;
     let topic = core.metadata.table().topic(id).cloned();
@@ -240,12 +240,12 @@ pub(super) async fn configure(
 ///
 /// # Errors
 /// `NOT_SUPPORTED` while such a broker is connected.
-fn check_kept<'a>(
+fn needs_retention_level<'a>(
     core: &Core,
     mut config: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Result<bool, ApiError> {
     let keeps = config.any(|(name, value)| keeps_all(name, value));
-    if !keeps || core.keeps_for_good() {
+    if !keeps || core.excludes_first_release() {
         return Ok(false);
     }
     if core.cluster.knows_kafka() {
@@ -257,7 +257,7 @@ fn check_kept<'a>(
 
 /// Raises the feature level to exclude first-release brokers. If an offline one prevents that, it
 /// is still rejected until it is upgraded.
-async fn keep(core: &Core) {
+async fn raise_retention_level(core: &Core) {
     if let Err(error) = core.raise_level(KEPT_LEVEL).await {
         tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
     }

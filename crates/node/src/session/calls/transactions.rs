@@ -27,7 +27,7 @@ fn identity(producer: Option<ProducerIdentity>) -> Result<Identity, ApiError> {
     })
 }
 
-fn told(producer: Identity) -> Option<ProducerIdentity> {
+fn api_identity(producer: Identity) -> Option<ProducerIdentity> {
     Some(ProducerIdentity {
         id: producer.id,
         epoch: producer.epoch.into(),
@@ -61,7 +61,7 @@ async fn begin_producer_here(
     let returning = request.returning.map(|one| identity(Some(one)));
     let returning = returning.transpose()?;
     let producer = session.begin_producer(id, timeout_ms, returning).await?;
-    let producer = told(producer);
+    let producer = api_identity(producer);
     Ok(BeginProducerResponse { producer })
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn add_offsets(
     let offsets = request.offsets.unwrap_or_default();
     let id = &request.transactional_id;
     session
-        .commit_in_transaction(id, producer, offsets, Epochs::OfTransactions)
+        .commit_in_transaction(id, producer, offsets, Epochs::PerTransaction)
         .await
 }
 
@@ -95,7 +95,7 @@ async fn end_here(
         raises_epoch: true,
         waits_for_markers: true,
     };
-    let producer = told(session.end_transaction(id, producer, end).await?);
+    let producer = api_identity(session.end_transaction(id, producer, end).await?);
     Ok(EndTransactionResponse { producer })
 }
 
@@ -140,7 +140,7 @@ pub(super) async fn list(
         let cluster = &session.core().cluster;
         let others = cluster.live_brokers().into_iter();
         let others = others.filter(|id| *id != cluster.me());
-        let asked = others.map(|id| session.ask_coordinator(id, &request));
+        let asked = others.map(|id| session.forward_to_coordinator(id, &request));
         for answer in join_all(asked).await {
             match answer {
                 Ok(more) => {
@@ -202,7 +202,7 @@ fn transaction(session: &Session, view: View) -> Transaction {
             .iter()
             .any(|part| matches!(part, Participant::Offsets(_))),
         transactional_id: view.name.to_string(),
-        producer: told(view.producer),
+        producer: api_identity(view.producer),
         phase: match view.state {
             State::Empty => TransactionPhase::Idle,
             State::Open => TransactionPhase::Open,

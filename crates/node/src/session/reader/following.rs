@@ -39,7 +39,7 @@ impl Following {
         let partition = topic.hosted_here(number).ok_or_else(elsewhere)?;
         partition.check_open()?;
         if !partition.lead().is_local && !core.cluster.is_in_sync_here(&partition) {
-            return Err(refusal(core, &partition));
+            return Err(redirect(core, &partition));
         }
         let following = Following {
             topic: Arc::clone(topic),
@@ -78,14 +78,14 @@ impl Following {
         let leaves = now - self.in_sync_at > OUT_OF_SYNC_MAX
             || !partition.lead().is_local && ahead.is_some_and(|span| span > AHEAD_MAX);
         match leaves {
-            true => Err(refusal(core, partition)),
+            true => Err(redirect(core, partition)),
             false => Ok(()),
         }
     }
 }
 
 /// The error that redirects a reader to the leader.
-pub(super) fn refusal(core: &Core, partition: &Partition) -> ApiError {
+pub(super) fn redirect(core: &Core, partition: &Partition) -> ApiError {
     let (topic, number) = (partition.topic, partition.number);
     core.cluster
         .not_leader(topic, number, Some(partition.lead()))

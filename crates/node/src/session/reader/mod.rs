@@ -18,8 +18,8 @@ use timberline_storage::{
 };
 use uuid::Uuid;
 
-use self::following::{Following, refusal};
-use super::{Doubt, Operation, Resource, Session, blocking};
+use self::following::{Following, redirect};
+use super::{Confirmation, Operation, Resource, Session, blocking};
 use crate::core::Core;
 use crate::partition::{Ends, Partition, Signal, TopicHandle};
 use crate::refusals;
@@ -43,7 +43,7 @@ pub enum Isolation {
 
 /// Options for opening a reader.
 #[derive(Clone, Copy, Debug)]
-pub struct Reading {
+pub struct ReadOptions {
     /// The start offset.
     pub offset: i64,
     /// Whether an in-sync follower may serve the reader.
@@ -64,7 +64,7 @@ pub enum Next {
     Cold(Cold),
     /// The offset is past the local log end. Await the confirmation, call
     /// [`Reader::end_is_confirmed`] and poll again. An error ends the reader.
-    Unsure(Doubt),
+    Unconfirmed(Confirmation),
     /// Poll again immediately.
     Again,
 }
@@ -150,17 +150,17 @@ impl Session {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `INVALID_ARGUMENT`. See
-    /// [`Session::doubt`].
+    /// [`Session::confirm_if_stale`].
     pub fn read(
         &self,
         topic_id: &[u8],
         partition: i32,
-        reading: Reading,
+        options: ReadOptions,
     ) -> Result<Reader, ApiError> {
         // Capture the ACLs before authorizing, so that a concurrent change triggers a recheck.
         let rights = self.core().metadata.rights();
         let topic = self.topic_by_id(Operation::Read, topic_id)?;
-        let reader = Reader::new(self.core(), &topic, partition, reading)?;
+        let reader = Reader::new(self.core(), &topic, partition, options)?;
         Ok(Reader {
             counts: true,
             permit: Some(Permit {
@@ -178,16 +178,16 @@ impl Reader {
         core: &Arc<Core>,
         topic: &Arc<TopicHandle>,
         number: i32,
-        reading: Reading,
+        options: ReadOptions,
     ) -> Result<Reader, ApiError> {
-        let (following, partition) = match reading.any_replica {
+        let (following, partition) = match options.any_replica {
             false => (None, core.readable(topic, number)?),
             true => {
                 let (following, partition) = Following::begin(core, topic, number)?;
                 (Some(following), partition)
             }
         };
-        if reading.offset < 0 {
+        if options.offset < 0 {
             return Err(ApiError::invalid(
                 "offset",
                 "an offset must not be negative",
@@ -195,14 +195,14 @@ impl Reader {
         }
         Ok(Reader {
             core: Arc::clone(core),
-            cursor: partition.log.cursor(reading.offset),
+            cursor: partition.log.cursor(options.offset),
             partition,
             following,
             waiting: false,
             empty_reads: 0,
             end_confirmed: false,
             counts: false,
-            isolation: reading.isolation,
+            isolation: options.isolation,
             aborted: Vec::new(),
             looked_up: Arc::default(),
             permit: None,
@@ -230,7 +230,7 @@ impl Reader {
     }
 
     /// Moves the reader to another offset.
-    pub fn go_to(&mut self, offset: i64) {
+    pub fn seek(&mut self, offset: i64) {
         self.cursor = self.partition.log.cursor(offset);
         self.end_confirmed = false;
     }
@@ -260,10 +260,10 @@ impl Reader {
         std::mem::take(&mut self.aborted)
     }
 
-    /// Whether [`Reader::look`] must be called periodically, because no signal reports when the
+    /// Whether [`Reader::check`] must be called periodically, because no signal reports when the
     /// replica becomes unusable. True for follower reads, and for a former leader without a known
     /// successor.
-    pub fn needs_looks(&self) -> bool {
+    pub fn needs_checks(&self) -> bool {
         self.following.is_some() || !self.leads()
     }
 
@@ -271,11 +271,11 @@ impl Reader {
     /// arrives.
     ///
     /// # Errors
-    /// Any error ends the reader. Convert it for the client with [`Reader::refusal`].
+    /// Any error ends the reader. Convert it for the client with [`Reader::client_error`].
     pub fn next(
         &mut self,
         max_bytes: usize,
-        bell: &Arc<Signal>,
+        signal: &Arc<Signal>,
         key: u64,
     ) -> Result<Next, ApiError> {
         if let Some(permit) = &mut self.permit {
@@ -298,16 +298,16 @@ impl Reader {
             // A newer leader may have a longer log.
             let (core, led) = (Arc::clone(&self.core), [Arc::clone(&partition)]);
             let confirmed = async move {
-                match core.confirm_leads(&led).await == [true] {
+                match core.confirm_leadership(&led).await == [true] {
                     true => Ok(()),
                     false => Err(refusals::end_unknown()),
                 }
             };
-            return Ok(Next::Unsure(Box::pin(confirmed)));
+            return Ok(Next::Unconfirmed(Box::pin(confirmed)));
         }
         // The offset is valid but not yet readable.
         if offset >= self.end() {
-            return Ok(self.wait(bell, key));
+            return Ok(self.wait(signal, key));
         }
         if max_bytes == 0 {
             return Ok(Next::HeldBack);
@@ -387,42 +387,42 @@ impl Reader {
     }
 
     /// Registers for a wakeup, then rechecks the end to avoid missing one.
-    fn wait(&mut self, bell: &Arc<Signal>, key: u64) -> Next {
+    fn wait(&mut self, signal: &Arc<Signal>, key: u64) -> Next {
         if !self.waiting {
-            self.partition.waiters().register(bell, key);
+            self.partition.waiters().register(signal, key);
             self.waiting = true;
         }
         if self.end() <= self.cursor.offset() {
             return Next::CaughtUp;
         }
         // The caller polls again anyway, so prevent a duplicate wakeup.
-        self.leave(bell, key);
+        self.unregister(signal, key);
         Next::Again
     }
 
     /// Cancels any wakeup registration.
-    pub fn leave(&mut self, bell: &Arc<Signal>, key: u64) {
+    pub fn unregister(&mut self, signal: &Arc<Signal>, key: u64) {
         if std::mem::take(&mut self.waiting) {
-            self.partition.waiters().forget(bell, key);
+            self.partition.waiters().forget(signal, key);
         }
     }
 
     /// Consumes a wakeup. Returns false if its registration was cancelled.
-    pub fn rang(&mut self) -> bool {
+    pub fn take_wakeup(&mut self) -> bool {
         std::mem::take(&mut self.waiting)
     }
 
-    /// See [`Next::Unsure`].
+    /// See [`Next::Unconfirmed`].
     pub fn end_is_confirmed(&mut self) {
         self.end_confirmed = true;
     }
 
-    /// Checks that the replica may still serve the reader; see [`Reader::needs_looks`]. Returns
+    /// Checks that the replica may still serve the reader; see [`Reader::needs_checks`]. Returns
     /// true if data arrived without a signal.
     ///
     /// # Errors
     /// See [`Reader::next`].
-    pub fn look(&mut self, bell: &Arc<Signal>, key: u64) -> Result<bool, ApiError> {
+    pub fn check(&mut self, signal: &Arc<Signal>, key: u64) -> Result<bool, ApiError> {
         let offset = self.cursor.offset();
         match &mut self.following {
             Some(following) => following.check(&self.core, &self.partition, offset)?,
@@ -431,13 +431,13 @@ impl Reader {
         // Installing a snapshot does not signal readers.
         let missed = self.waiting && offset < self.end();
         if missed {
-            self.leave(bell, key);
+            self.unregister(signal, key);
         }
         Ok(missed)
     }
 
     /// Converts a read error to the error for the client.
-    pub fn refusal(&self, error: ApiError) -> ApiError {
+    pub fn client_error(&self, error: ApiError) -> ApiError {
         // A follower's damage or lag is local, so redirect to the leader.
         let elsewhere = self.following.is_some() && !self.partition.lead().is_local;
         let final_anywhere = matches!(
@@ -445,7 +445,7 @@ impl Reader {
             Some(Reason::UnknownTopic | Reason::PermissionDenied | Reason::Unauthenticated)
         );
         match elsewhere && !final_anywhere {
-            true => refusal(&self.core, &self.partition),
+            true => redirect(&self.core, &self.partition),
             false => self.core.damage_first(&self.partition, error),
         }
     }
@@ -454,17 +454,17 @@ impl Reader {
     ///
     /// # Errors
     /// See [`Reader::next`].
-    pub(super) async fn there(
+    pub(super) async fn read_available(
         &mut self,
         max_bytes: usize,
-        bell: &Arc<Signal>,
+        signal: &Arc<Signal>,
     ) -> Result<Option<Vec<Bytes>>, ApiError> {
         loop {
-            match self.next(max_bytes, bell, 0)? {
+            match self.next(max_bytes, signal, 0)? {
                 Next::Batches(batches) => return Ok(Some(batches)),
                 Next::CaughtUp | Next::HeldBack => return Ok(None),
                 Next::Cold(read) => blocking(move || read.run()).await??,
-                Next::Unsure(confirmed) => {
+                Next::Unconfirmed(confirmed) => {
                     confirmed.await?;
                     self.end_confirmed = true;
                 }

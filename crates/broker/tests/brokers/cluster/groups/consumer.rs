@@ -100,7 +100,7 @@ impl Link {
         }
     }
 
-    pub(super) async fn say(&self, kind: join_request::Kind) -> bool {
+    pub(super) async fn send_message(&self, kind: join_request::Kind) -> bool {
         let request = JoinRequest { kind: Some(kind) };
         self.up.send(request).await.is_ok()
     }
@@ -238,13 +238,13 @@ async fn stream(
         tokio::select! {
             _ = beats.tick() => {
                 let beat = JoinHeartbeat { applied_epoch: applied, since_poll_ms: 0 };
-                if !link.say(join_request::Kind::Heartbeat(beat)).await {
+                if !link.send_message(join_request::Kind::Heartbeat(beat)).await {
                     return Ok(false);
                 }
             }
             changed = leaving.changed() => {
                 if changed.is_ok() {
-                    link.say(join_request::Kind::Leave(JoinLeave::default())).await;
+                    link.send_message(join_request::Kind::Leave(JoinLeave::default())).await;
                 }
             }
             message = link.down.message() => match message {

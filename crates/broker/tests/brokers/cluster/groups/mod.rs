@@ -94,7 +94,7 @@ async fn fill(cluster: &Cluster, topic: &str, partitions: i32, records: usize) {
 }
 
 #[tokio::test]
-async fn members_share_and_who_leaves_or_dies_is_replaced() {
+async fn partitions_are_reassigned_when_members_leave_or_die() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 12, 3).await;
     let join = || Consumer::start(&cluster, wants("g", &["t"]));
@@ -191,7 +191,7 @@ async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
 }
 
 #[tokio::test]
-async fn any_broker_answers_and_lag_is_told() {
+async fn any_broker_serves_group_calls_and_reports_lag() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 3, 2).await;
     fill(&cluster, "t", 3, 10).await;

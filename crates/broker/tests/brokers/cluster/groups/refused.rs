@@ -18,7 +18,7 @@ async fn refused(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {
 }
 
 #[tokio::test]
-async fn bad_joins_are_told_what_to_do() {
+async fn invalid_joins_get_actionable_errors() {
     let cluster = Cluster::start(1).await;
     cluster.topic("t", 4, 1).await;
     let joined = Consumer::start(&cluster, wants("g", &["t"]));
@@ -162,7 +162,7 @@ async fn bad_commits_are_refused_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_broker_that_does_not_coordinate_says_who_does() {
+async fn non_coordinator_reports_the_coordinator() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 1).await;
     let at = coordinator(&cluster, "g").await;
@@ -200,7 +200,10 @@ async fn a_static_member_replaces_and_one_that_does_not_poll_is_put_out() {
         applied_epoch: None,
         since_poll_ms: 300_001,
     };
-    assert!(link.say(join_request::Kind::Heartbeat(stuck)).await);
+    assert!(
+        link.send_message(join_request::Kind::Heartbeat(stuck))
+            .await
+    );
     let error = loop {
         let message = link.down.message().await.unwrap().unwrap();
         if let Some(join_response::Kind::Failure(failure)) = message.kind {

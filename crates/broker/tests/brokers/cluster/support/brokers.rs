@@ -177,7 +177,7 @@ impl Cluster {
     }
 
     /// Waits until the preferred replica leads, after which leadership is stable.
-    pub(crate) async fn settled_leader(&self, topic: &str, number: i32) -> i32 {
+    pub(crate) async fn preferred_leader(&self, topic: &str, number: i32) -> i32 {
         until("the preferred leader leads", async || {
             let seen = self.leader(topic, number).await;
             seen.leader_id.filter(|id| *id == seen.replicas[0])

@@ -11,10 +11,10 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{Cluster, LOOK_EVERY, PATIENCE, channel, once, put, until};
+use super::{Cluster, POLL_INTERVAL, TEST_TIMEOUT, channel, once, put, until};
 
 /// Whether a client would retry after this error.
-fn goes_on(error: &ApiError) -> bool {
+fn should_retry(error: &ApiError) -> bool {
     match error.reason {
         Some(reason) => reason.is_retriable(),
         // The connection was lost or could not be established.
@@ -38,7 +38,7 @@ pub(crate) struct Load {
 }
 
 /// How long the producer waits for a response before resending.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Load {
     pub(crate) async fn start(cluster: &Cluster, topic: &str, partition: i32) -> Load {
@@ -70,7 +70,7 @@ impl Load {
     }
 
     /// Waits for `more` further acknowledgements.
-    pub(crate) async fn goes_on(&self, more: usize) {
+    pub(crate) async fn await_acks(&self, more: usize) {
         let goal = self.acked() + more;
         until("the producer goes on", async || {
             assert!(
@@ -86,7 +86,7 @@ impl Load {
     /// that any other record was in flight.
     pub(crate) async fn check(self, cluster: &Cluster) {
         self.stop.store(true, Ordering::SeqCst);
-        let ended = tokio::time::timeout(PATIENCE, self.task).await;
+        let ended = tokio::time::timeout(TEST_TIMEOUT, self.task).await;
         if let Err(error) = ended.expect("the last answer").unwrap() {
             panic!("the producer had an error: {error}");
         }
@@ -131,19 +131,19 @@ impl Sender {
                 let connected = channels.entry(address.clone());
                 let to = connected.or_insert_with(|| channel(&address)).clone();
                 let sent = put(to, once(&self.topic, self.partition, &value, stamp));
-                let error = match tokio::time::timeout(ANSWER_WAIT, sent).await {
+                let error = match tokio::time::timeout(RESPONSE_TIMEOUT, sent).await {
                     Ok(Ok(offset)) => break offset,
                     Ok(Err(error)) => Some(error),
                     Err(_) => None,
                 };
-                if let Some(error) = error.as_ref().filter(|error| !goes_on(error)) {
+                if let Some(error) = error.as_ref().filter(|error| !should_retry(error)) {
                     return Err(error.clone());
                 }
                 let told = error.and_then(|error| error.metadata.get("leader_address").cloned());
                 address = match told.filter(|told| *told != address) {
                     Some(told) => told,
                     None => {
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                         let brokers = self.brokers.lock();
                         next += 1;
                         brokers[next % brokers.len()].clone()

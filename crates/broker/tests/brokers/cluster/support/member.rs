@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 
 use crate::e2e::stall::{Gate, StallDisk};
 
-use super::{PATIENCE, by_name, until};
+use super::{TEST_TIMEOUT, by_name, until};
 
 /// A broker, up or down.
 pub(crate) struct Member {
@@ -33,13 +33,13 @@ pub(crate) struct Member {
 }
 
 /// A runtime that can be dropped in any context. Its tasks end at their next await.
-struct Own(Option<Runtime>);
+struct BrokerRuntime(Option<Runtime>);
 
-impl Own {
-    fn new(id: i32) -> Own {
+impl BrokerRuntime {
+    fn new(id: i32) -> BrokerRuntime {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.thread_name(format!("broker-{id}"));
-        Own(Some(
+        BrokerRuntime(Some(
             builder.worker_threads(2).enable_all().build().unwrap(),
         ))
     }
@@ -50,11 +50,11 @@ impl Own {
 
     /// Stops the runtime's tasks and waits for them. Blocking.
     fn end(mut self) {
-        self.0.take().unwrap().shutdown_timeout(PATIENCE);
+        self.0.take().unwrap().shutdown_timeout(TEST_TIMEOUT);
     }
 }
 
-impl Drop for Own {
+impl Drop for BrokerRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -63,7 +63,7 @@ impl Drop for Own {
 }
 
 struct Up {
-    runtime: Own,
+    runtime: BrokerRuntime,
     broker: Arc<RunningBroker>,
     channel: Channel,
 }
@@ -96,7 +96,7 @@ impl Member {
     /// Starts the broker on its own runtime. Returns once it has joined a cluster.
     pub(crate) async fn start(&mut self) -> Result<(), Error> {
         assert!(self.up.is_none(), "broker {} is up", self.id);
-        let runtime = Own::new(self.id);
+        let runtime = BrokerRuntime::new(self.id);
         let inner = self.disk.clone();
         let disk: Arc<dyn Disk> = match self.gate.clone() {
             Some(gate) => Arc::new(StallDisk { inner, gate }),
@@ -104,7 +104,7 @@ impl Member {
         };
         let start = Broker::start_on(self.config.clone(), disk);
         let started = runtime.get().spawn(start);
-        let started = tokio::time::timeout(PATIENCE, started);
+        let started = tokio::time::timeout(TEST_TIMEOUT, started);
         let broker = started.await.expect("it starts in time").unwrap()?;
         let address = format!("http://{}", broker.grpc_addr());
         let channel = Channel::from_shared(address).unwrap().connect_lazy();

@@ -58,7 +58,7 @@ async fn the_metadata_log_of_a_released_version_is_cut() {
         TestBroker::on(Arc::new(RealDisk::new()), dir.clone(), Some(temp), |_| {}).await;
     let begun = Instant::now();
     while first.exists() {
-        assert!(begun.elapsed() < PATIENCE, "the log is not cut");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "the log is not cut");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for _ in 0..2 {

@@ -37,8 +37,8 @@ pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
 }
 
 /// Converts a failure to an error. Any other unexpected response is a bug.
-pub(super) fn unexpected(answer: GroupResponse) -> ApiError {
-    match answer {
+pub(super) fn unexpected(reply: GroupResponse) -> ApiError {
+    match reply {
         GroupResponse::Failed(error) => convert::error(&error),
         _ => ApiError::new(Reason::Internal, "unexpected response from the coordinator"),
     }
@@ -75,15 +75,15 @@ pub(super) async fn fetch_offsets(
     request: &FetchOffsetsRequest,
 ) -> Result<FetchOffsetsResponse, ApiError> {
     let core = session.core();
-    let which = convert::which(core, &request.topics)?;
+    let which = convert::selection(core, &request.topics)?;
     let group: Arc<str> = Arc::from(request.group_id.as_str());
     let pending = match request.settled {
         // Check before reading the offsets. A transaction that ends in between only causes a retry.
         true => pending(handle, &group).await?,
         false => BTreeSet::new(),
     };
-    let answer = handle.call(|call| Input::Fetch { call, group, which });
-    let offsets = match answer.await? {
+    let reply = handle.call(|call| Input::Fetch { call, group, which });
+    let offsets = match reply.await? {
         GroupResponse::Offsets(offsets) => offsets,
         other => return Err(unexpected(other)),
     };
@@ -128,7 +128,7 @@ pub(super) async fn reset_offsets(
         numbers.all(|number| core.knows(item.topic.as_ref(), number))
     };
     if !request.items.iter().all(known) {
-        core.certain().await?;
+        core.await_current_metadata().await?;
     }
     for item in &request.items {
         session.allow(Operation::Read, Resource::Named(item.topic.as_ref()))?;
@@ -163,18 +163,18 @@ pub(super) async fn reset_offsets(
         });
     }
     let group = Arc::from(request.group_id.as_str());
-    let answer = handle.call(|call| Input::Reset {
+    let reply = handle.call(|call| Input::Reset {
         call,
         group,
         offsets,
     });
-    let answered = match answer.await? {
-        GroupResponse::Items(answered) => answered,
+    let outcomes = match reply.await? {
+        GroupResponse::Items(outcomes) => outcomes,
         other => return Err(unexpected(other)),
     };
     let pending = results.iter_mut().filter(|one| good(one).is_some());
-    for ((_, result), answered) in pending.zip(answered) {
-        result.error = answered
+    for ((_, result), outcomes) in pending.zip(outcomes) {
+        result.error = outcomes
             .err()
             .map(|(_, why)| convert::error(&why).to_item());
     }
@@ -192,9 +192,9 @@ pub(super) async fn list_everywhere(
     let mut response = list_here(session, request).await?;
     let others = core.cluster.live_brokers();
     let others = others.into_iter().filter(|id| *id != core.cluster.me());
-    let asked = others.map(|id| session.ask_coordinator(id, request));
-    for answer in join_all(asked).await {
-        match answer {
+    let requests = others.map(|id| session.forward_to_coordinator(id, request));
+    for reply in join_all(requests).await {
+        match reply {
             Ok(more) => {
                 response.groups.extend(more.groups);
                 response.coordinators.extend(more.coordinators);
@@ -218,16 +218,16 @@ pub(super) async fn list_here(
 ) -> Result<ListGroupsResponse, ApiError> {
     let (core, coordinators) = (session.core(), &session.node.coordinators);
     let active = coordinators.running.all();
-    let asked = active.iter().map(async |(number, handle)| {
+    let requests = active.iter().map(async |(number, handle)| {
         let prefix = request.prefix.clone();
-        let answer = handle.call(|call| Input::List { call, prefix }).await;
-        (*number, answer)
+        let reply = handle.call(|call| Input::List { call, prefix }).await;
+        (*number, reply)
     });
     let mut response = ListGroupsResponse::default();
-    for (number, answer) in join_all(asked).await {
+    for (number, reply) in join_all(requests).await {
         let term = active.iter().find(|(one, _)| *one == number);
         let term = term.map_or(0, |(_, handle)| handle.term);
-        match answer {
+        match reply {
             // Leadership is unconfirmed, so leave these groups to the new coordinator.
             Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
             Ok(GroupResponse::Groups(groups)) => {
@@ -330,12 +330,12 @@ pub(super) async fn repair_group(
     request: &RepairGroupRequest,
 ) -> Result<RepairGroupResponse, ApiError> {
     let group = Arc::from(request.group_id.as_str());
-    let answer = handle.call(|call| Input::Repair {
+    let reply = handle.call(|call| Input::Repair {
         call,
         group,
         dry_run: request.validate_only,
     });
-    match answer.await? {
+    match reply.await? {
         GroupResponse::Repaired(repair) => Ok(RepairGroupResponse {
             unread_records: repair.unread as i32,
             offsets: repair.offsets as i32,
@@ -354,12 +354,12 @@ pub(super) async fn delete_offsets(
     for one in &request.topics {
         session.allow(Operation::Read, Resource::Named(one.topic.as_ref()))?;
     }
-    let which = convert::which(core, &request.topics)?;
+    let which = convert::selection(core, &request.topics)?;
     let group = Arc::from(request.group_id.as_str());
-    let answer = handle.call(|call| Input::DeleteOffsets { call, group, which });
-    match answer.await? {
-        GroupResponse::Items(answered) => {
-            let results = answered.into_iter().map(|one| {
+    let reply = handle.call(|call| Input::DeleteOffsets { call, group, which });
+    match reply.await? {
+        GroupResponse::Items(outcomes) => {
+            let results = outcomes.into_iter().map(|one| {
                 let result = convert::item_result(one);
                 DeleteOffsetsResult {
                     topic_id: result.topic_id,

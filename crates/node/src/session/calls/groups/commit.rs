@@ -17,8 +17,8 @@ use timberline_state::groups::parts::Tp;
 use super::calls::{check_count, unexpected};
 use super::{convert, lag};
 use crate::coordinators::Handle;
-use crate::machines::{Location, Queued};
 use crate::session::{Call, Operation, Resource, Session};
+use crate::state_machines::{Location, Queued};
 
 /// The pending response to a queued commit.
 pub type QueuedCommit = BoxFuture<'static, Result<CommitResponse, ApiError>>;
@@ -43,7 +43,7 @@ impl Session {
             let committing = queue(self, &handle, request, None).await.ok()?;
             Some(self.counted_commit(request, started, async move {
                 let _active = active;
-                committing.answer().await
+                committing.response().await
             }))
         })
     }
@@ -58,7 +58,7 @@ impl Session {
         let session = self.clone();
         Box::pin(async move {
             let result = answer.await;
-            session.count_answer::<CommitRequest>(&result, started);
+            session.count_response::<CommitRequest>(&result, started);
             result
         })
     }
@@ -69,20 +69,20 @@ struct Committing {
     /// One result per item, already filled in for rejected items.
     results: Vec<CommitResult>,
     /// The result indexes of the queued items.
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     /// `None` if no item was queued.
     queued: Option<Queued<Groups>>,
 }
 
 impl Committing {
-    async fn answer(self) -> Result<CommitResponse, ApiError> {
+    async fn response(self) -> Result<CommitResponse, ApiError> {
         let mut results = self.results;
         if let Some(queued) = self.queued {
-            let answered = match queued.answer().await? {
+            let answered = match queued.response().await? {
                 GroupResponse::Items(answered) => answered,
                 other => return Err(unexpected(other)),
             };
-            for (at, result) in self.places.into_iter().zip(answered) {
+            for (at, result) in self.indexes.into_iter().zip(answered) {
                 results[at] = convert::item_result(result);
             }
         }
@@ -95,7 +95,10 @@ pub(super) async fn commit(
     handle: &Handle,
     request: &CommitRequest,
 ) -> Result<CommitResponse, ApiError> {
-    queue(session, handle, request, None).await?.answer().await
+    queue(session, handle, request, None)
+        .await?
+        .response()
+        .await
 }
 
 pub(super) async fn commit_in_transaction(
@@ -110,7 +113,7 @@ pub(super) async fn commit_in_transaction(
     let commit = request.commit.clone().unwrap_or_default();
     queue(session, handle, &commit, Some(of))
         .await?
-        .answer()
+        .response()
         .await
 }
 
@@ -135,11 +138,11 @@ async fn queue(
     };
     let known = |item: &v1::CommitItem| core.knows(item.topic.as_ref(), Some(item.partition));
     if !request.items.iter().all(known) {
-        core.certain().await?;
+        core.await_current_metadata().await?;
     }
     // Reject invalid and unauthorized items now; the coordinator handles the rest.
     let mut results = vec![CommitResult::default(); request.items.len()];
-    let mut places = Vec::with_capacity(request.items.len());
+    let mut indexes = Vec::with_capacity(request.items.len());
     let mut items = Vec::with_capacity(request.items.len());
     let mut anywhere = Vec::with_capacity(request.items.len());
     for (at, item) in request.items.iter().enumerate() {
@@ -149,7 +152,7 @@ async fn queue(
             .and_then(|topic| Ok((topic, convert::partition(item.partition)?)));
         match named {
             Ok((topic, partition)) => {
-                places.push(at);
+                indexes.push(at);
                 items.push(CommitItem {
                     tp: Tp { topic, partition },
                     offset: item.offset,
@@ -172,11 +175,11 @@ async fn queue(
     if items.is_empty() {
         return Ok(Committing {
             results,
-            places,
+            indexes,
             queued: None,
         });
     }
-    lag::refuse_beyond_end(core, &mut items, &anywhere).await;
+    lag::reject_beyond_end(core, &mut items, &anywhere).await;
     let group = Arc::from(request.group_id.as_str());
     let queued = handle.queue(|call| match of {
         Some(of) => Input::CommitInTransaction {
@@ -195,7 +198,7 @@ async fn queue(
     });
     Ok(Committing {
         results,
-        places,
+        indexes,
         queued: Some(queued.await?),
     })
 }

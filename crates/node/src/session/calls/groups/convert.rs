@@ -243,7 +243,7 @@ pub(in crate::session) fn failure(error: &ApiError) -> join_response::Kind {
 ///
 /// # Errors
 /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`.
-pub(in crate::session) fn which(
+pub(in crate::session) fn selection(
     core: &Core,
     topics: &[FetchOffsetsTopic],
 ) -> Result<OffsetSelection, ApiError> {

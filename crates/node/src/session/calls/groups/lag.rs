@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::convert;
 use crate::core::Core;
-use crate::positions::{Position, Question, ask};
+use crate::positions::{Position, PositionQuery, fetch_positions};
 use timberline_state::groups::core::api::CommitItem;
 use timberline_state::groups::error::Error;
 use timberline_state::groups::limits::ITEMS_MAX;
@@ -23,13 +23,13 @@ use timberline_state::metadata::table::{id_bytes, topic_id};
 /// Rejects items whose offset is past the partition's end. Queries the leader only if no local
 /// replica has reached the offset. Accepts the item if the leader is unreachable: the client may
 /// have read records that only the failed leader knew to be committed.
-pub(super) async fn refuse_beyond_end(
+pub(super) async fn reject_beyond_end(
     core: &Arc<Core>,
     items: &mut [CommitItem],
     anywhere: &[bool],
 ) {
     let mut far = Vec::new();
-    let mut questions = Vec::new();
+    let mut queries = Vec::new();
     let asked = items.iter().zip(anywhere).enumerate();
     for (at, (item, _)) in asked.filter(|(_, (_, anywhere))| !**anywhere) {
         let topic = convert::uuid(item.tp.topic);
@@ -39,15 +39,15 @@ pub(super) async fn refuse_beyond_end(
         let known = here.map_or(0, |partition| partition.ends().high_watermark);
         if item.offset > known {
             far.push(at);
-            questions.push(question(topic, number));
+            queries.push(position_query(topic, number));
         }
     }
     if far.is_empty() {
         return;
     }
-    for (at, answer) in far.into_iter().zip(ask(core, &questions).await) {
+    for (at, response) in far.into_iter().zip(fetch_positions(core, &queries).await) {
         let item = &mut items[at];
-        if let Ok(Position { end, .. }) = answer
+        if let Ok(Position { end, .. }) = response
             && item.offset > end
         {
             let offset = item.offset;
@@ -56,8 +56,8 @@ pub(super) async fn refuse_beyond_end(
     }
 }
 
-fn question(topic: Uuid, partition: i32) -> Question {
-    Question {
+fn position_query(topic: Uuid, partition: i32) -> PositionQuery {
+    PositionQuery {
         topic,
         partition,
         age_of: None,
@@ -67,16 +67,19 @@ fn question(topic: Uuid, partition: i32) -> Question {
 
 /// Fills in end offsets and lag.
 pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
-    let questions: Vec<Question> = partitions
+    let queries: Vec<PositionQuery> = partitions
         .iter()
-        .map(|one| Question {
+        .map(|one| PositionQuery {
             // Without a committed offset, the whole partition counts as lag.
             age_of: Some(one.committed_offset.unwrap_or(0)),
-            ..question(topic_id(&one.topic_id).unwrap_or_default(), one.partition)
+            ..position_query(topic_id(&one.topic_id).unwrap_or_default(), one.partition)
         })
         .collect();
-    for (one, answer) in partitions.iter_mut().zip(ask(core, &questions).await) {
-        match answer {
+    for (one, response) in partitions
+        .iter_mut()
+        .zip(fetch_positions(core, &queries).await)
+    {
+        match response {
             Ok(position) => {
                 let from = one.committed_offset.unwrap_or(0).max(position.log_start);
                 let lag = (position.end - from).max(0);
@@ -104,7 +107,7 @@ pub(super) async fn resolve_reset(
     before: &HashMap<Tp, Committed>,
 ) -> Result<Vec<(Option<Tp>, ResetOffsetsResult)>, ApiError> {
     let mut results = Vec::new();
-    let mut asked: Vec<(usize, To, Question)> = Vec::new();
+    let mut asked: Vec<(usize, To, PositionQuery)> = Vec::new();
     for item in items {
         match targets(core, item) {
             Err(error) => {
@@ -127,11 +130,11 @@ pub(super) async fn resolve_reset(
                         _ => None,
                     };
                     let number = partition as i32;
-                    let question = Question {
+                    let query = PositionQuery {
                         time_ms,
-                        ..question(topic, number)
+                        ..position_query(topic, number)
                     };
-                    asked.push((results.len(), to, question));
+                    asked.push((results.len(), to, query));
                     let result = ResetOffsetsResult {
                         topic_id: id_bytes(topic),
                         topic: name.clone(),
@@ -148,12 +151,13 @@ pub(super) async fn resolve_reset(
             }
         }
     }
-    let questions: Vec<Question> = asked.iter().map(|(.., question)| *question).collect();
-    let answers = ask(core, &questions).await;
-    for ((at, to, _), answer) in asked.into_iter().zip(answers) {
+    let queries: Vec<PositionQuery> = asked.iter().map(|(.., query)| *query).collect();
+    let responses = fetch_positions(core, &queries).await;
+    for ((at, to, _), response) in asked.into_iter().zip(responses) {
         let result = &mut results[at].1;
-        let place = answer.and_then(|position| place(&to, &position, result.offset_before));
-        match place {
+        let target =
+            response.and_then(|position| target_offset(&to, &position, result.offset_before));
+        match target {
             Ok(offset) => result.offset = offset,
             Err(error) => result.error = Some(error.to_item()),
         }
@@ -188,7 +192,7 @@ fn targets(core: &Core, item: &ResetOffsetsItem) -> Result<Targets, ApiError> {
     Ok((topic.id, topic.name.clone(), to, numbers))
 }
 
-fn place(to: &To, position: &Position, before: Option<i64>) -> Result<i64, ApiError> {
+fn target_offset(to: &To, position: &Position, before: Option<i64>) -> Result<i64, ApiError> {
     let (low, high) = (position.log_start, position.end);
     match to {
         To::Earliest(_) => Ok(low),

@@ -24,9 +24,9 @@ use timberline_state::groups::topic::TOPIC;
 use tokio::time::Instant;
 
 use crate::coordinators::Handle;
-use crate::machines::{Location, OtherBroker, moving};
-use crate::session::hand_on::coordinator_deadline;
+use crate::session::forward::coordinator_deadline;
 use crate::session::{Call, Session};
+use crate::state_machines::{Location, OtherBroker, moving};
 
 /// How long a listing waits for missing coordinators before reporting them. Must be shorter than
 /// client timeouts.
@@ -40,30 +40,30 @@ impl Session {
         &self,
         group: &str,
         request: &C,
-        tells: bool,
+        reads_state: bool,
         work: impl AsyncFn(&Session, &Handle, &C) -> Result<C::Answer, ApiError>,
     ) -> Result<C::Answer, ApiError> {
         check_group_id(group).map_err(|error| convert::error(&error))?;
         let coordinators = &self.node.coordinators;
         let deadline = coordinator_deadline();
         loop {
-            let answer = match coordinators.find(group).await.and_then(Location::here) {
+            let result = match coordinators.find(group).await.and_then(Location::here) {
                 Ok(handle) => {
-                    let answer = work(self, &handle, request).await;
-                    let tells = match &answer {
-                        Ok(_) => tells,
+                    let result = work(self, &handle, request).await;
+                    let reads_state = match &result {
+                        Ok(_) => reads_state,
                         Err(error) => error.reason == Some(Reason::UnknownGroup),
                     };
                     // A newer coordinator may have more recent state.
-                    match tells && !coordinators.is_confirmed_for(group, handle.term).await {
+                    match reads_state && !coordinators.is_confirmed_for(group, handle.term).await {
                         true => Err(moving::<Groups>()),
-                        false => answer,
+                        false => result,
                     }
                 }
                 Err(error) => Err(error),
             };
-            if let Some(answer) = self.or_coordinator(request, answer, deadline).await {
-                return answer;
+            if let Some(result) = self.or_coordinator(request, result, deadline).await {
+                return result;
             }
         }
     }
@@ -107,7 +107,7 @@ pub(super) async fn list(
     if session.is_of_peer() {
         return calls::list_here(session, &request).await;
     }
-    session.certain().await?;
+    session.confirm_metadata().await?;
     // Just after a broker fails, some groups have no coordinator. Wait, so that a partial list is
     // not mistaken for a complete one.
     let deadline = Instant::now() + LIST_WAIT;
@@ -119,10 +119,10 @@ pub(super) async fn list(
             return Ok(response);
         }
         let core = session.core();
-        let comes = |number: &i32| core.can_be_led(TOPIC, *number);
-        if Instant::now() >= deadline || !missing.iter().any(comes) {
-            let why = format!("no coordinator responds for partitions {missing:?} of {TOPIC}");
-            let error = ApiError::new(Reason::NoCoordinator, why);
+        let is_electable = |number: &i32| core.can_be_led(TOPIC, *number);
+        if Instant::now() >= deadline || !missing.iter().any(is_electable) {
+            let message = format!("no coordinator responds for partitions {missing:?} of {TOPIC}");
+            let error = ApiError::new(Reason::NoCoordinator, message);
             response.errors.push(error.to_item());
             return Ok(response);
         }

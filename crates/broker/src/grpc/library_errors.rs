@@ -11,21 +11,23 @@ use timberline_proto::error::{ApiError, Reason};
 use tonic::{Code, Status};
 
 /// Deadlines fire this long before the library's own timer, which would return CANCELLED.
-const EARLIER: Duration = Duration::from_millis(2);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 
 /// Middleware that enforces the deadline and translates library errors.
-pub(super) async fn answer(request: Request, next: Next) -> Response {
+pub(super) async fn translate(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
     let answered = next.run(request);
     let response = match deadline {
         None => answered.await,
-        Some(span) => match tokio::time::timeout(span.saturating_sub(EARLIER), answered).await {
-            Ok(response) => response,
-            Err(_) => {
-                let why = "the call's deadline has passed; its outcome is unknown";
-                return ApiError::new(Reason::Timeout, why).to_status().into_http();
+        Some(span) => {
+            match tokio::time::timeout(span.saturating_sub(DEADLINE_MARGIN), answered).await {
+                Ok(response) => response,
+                Err(_) => {
+                    let why = "the call's deadline has passed; its outcome is unknown";
+                    return ApiError::new(Reason::Timeout, why).to_status().into_http();
+                }
             }
-        },
+        }
     };
     let without_reason = !response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
     let status = Status::from_header_map(response.headers()).filter(|_| without_reason);
@@ -91,7 +93,7 @@ mod tests {
                 get(async move || told.to_status().into_http::<Body>()),
             )
             .route("/well", get(async || "well"))
-            .layer(axum::middleware::from_fn(answer));
+            .layer(axum::middleware::from_fn(translate));
         let request = Request::get(path).header("grpc-timeout", timeout);
         let response = router.call(request.body(Body::empty()).unwrap()).await;
         let status = Status::from_header_map(response.unwrap().headers())?;
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_library_says_gets_a_reason() {
+    async fn library_errors_get_a_reason() {
         for timeout in ["1m", "5000u", "0S"] {
             let late = ask("/silent", timeout).await.unwrap();
             assert_eq!(

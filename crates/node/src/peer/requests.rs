@@ -14,7 +14,7 @@ use super::{PeerState, Peers};
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Builds a request on the broker's own behalf.
-pub(crate) fn question(method: &str, payload: Bytes) -> pb::ForwardRequest {
+pub(crate) fn internal_request(method: &str, payload: Bytes) -> pb::ForwardRequest {
     pb::ForwardRequest {
         method: method.to_owned(),
         payload,
@@ -27,20 +27,20 @@ impl Peers {
     ///
     /// # Errors
     /// A transport error or the peer's error.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         broker: i32,
         request: pb::ForwardRequest,
     ) -> Result<(Bytes, u64), ApiError> {
-        answered(self.forward(broker, request, FORWARD_TIMEOUT).await?)
+        unpack_response(self.forward(broker, request, FORWARD_TIMEOUT).await?)
     }
 
-    /// Like [`Peers::ask`], with a custom timeout, for requests that change no metadata. Fails
+    /// Like [`Peers::request`], with a custom timeout, for requests that change no metadata. Fails
     /// early if the priority connection is lost.
     ///
     /// # Errors
-    /// See [`Peers::ask`].
-    pub(crate) fn ask_within(
+    /// See [`Peers::request`].
+    pub(crate) fn request_within(
         &self,
         broker: i32,
         request: pb::ForwardRequest,
@@ -54,24 +54,24 @@ impl Peers {
                 let refused = state
                     .last_error
                     .is_some_and(|why| why.reason != Some(Reason::PeerUnreachable));
-                !state.prompt && !refused
+                !state.priority && !refused
             };
             if self.state(broker).is_some_and(is_away) {
                 return Err(unreachable(&link.address, "the broker is not connected"));
             }
-            let answer = tokio::select! {
-                answer = self.forward(broker, request, timeout) => answer?,
+            let response = tokio::select! {
+                response = self.forward(broker, request, timeout) => response?,
                 () = link.lost() => return Err(unreachable(&link.address, "it stopped responding")),
             };
-            answered(answer).map(|(payload, _)| payload)
+            unpack_response(response).map(|(payload, _)| payload)
         })
     }
 }
 
-fn answered(answer: pb::ForwardResponse) -> Result<(Bytes, u64), ApiError> {
+fn unpack_response(response: pb::ForwardResponse) -> Result<(Bytes, u64), ApiError> {
     use pb::forward_response::Outcome;
-    match answer.outcome {
-        Some(Outcome::Payload(payload)) => Ok((payload, answer.revision)),
+    match response.outcome {
+        Some(Outcome::Payload(payload)) => Ok((payload, response.revision)),
         Some(Outcome::Error(error)) => Err(ApiError::from_item(&error)),
         None => Err(ApiError::new(
             Reason::Internal,

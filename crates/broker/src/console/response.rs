@@ -63,12 +63,12 @@ impl<'a> Failure<'a> {
 }
 
 #[derive(Serialize)]
-struct Refused<'a> {
+struct ErrorBody<'a> {
     error: Failure<'a>,
 }
 
 /// Converts an error to an HTTP response.
-pub(crate) fn refused(error: &ApiError) -> Response {
+pub(crate) fn error_response(error: &ApiError) -> Response {
     let status = match error.code {
         Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
             StatusCode::BAD_REQUEST
@@ -82,7 +82,7 @@ pub(crate) fn refused(error: &ApiError) -> Response {
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let body = encoded(&Refused {
+    let body = encoded(&ErrorBody {
         error: Failure::of(error),
     });
     let mut response = (status, json(body)).into_response();

@@ -12,11 +12,11 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{CompactionReport, FrameHeader, Log};
 use uuid::Uuid;
 
-use super::frames::{ANSWER_WITHIN, piece_of, take_frame};
-use super::{blocking, place_of, still_damaged};
+use super::frames::{RESPONSE_TIMEOUT, piece_of, take_frame};
+use super::{blocking, partition_of, still_damaged};
 use crate::cluster::compaction::reports::{report_from, report_to};
 use crate::core::Core;
-use crate::peer::question;
+use crate::peer::internal_request;
 use crate::refusals;
 
 /// The request's method name.
@@ -38,7 +38,7 @@ pub(super) async fn repair(
     let mut brokers = others.iter().cycle().peekable();
     while let (Some(wanted), Some(&&broker)) = (repair.wanted(), brokers.peek()) {
         let from = wanted.start;
-        let taken = match ask(core, broker, log, wanted).await {
+        let taken = match fetch(core, broker, log, wanted).await {
             Ok((source, frames)) => {
                 bytes += frames
                     .iter()
@@ -66,7 +66,7 @@ pub(super) async fn repair(
 }
 
 /// Fetches at least one batch, if any exists.
-async fn ask(
+async fn fetch(
     core: &Core,
     broker: i32,
     log: &Log,
@@ -74,7 +74,7 @@ async fn ask(
 ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>), ApiError> {
     let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
     let peers = core.cluster.peers().ok_or_else(refusals::gone)?;
-    let (topic, partition) = place_of(log);
+    let (topic, partition) = partition_of(log);
     let (mut part, mut frames) = (BytesMut::new(), Vec::new());
     loop {
         let request = pb::RepairBatchesRequest {
@@ -84,26 +84,26 @@ async fn ask(
             to_offset: offsets.end,
             skip: part.len() as u64,
         };
-        let answer = peers.ask_within(
+        let response = peers.request_within(
             broker,
-            question(BATCHES, request.encode_to_vec().into()),
-            ANSWER_WITHIN,
+            internal_request(BATCHES, request.encode_to_vec().into()),
+            RESPONSE_TIMEOUT,
         );
-        let answer = pb::RepairBatchesResponse::decode(answer.await?)
+        let response = pb::RepairBatchesResponse::decode(response.await?)
             .map_err(|error| malformed(&error.to_string()))?;
-        let source = answer
+        let source = response
             .report
             .as_ref()
             .and_then(report_from)
             .ok_or_else(|| malformed("the response has no compaction report"))?;
-        if answer.data.is_empty() && !part.is_empty() {
+        if response.data.is_empty() && !part.is_empty() {
             return Err(still_damaged("a batch was compacted during its transfer"));
         }
-        part.extend_from_slice(&answer.data);
+        part.extend_from_slice(&response.data);
         while let Some(frame) = take_frame(&mut part)? {
             frames.push(frame);
         }
-        if answer.data.is_empty() || !frames.is_empty() {
+        if response.data.is_empty() || !frames.is_empty() {
             return Ok((source, frames));
         }
     }
@@ -113,7 +113,7 @@ async fn ask(
 ///
 /// # Errors
 /// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or any read error.
-pub(crate) async fn answer(
+pub(crate) async fn respond(
     core: &Core,
     wanted: pb::RepairBatchesRequest,
 ) -> Result<pb::RepairBatchesResponse, ApiError> {

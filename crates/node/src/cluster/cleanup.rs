@@ -24,35 +24,35 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 
 /// State kept between passes.
 #[derive(Default)]
-pub(super) struct Tidy {
+pub(super) struct Cleanup {
     /// The earliest time to retry an unsupported request.
     not_before: Option<Instant>,
 }
 
-impl Tidy {
+impl Cleanup {
     /// Runs one pass. Called on every broker.
     pub(super) async fn round(&mut self, core: &Arc<Core>) {
         let waits = self.not_before.is_some_and(|at| Instant::now() < at);
-        if !waits && let Err(error) = tell_buried(core).await {
+        if !waits && let Err(error) = report_deleted(core).await {
             tracing::debug!(%error, "could not remove the tombstones of deleted replicas yet");
             let is_unknown = error.reason == Some(Reason::NotSupported);
             self.not_before = is_unknown.then(|| Instant::now() + UNKNOWN_FOR);
         }
         if core.metadata.is_controller() {
             raise_level(core).await;
-            core.metadata.tidy();
+            core.metadata.snapshot_if_idle();
         }
     }
 }
 
-async fn tell_buried(core: &Arc<Core>) -> Result<(), ApiError> {
-    let replica_ids = core.metadata.buried(&core.store, BURIED_AT_ONCE);
+async fn report_deleted(core: &Arc<Core>) -> Result<(), ApiError> {
+    let replica_ids = core.metadata.deleted_replicas(&core.store, BURIED_AT_ONCE);
     if replica_ids.is_empty() {
         return Ok(());
     }
     let buried = pb::BuryReplicas { replica_ids };
     match core.metadata.is_controller() {
-        true => bury(core, &buried).await,
+        true => remove_tombstones(core, &buried).await,
         false => {
             let told = core.to_controller(BURY, buried.encode_to_vec().into());
             told.await.map(drop)
@@ -64,7 +64,10 @@ async fn tell_buried(core: &Arc<Core>) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// The metadata change failed.
-pub(crate) async fn bury(core: &Arc<Core>, buried: &pb::BuryReplicas) -> Result<(), ApiError> {
+pub(crate) async fn remove_tombstones(
+    core: &Arc<Core>,
+    buried: &pb::BuryReplicas,
+) -> Result<(), ApiError> {
     let plan = |table: &Table| plan::remove_tombstones(table, &buried.replica_ids).ok_or_else(idle);
     match core.metadata.change("", plan).await {
         // A duplicate report.

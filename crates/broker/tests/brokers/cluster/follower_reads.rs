@@ -9,15 +9,15 @@ use timberline_proto::v1::*;
 use crate::cluster::support::*;
 
 /// A reader of partition 0 at one broker, from an offset on.
-struct Near {
+struct ReplicaReader {
     fetching: Fetching,
     /// Values by offset.
     read: Vec<String>,
     from: i64,
 }
 
-impl Near {
-    async fn open(at: &Member, topic: &Bytes, from: i64) -> Near {
+impl ReplicaReader {
+    async fn open(at: &Member, topic: &Bytes, from: i64) -> ReplicaReader {
         let fetching = Fetching::open(at.consumer(), 0).await;
         let assign = FetchAssign {
             topic_id: topic.clone(),
@@ -29,7 +29,7 @@ impl Near {
         };
         fetching.send(fetch_request::Kind::Assign(assign)).await;
         fetching.grant(1 << 30).await;
-        Near {
+        ReplicaReader {
             fetching,
             read: Vec::new(),
             from,
@@ -101,10 +101,10 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
     let (leader, others) = followers(&cluster).await;
     let mut readers = Vec::new();
     for id in &others {
-        readers.push(Near::open(cluster.at(*id), &topic, 0).await);
+        readers.push(ReplicaReader::open(cluster.at(*id), &topic, 0).await);
     }
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(50).await;
+    load.await_acks(50).await;
     let acked = load.acked();
     for reader in &mut readers {
         reader.reaches(acked).await;
@@ -115,7 +115,7 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
     }
     // One follower becomes leader, and the readers continue without new requests.
     cluster.at_mut(leader).crash(false).await;
-    load.goes_on(50).await;
+    load.await_acks(50).await;
     let acked = load.acked();
     for reader in &mut readers {
         reader.reaches(acked).await;
@@ -138,7 +138,7 @@ async fn a_quiet_partition_is_read_to_its_end_at_every_replica() {
         let sent = put(cluster.at(leader).channel(), once("t", 0, &value, None)).await;
         sent.unwrap();
         for id in &others {
-            let mut reader = Near::open(cluster.at(*id), &topic, 0).await;
+            let mut reader = ReplicaReader::open(cluster.at(*id), &topic, 0).await;
             reader.reaches(number + 1).await;
             assert_eq!(reader.read, numbers(number + 1));
         }
@@ -154,7 +154,7 @@ async fn what_is_not_committed_is_read_nowhere() {
     put(cluster.at(leader).channel(), once("t", 0, "0", None))
         .await
         .unwrap();
-    let mut at_leader = Near::open(cluster.at(leader), &topic, 0).await;
+    let mut at_leader = ReplicaReader::open(cluster.at(leader), &topic, 0).await;
     at_leader.reaches(1).await;
     for id in &others {
         cluster.at_mut(*id).crash(false).await;
@@ -170,7 +170,7 @@ async fn what_is_not_committed_is_read_nowhere() {
     let refused = at_leader.refused().await;
     assert_eq!(refused.reason, Some(Reason::NoLeader), "{refused}");
     assert_eq!(at_leader.read, ["0"]);
-    let mut again = Near::open(cluster.at(leader), &topic, 0).await;
+    let mut again = ReplicaReader::open(cluster.at(leader), &topic, 0).await;
     assert_eq!(again.refused().await.reason, Some(Reason::NoLeader));
     // The others elect a leader. The old leader truncates the record on return and never serves it.
     cluster.at_mut(leader).crash(false).await;
@@ -182,7 +182,7 @@ async fn what_is_not_committed_is_read_nowhere() {
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     for id in 1..=3 {
-        let mut reader = Near::open(cluster.at(id), &topic, 0).await;
+        let mut reader = ReplicaReader::open(cluster.at(id), &topic, 0).await;
         reader.reaches(2).await;
         assert_eq!(reader.read, numbers(2), "at {id}");
     }
@@ -194,9 +194,9 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
     let topic = cluster.topic("t", 1, 3).await;
     let (leader, others) = followers(&cluster).await;
     let lags = others[0];
-    let mut reader = Near::open(cluster.at(lags), &topic, 0).await;
+    let mut reader = ReplicaReader::open(cluster.at(lags), &topic, 0).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     reader.reaches(load.acked()).await;
     cluster.at(lags).disk.fail_next_sync("");
     let refused = reader.refused().await;
@@ -206,18 +206,19 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
     assert_eq!(fact("leader_address"), cluster.at(leader).address());
     assert_eq!(reader.read, numbers(reader.read.len()));
     // The replica also rejects new readers.
-    let mut late = Near::open(cluster.at(lags), &topic, 0).await;
+    let mut late = ReplicaReader::open(cluster.at(lags), &topic, 0).await;
     assert_eq!(late.refused().await.reason, Some(Reason::NotLeader));
     // The reader resumes at the leader, and returns once the replica is in sync.
-    let mut goes_on = Near::open(cluster.at(leader), &topic, reader.read.len() as i64).await;
+    let mut goes_on =
+        ReplicaReader::open(cluster.at(leader), &topic, reader.read.len() as i64).await;
     goes_on.reaches(1).await;
     cluster.at_mut(lags).crash(true).await;
     cluster.start_all().await;
     load.brokers.lock().clone_from(&cluster.addresses());
     cluster.in_sync("t", 3).await;
     let from = reader.read.len() + goes_on.read.len();
-    let mut back = Near::open(cluster.at(lags), &topic, from as i64).await;
-    load.goes_on(10).await;
+    let mut back = ReplicaReader::open(cluster.at(lags), &topic, from as i64).await;
+    load.await_acks(10).await;
     back.reaches(load.acked() - from).await;
     let all = [reader.read, goes_on.read, back.read].concat();
     assert_eq!(all, numbers(all.len()));
@@ -225,7 +226,7 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
 }
 
 #[tokio::test]
-async fn only_the_leader_says_that_a_position_is_out_of_range() {
+async fn only_the_leader_reports_offset_out_of_range() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 2).await;
     let (leader, others) = followers(&cluster).await;
@@ -246,7 +247,7 @@ async fn only_the_leader_says_that_a_position_is_out_of_range() {
     // One offset before the log start, and one far past the end.
     for offset in [0, 1_000] {
         until("the follower sends its reader on", async || {
-            let mut reader = Near::open(cluster.at(others[0]), &topic, offset).await;
+            let mut reader = ReplicaReader::open(cluster.at(others[0]), &topic, offset).await;
             let first = reader.fetching.next().await;
             let fetch_response::Kind::Failure(failure) = first else {
                 return None;
@@ -256,13 +257,13 @@ async fn only_the_leader_says_that_a_position_is_out_of_range() {
             Some(())
         })
         .await;
-        let mut reader = Near::open(cluster.at(leader), &topic, offset).await;
+        let mut reader = ReplicaReader::open(cluster.at(leader), &topic, offset).await;
         let error = reader.refused().await;
         assert_eq!(error.reason, Some(Reason::OffsetOutOfRange), "{error}");
     }
     // A broker without a replica rejects readers.
     let without = (1..=3).find(|id| *id != leader && *id != others[0]);
-    let mut reader = Near::open(cluster.at(without.unwrap()), &topic, 2).await;
+    let mut reader = ReplicaReader::open(cluster.at(without.unwrap()), &topic, 2).await;
     assert_eq!(reader.refused().await.reason, Some(Reason::NotLeader));
 }
 
@@ -272,9 +273,9 @@ async fn a_replica_that_moves_away_sends_its_readers_on() {
     let topic = cluster.topic("t", 1, 3).await;
     let seen = cluster.leader("t", 0).await;
     let (_, others) = followers(&cluster).await;
-    let mut reader = Near::open(cluster.at(others[0]), &topic, 0).await;
+    let mut reader = ReplicaReader::open(cluster.at(others[0]), &topic, 0).await;
     let load = Load::start(&cluster, "t", 0).await;
-    load.goes_on(10).await;
+    load.await_acks(10).await;
     reader.reaches(load.acked()).await;
     let new = (1..=4).find(|id| !seen.replicas.contains(id)).unwrap();
     let brokers = seen.replicas.iter();
@@ -292,7 +293,7 @@ async fn a_replica_that_moves_away_sends_its_readers_on() {
     assert_eq!(reader.read, numbers(reader.read.len()));
     let operation = ended(any, &operation).await;
     assert_eq!(operation.state(), OperationState::Done, "{operation:?}");
-    let mut there = Near::open(any, &topic, 0).await;
+    let mut there = ReplicaReader::open(any, &topic, 0).await;
     there.reaches(reader.read.len()).await;
     load.check(&cluster).await;
 }

@@ -9,40 +9,40 @@ use crate::credential::{Credential, Mechanism, random};
 const REMEMBERED_MAX: usize = 10_000;
 
 /// Stores only a keyed hash of each user and password pair.
-pub struct Proven {
+pub struct PasswordCache {
     secret: [u8; 32],
     seen: Mutex<HashMap<Vec<u8>, Vec<u8>>>,
 }
 
-impl Default for Proven {
-    fn default() -> Proven {
-        Proven {
+impl Default for PasswordCache {
+    fn default() -> PasswordCache {
+        PasswordCache {
             secret: random(),
             seen: Mutex::default(),
         }
     }
 }
 
-impl Proven {
+impl PasswordCache {
     fn mark(&self, user: &str, password: &str) -> Vec<u8> {
         let text = format!("{}:{user}:{password}", user.len());
         Mechanism::Sha256.sign(&self.secret, text.as_bytes())
     }
 
     /// Whether this password was verified against the user's current credential.
-    pub fn knows(&self, kept: &Credential, user: &str, password: &str) -> bool {
+    pub fn contains(&self, credential: &Credential, user: &str, password: &str) -> bool {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.get(&self.mark(user, password)) == Some(&kept.stored_key)
+        seen.get(&self.mark(user, password)) == Some(&credential.stored_key)
     }
 
     /// Caches a verified password.
-    pub fn remember(&self, kept: &Credential, user: &str, password: &str) {
+    pub fn remember(&self, credential: &Credential, user: &str, password: &str) {
         let mark = self.mark(user, password);
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if seen.len() >= REMEMBERED_MAX {
             seen.clear();
         }
-        seen.insert(mark, kept.stored_key.clone());
+        seen.insert(mark, credential.stored_key.clone());
     }
 }
 
@@ -52,15 +52,15 @@ mod tests {
     use crate::ITERATIONS;
 
     #[test]
-    fn a_password_is_proven_until_it_changes() {
-        let proven = Proven::default();
-        let kept = Credential::new(Mechanism::Sha256, "pencil", ITERATIONS);
-        assert!(!proven.knows(&kept, "ann", "pencil"));
-        proven.remember(&kept, "ann", "pencil");
-        assert!(proven.knows(&kept, "ann", "pencil"));
-        assert!(!proven.knows(&kept, "ann", "pen"));
-        assert!(!proven.knows(&kept, "annp", "encil"));
+    fn a_password_is_cached_until_it_changes() {
+        let cache = PasswordCache::default();
+        let credential = Credential::new(Mechanism::Sha256, "pencil", ITERATIONS);
+        assert!(!cache.contains(&credential, "ann", "pencil"));
+        cache.remember(&credential, "ann", "pencil");
+        assert!(cache.contains(&credential, "ann", "pencil"));
+        assert!(!cache.contains(&credential, "ann", "pen"));
+        assert!(!cache.contains(&credential, "annp", "encil"));
         let changed = Credential::new(Mechanism::Sha256, "pencil", ITERATIONS);
-        assert!(!proven.knows(&changed, "ann", "pencil"));
+        assert!(!cache.contains(&changed, "ann", "pencil"));
     }
 }

@@ -12,14 +12,14 @@ use super::{Cluster, leadership};
 use crate::partition::METADATA;
 
 /// Interval between checks of the controller and connections.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for resending leadership and in-sync replicas.
-const TELL_AGAIN_EVERY: Duration = Duration::from_secs(5);
+const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    pub(super) fn tell_connected(&self) {
+    pub(super) fn report_connected(&self) {
         if let Some(peers) = &self.peers {
-            peers.tell_connected(self.connections.read().here());
+            peers.report_connected(self.connections.read().here());
         }
     }
 
@@ -37,20 +37,20 @@ impl Cluster {
 
     /// Monitors the controller and periodically resends leadership, because updates can be lost
     /// silently.
-    pub(crate) async fn keep_telling(self: Arc<Self>) {
-        let mut told_at = Instant::now();
+    pub(crate) async fn run_gossip(self: Arc<Self>) {
+        let mut sent_at = Instant::now();
         let mut unknown = HashSet::new();
         let mut cut = BTreeSet::new();
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            self.look_at_connections(&mut cut);
-            self.look_for_controller();
-            if told_at.elapsed() < TELL_AGAIN_EVERY {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.check_connections(&mut cut);
+            self.check_controller();
+            if sent_at.elapsed() < GOSSIP_INTERVAL {
                 continue;
             }
-            told_at = Instant::now();
+            sent_at = Instant::now();
             self.forget_unknown(&mut unknown);
-            self.tell_connected();
+            self.report_connected();
             for &broker in self.brokers.load().keys() {
                 if broker != self.me {
                     self.announce_all(broker);
@@ -60,9 +60,9 @@ impl Cluster {
     }
 
     /// Relays leadership between brokers that became disconnected since the last check.
-    fn look_at_connections(&self, before: &mut BTreeSet<(i32, i32)>) {
+    fn check_connections(&self, before: &mut BTreeSet<(i32, i32)>) {
         let now = Instant::now();
-        let changed = self.connections.write().look(now);
+        let changed = self.connections.write().refresh(now);
         let cut: BTreeSet<(i32, i32)> = self.connections.read().cut(now).collect();
         for (one, other) in cut.difference(before) {
             tracing::warn!(
@@ -91,7 +91,7 @@ impl Cluster {
         *before = unknown;
     }
 
-    fn look_for_controller(&self) {
+    fn check_controller(&self) {
         let mut missed = self.controller_missed_at.lock();
         match self.controller() {
             Some(_) => *missed = None,

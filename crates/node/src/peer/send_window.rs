@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::limits::{ROOM_BYTES_MAX, ROOM_BYTES_MIN, ROOM_TIME};
+use super::limits::{SEND_WINDOW_BYTES_MAX, SEND_WINDOW_BYTES_MIN, SEND_WINDOW_TIME};
 
 /// Throughput is measured for this long before the capacity is adjusted.
 const COUNTED_FOR: Duration = Duration::from_millis(20);
@@ -14,7 +14,7 @@ const GROWTH: usize = 2;
 
 /// The adaptive capacity of one queue.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct SendWindow {
     bytes: usize,
     /// A sender is waiting for space.
     wanted: bool,
@@ -25,10 +25,10 @@ pub(super) struct Room {
     busy: Duration,
 }
 
-impl Room {
-    pub(super) fn new() -> Room {
-        Room {
-            bytes: ROOM_BYTES_MIN,
+impl SendWindow {
+    pub(super) fn new() -> SendWindow {
+        SendWindow {
+            bytes: SEND_WINDOW_BYTES_MIN,
             wanted: false,
             since: None,
             taken: 0,
@@ -42,13 +42,14 @@ impl Room {
     }
 
     /// Records the queue size after an enqueue.
-    pub(super) fn came(&mut self, queued: usize, now: Instant) {
-        if queued >= ROOM_BYTES_MIN {
+    pub(super) fn on_enqueue(&mut self, queued: usize, now: Instant) {
+        if queued >= SEND_WINDOW_BYTES_MIN {
             self.since.get_or_insert(now);
         }
     }
 
-    /// Requests space. Returns true if there is some already; otherwise [`Room::took`] reports it.
+    /// Requests space. Returns true if there is some already; otherwise [`SendWindow::on_send`]
+    /// reports it.
     pub(super) fn want(&mut self, queued: usize, now: Instant) -> bool {
         self.since.get_or_insert(now);
         self.wanted = queued > self.bytes / 2;
@@ -56,7 +57,7 @@ impl Room {
     }
 
     /// Records sent bytes. Returns whether to notify the waiting sender.
-    pub(super) fn took(&mut self, bytes: usize, queued: usize, now: Instant) -> bool {
+    pub(super) fn on_send(&mut self, bytes: usize, queued: usize, now: Instant) -> bool {
         if let Some(since) = self.since {
             self.taken += bytes;
             self.busy += now.saturating_duration_since(since);
@@ -65,8 +66,8 @@ impl Room {
         if self.busy >= COUNTED_FOR || self.taken >= COUNTED_ROOMS * self.bytes {
             let rate = self.taken as f64 / self.busy.as_secs_f64().max(1e-9);
             // Kernel buffers fill instantly and overstate the throughput.
-            let bytes = ((rate * ROOM_TIME.as_secs_f64()) as usize).min(GROWTH * self.bytes);
-            self.bytes = bytes.clamp(ROOM_BYTES_MIN, ROOM_BYTES_MAX);
+            let bytes = ((rate * SEND_WINDOW_TIME.as_secs_f64()) as usize).min(GROWTH * self.bytes);
+            self.bytes = bytes.clamp(SEND_WINDOW_BYTES_MIN, SEND_WINDOW_BYTES_MAX);
             (self.taken, self.busy) = (0, Duration::ZERO);
         }
         let is_due = queued <= self.bytes / 2;
@@ -90,70 +91,70 @@ mod tests {
 
     /// Simulates a saturated connection that drains `rate` bytes per second. Returns the final
     /// window size.
-    fn drain(room: &mut Room, now: &mut Instant, rate: usize) -> usize {
+    fn drain(room: &mut SendWindow, now: &mut Instant, rate: usize) -> usize {
         for _ in 0..100 {
             room.want(usize::MAX, *now);
             *now += Duration::from_millis(10);
-            room.took(rate / 100, 0, *now);
+            room.on_send(rate / 100, 0, *now);
         }
         room.left(0)
     }
 
     #[test]
-    fn the_room_is_what_the_connection_takes_in_a_moment() {
+    fn capacity_follows_throughput() {
         let mut now = Instant::now();
-        let mut room = Room::new();
-        assert_eq!(drain(&mut room, &mut now, 1 << 20), ROOM_BYTES_MIN);
+        let mut room = SendWindow::new();
+        assert_eq!(drain(&mut room, &mut now, 1 << 20), SEND_WINDOW_BYTES_MIN);
         let fast = drain(&mut room, &mut now, 100 << 20);
-        let expected = (100 << 20) * ROOM_TIME.as_millis() as usize / 1000;
+        let expected = (100 << 20) * SEND_WINDOW_TIME.as_millis() as usize / 1000;
         assert!(fast.abs_diff(expected) < expected / 10, "{fast}");
-        assert_eq!(drain(&mut room, &mut now, 4 << 30), ROOM_BYTES_MAX);
-        assert_eq!(drain(&mut room, &mut now, 1 << 20), ROOM_BYTES_MIN);
+        assert_eq!(drain(&mut room, &mut now, 4 << 30), SEND_WINDOW_BYTES_MAX);
+        assert_eq!(drain(&mut room, &mut now, 1 << 20), SEND_WINDOW_BYTES_MIN);
         // An idle connection gives no measure of its throughput.
         drain(&mut room, &mut now, 100 << 20);
         for _ in 0..1000 {
             now += Duration::from_secs(1);
-            room.took(10, 0, now);
+            room.on_send(10, 0, now);
         }
         assert_eq!(room.left(0), fast);
     }
 
     #[test]
-    fn the_room_shrinks_before_it_is_full() {
+    fn the_window_shrinks_before_it_is_full() {
         let mut now = Instant::now();
-        let mut room = Room::new();
+        let mut room = SendWindow::new();
         let large = drain(&mut room, &mut now, 4 << 30);
         for _ in 0..10 {
-            room.came(large / 2, now);
+            room.on_enqueue(large / 2, now);
             now += Duration::from_millis(10);
-            assert!(!room.took(large / 2, 0, now), "nobody asked");
+            assert!(!room.on_send(large / 2, 0, now), "nobody asked");
         }
         for _ in 0..10 {
-            room.came(ROOM_BYTES_MIN, now);
+            room.on_enqueue(SEND_WINDOW_BYTES_MIN, now);
             now += Duration::from_millis(10);
-            room.took(ROOM_BYTES_MIN, 0, now);
+            room.on_send(SEND_WINDOW_BYTES_MIN, 0, now);
         }
         assert!(room.left(0) < large / 2);
         // Small amounts wait for the scheduler, not for the connection.
         let before = room.left(0);
         for _ in 0..100 {
-            room.came(100, now);
+            room.on_enqueue(100, now);
             now += Duration::from_millis(10);
-            room.took(100, 0, now);
+            room.on_send(100, 0, now);
         }
         assert_eq!(room.left(0), before);
     }
 
     #[test]
-    fn who_wants_room_is_told_once_when_half_is_free() {
+    fn a_sender_is_notified_once_when_half_is_free() {
         let now = Instant::now();
-        let mut room = Room::new();
-        assert!(!room.took(1, 0, now), "nobody asked");
-        assert!(room.want(ROOM_BYTES_MIN / 2, now));
-        assert!(!room.want(ROOM_BYTES_MIN, now));
-        assert!(!room.took(1, ROOM_BYTES_MIN / 2 + 1, now));
-        assert!(room.took(1, ROOM_BYTES_MIN / 2, now));
-        assert!(!room.took(1, 0, now));
+        let mut room = SendWindow::new();
+        assert!(!room.on_send(1, 0, now), "nobody asked");
+        assert!(room.want(SEND_WINDOW_BYTES_MIN / 2, now));
+        assert!(!room.want(SEND_WINDOW_BYTES_MIN, now));
+        assert!(!room.on_send(1, SEND_WINDOW_BYTES_MIN / 2 + 1, now));
+        assert!(room.on_send(1, SEND_WINDOW_BYTES_MIN / 2, now));
+        assert!(!room.on_send(1, 0, now));
         room.shut();
         assert!(room.open() && !room.open());
     }

@@ -30,7 +30,7 @@ use timberline_storage::{Error as StorageError, Gap, Log, chain_seed};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
-pub(crate) use frames::answer;
+pub(crate) use frames::handle_request;
 
 use super::transfer::Pull;
 use crate::core::Core;
@@ -43,9 +43,9 @@ pub(crate) const FRAMES: &str = "internal.Frames";
 /// Reports a broker's damaged replicas, which should not lead.
 pub(crate) const DAMAGED: &str = "internal.Damaged";
 /// Interval between checks for damaged replicas.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum concurrent repairs.
-const MENDED_AT_ONCE: usize = 4;
+const CONCURRENT_REPAIRS: usize = 4;
 /// Maximum bytes buffered for a gap until they can be verified.
 const WHOLE_BYTES_MAX: usize = 64 << 20;
 /// Read rate of the segment scan after startup.
@@ -62,17 +62,20 @@ pub(crate) async fn run(core: Arc<Core>) {
     loop {
         let damaged = damaged(&core);
         if !damaged.is_empty() {
-            tell(&core, &damaged).await;
+            report_damage(&core, &damaged).await;
             let due = damaged.into_iter().filter(|log| {
                 let replica = log.spec().replica;
                 core.damage.is_due(replica)
             });
-            let mends = futures::stream::iter(due.map(|log| mend_one(&core, log)));
-            mends.buffer_unordered(MENDED_AT_ONCE).collect::<()>().await;
+            let repairs = futures::stream::iter(due.map(|log| repair_replica(&core, log)));
+            repairs
+                .buffer_unordered(CONCURRENT_REPAIRS)
+                .collect::<()>()
+                .await;
         }
         tokio::select! {
-            () = core.damage.was_met() => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = core.damage.wait_for_damage() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
@@ -91,7 +94,7 @@ fn damaged(core: &Core) -> Vec<Arc<Log>> {
 
 /// Whether the replica is marked as lost with an earlier disk and will be replaced.
 fn is_replaced(core: &Core, log: &Log) -> bool {
-    let (topic, number) = place_of(log);
+    let (topic, number) = partition_of(log);
     let table = core.metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
     partition.is_some_and(|partition| {
@@ -100,15 +103,15 @@ fn is_replaced(core: &Core, log: &Log) -> bool {
     })
 }
 
-fn place_of(log: &Log) -> (Uuid, i32) {
+fn partition_of(log: &Log) -> (Uuid, i32) {
     (log.spec().topic, log.spec().partition as i32)
 }
 
 /// Reports damaged replicas, so that the controller does not make them leaders.
-async fn tell(core: &Core, damaged: &[Arc<Log>]) {
+async fn report_damage(core: &Core, damaged: &[Arc<Log>]) {
     use prost::Message;
     let replicas = damaged.iter().map(|log| {
-        let (topic, partition) = place_of(log);
+        let (topic, partition) = partition_of(log);
         pb::DamagedReplica {
             topic_id: id_bytes(topic),
             partition,
@@ -119,7 +122,7 @@ async fn tell(core: &Core, damaged: &[Arc<Log>]) {
         replicas: replicas.collect(),
     };
     if core.metadata.is_controller() {
-        core.damage.hear(damaged);
+        core.damage.record_report(damaged);
     } else if let Err(error) = core
         .to_controller(DAMAGED, damaged.encode_to_vec().into())
         .await
@@ -129,27 +132,27 @@ async fn tell(core: &Core, damaged: &[Arc<Log>]) {
     }
 }
 
-async fn mend_one(core: &Arc<Core>, log: Arc<Log>) {
+async fn repair_replica(core: &Arc<Core>, log: Arc<Log>) {
     let replica = log.spec().replica;
     let others = others(core, &log);
     let has_help = log.broken().is_none() || source_of_end(core, &log, &others).is_some();
     if others.is_empty() || !has_help {
         return core.damage.postpone(replica);
     }
-    hand_over(core, &log).await;
+    transfer_leadership(core, &log).await;
     let began = Instant::now();
-    match mend(core, &log, &others).await {
+    match repair_log(core, &log, &others).await {
         Ok(bytes) => {
-            core.damage.mended(replica);
+            core.damage.mark_repaired(replica);
             tracing::info!(%replica, bytes, took = ?began.elapsed(), "a damaged replica was repaired");
         }
-        Err(error) => core.damage.can_not_be_mended(replica, &error.to_string()),
+        Err(error) => core.damage.mark_repair_failed(replica, &error.to_string()),
     }
 }
 
 /// The live brokers that have another replica, leader first.
 fn others(core: &Core, log: &Log) -> Vec<i32> {
-    let (topic, number) = place_of(log);
+    let (topic, number) = partition_of(log);
     let live = core.cluster.connected_brokers();
     let mut brokers: Vec<i32> = match (topic, number) == METADATA {
         true => live.iter().copied().collect(),
@@ -169,8 +172,8 @@ fn others(core: &Core, log: &Log) -> Vec<i32> {
 }
 
 /// Transfers leadership to an undamaged replica, if there is one.
-async fn hand_over(core: &Core, log: &Log) {
-    let (topic, number) = place_of(log);
+async fn transfer_leadership(core: &Core, log: &Log) {
+    let (topic, number) = partition_of(log);
     let hosted = core.cluster.hosted(topic, number);
     let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) else {
         return;
@@ -179,10 +182,10 @@ async fn hand_over(core: &Core, log: &Log) {
     let is_whole = |broker: &i32| {
         *broker != core.cluster.me()
             && live.contains(broker)
-            && !core.damage.is_told(topic, number, *broker)
+            && !core.damage.is_reported(topic, number, *broker)
     };
     if let Some(to) = hosted.in_sync().into_iter().find(is_whole) {
-        let handed = core.hand_over(hosted, to).await;
+        let handed = core.transfer_local_leadership(hosted, to).await;
         tracing::info!(%topic, partition = number, to, ?handed, "transferring leadership away from a damaged replica");
     }
 }
@@ -199,7 +202,7 @@ fn still_damaged(what: &str) -> ApiError {
 }
 
 /// Returns how many bytes were missing.
-async fn mend(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
         bytes += refill(core, log, others).await?;
@@ -305,26 +308,26 @@ async fn fill_from(
     gap: &mut Gap,
     broker: i32,
 ) -> Result<(), ApiError> {
-    let mut asked = frames::Asked::new(core, broker, place_of(log), None);
+    let mut fetcher = frames::FrameFetcher::new(core, broker, partition_of(log), None);
     let (mut next, to) = (gap.from(), gap.to());
     let mut waiting = Vec::new();
     let mut waiting_bytes = 0;
     while next <= to {
-        let came = asked.more(next, to).await?;
-        for (header, payload) in came.frames {
+        let fetched = fetcher.fetch(next, to).await?;
+        for (header, payload) in fetched.frames {
             next = header.index + 1;
             waiting_bytes += payload.len();
             waiting.push((header, payload));
         }
-        if next > to || next <= came.commit_index + 1 {
+        if next > to || next <= fetched.commit_index + 1 {
             let frames = std::mem::take(&mut waiting);
             waiting_bytes = 0;
             let (log, mut part) = (Arc::clone(log), gap.clone());
-            let mended = move || {
-                log.repair_gap(&mut part, &frames, came.commit_index)?;
+            let repaired = move || {
+                log.repair_gap(&mut part, &frames, fetched.commit_index)?;
                 Ok(part)
             };
-            *gap = blocking(mended).await?;
+            *gap = blocking(repaired).await?;
         } else if waiting_bytes > WHOLE_BYTES_MAX {
             return Err(still_damaged(
                 "too many of the missing entries are uncommitted",
@@ -344,7 +347,7 @@ fn is_of_two(core: &Core, topic: Uuid, number: i32) -> bool {
 
 /// The broker that can supply a log's lost tail, and the minimum term in which it must lead.
 fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u64>)> {
-    let (topic, number) = place_of(log);
+    let (topic, number) = partition_of(log);
     let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
     let leader = leader.filter(|broker| *broker != core.cluster.me());
     match (leader, others) {
@@ -358,30 +361,30 @@ fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<
 
 /// Fetches a log's lost tail from its leader. The replica is outside its Raft group meanwhile.
 async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
-    let (topic, number) = place_of(log);
+    let (topic, number) = partition_of(log);
     let (source, term) = source_of_end(core, log, others)
         .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
-    let mut asked = frames::Asked::new(core, source, (topic, number), term);
+    let mut fetcher = frames::FrameFetcher::new(core, source, (topic, number), term);
     let (mut until, mut bytes, mut cut) = (None, 0, false);
     loop {
-        let came = match asked.more(log.last_index() + 1, u64::MAX).await {
+        let fetched = match fetcher.fetch(log.last_index() + 1, u64::MAX).await {
             // The leader no longer has these entries, so start from its snapshot.
             Err(error) if error.reason == Some(Reason::OffsetOutOfRange) && term.is_some() => {
                 bytes += replace(core, log, source).await?;
                 continue;
             }
-            came => came?,
+            fetched => fetched?,
         };
         // The leader's current log covers everything that this replica acknowledged.
-        let until = *until.get_or_insert(came.last_index);
-        bytes += came
+        let until = *until.get_or_insert(fetched.last_index);
+        bytes += fetched
             .frames
             .iter()
             .map(|(header, _)| header.frame_len())
             .sum::<u64>();
         let to = Arc::clone(log);
         let continued = blocking(move || {
-            for (header, payload) in came.frames {
+            for (header, payload) in fetched.frames {
                 match to.refill(&header, payload) {
                     Err(StorageError::Diverged { .. } | StorageError::Refused(_)) => {
                         return Ok(false);
@@ -420,7 +423,7 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
 /// Replaces a log that lost its tail with the leader's snapshot. Entries after the snapshot must
 /// still be fetched.
 async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiError> {
-    let (topic, number) = place_of(log);
+    let (topic, number) = partition_of(log);
     let nodes = match (topic, number) == METADATA {
         true => {
             let table = core.metadata.table();
@@ -438,7 +441,7 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
         }
     };
     let (from, node) = nodes.ok_or_else(|| still_damaged("the partition's leader is unknown"))?;
-    let why = log.broken().unwrap_or_default();
+    let reason = log.broken().unwrap_or_default();
     let pull = Pull {
         cluster: Arc::clone(&core.cluster),
         log: Arc::clone(log),
@@ -453,7 +456,7 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
         },
     };
     pull.replace().await?;
-    log.mark_tail_lost(why);
+    log.mark_tail_lost(reason);
     Ok(log.size_bytes())
 }
 
@@ -476,7 +479,7 @@ pub(crate) async fn check_all(core: Arc<Core>) {
             });
             match gaps.await {
                 Ok(gaps) if gaps.is_empty() => {}
-                Ok(_) => core.damage.meet(replica),
+                Ok(_) => core.damage.record(replica),
                 Err(error) => tracing::debug!(%replica, %error, "a segment could not be checked"),
             }
         }

@@ -65,7 +65,7 @@ async fn a_broker_that_was_away_serves_with_what_was_changed_meanwhile() {
 }
 
 #[tokio::test]
-async fn without_a_controller_nothing_is_denied_and_no_list_is_told() {
+async fn without_a_controller_negative_lookups_and_listings_fail() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("there", 1, 3).await;
     for id in [1, 2] {

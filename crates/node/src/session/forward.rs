@@ -23,13 +23,13 @@ pub(super) const LEADER_WAIT: Duration = Duration::from_secs(20);
 /// How long a call waits for a controller; a client waits longer.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between attempts to reach the controller. A cluster change triggers one sooner.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CONTROLLER_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a call waits for a coordinator; a client waits longer.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
 /// Interval between attempts to reach the coordinator.
-const COORDINATOR_EVERY: Duration = Duration::from_millis(20);
+const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a call forwarded to a coordinator.
-const COORDINATOR_ANSWERS_WITHIN: Duration = Duration::from_secs(15);
+const COORDINATOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Inter-broker aliases of call names, required by released brokers.
 const ALIASES: [(&str, &str); 2] = [
@@ -38,9 +38,9 @@ const ALIASES: [(&str, &str); 2] = [
 ];
 
 /// Resolves a forwarded call's alias.
-pub(super) fn name_of(told: &str) -> &str {
-    let known = ALIASES.iter().find(|(alias, _)| *alias == told);
-    known.map_or(told, |(_, name)| name)
+pub(super) fn name_of(method: &str) -> &str {
+    let known = ALIASES.iter().find(|(alias, _)| *alias == method);
+    known.map_or(method, |(_, name)| name)
 }
 
 pub(super) fn decode<M: Message + Default>(payload: Bytes) -> Result<M, ApiError> {
@@ -68,11 +68,11 @@ pub(super) fn coordinator_deadline() -> Instant {
 
 impl Session {
     /// Wraps a call for forwarding.
-    pub(super) fn handed_on<C: Call>(&self, request: &C) -> pb::ForwardRequest {
+    pub(super) fn forward_request<C: Call>(&self, request: &C) -> pb::ForwardRequest {
         pb::ForwardRequest {
             method: C::NAME.to_owned(),
             payload: request.encode_to_vec().into(),
-            caller: Some(self.caller.told()),
+            caller: Some(self.caller.to_proto()),
         }
     }
 
@@ -81,19 +81,23 @@ impl Session {
     /// # Errors
     /// Any error from the call, or the original error if the call is too large to forward or the
     /// leader is unknown. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome is unknown.
-    pub(super) async fn ask_leader<C: Call>(
+    pub(super) async fn forward_to_leader<C: Call>(
         &self,
-        (leader, refusal): (i32, &ApiError),
+        (leader, redirect): (i32, &ApiError),
         request: &C,
         timeout: Duration,
     ) -> Result<C::Answer, ApiError> {
-        let peers = self.core().cluster.peers().ok_or_else(|| refusal.clone())?;
-        let answer = peers.ask_within(leader, self.handed_on(request), timeout);
+        let peers = self
+            .core()
+            .cluster
+            .peers()
+            .ok_or_else(|| redirect.clone())?;
+        let response = peers.request_within(leader, self.forward_request(request), timeout);
         decode(
-            answer
+            response
                 .await
                 .map_err(|error| match (error.reason, error.code) {
-                    (Some(Reason::UnknownBroker), _) | (None, Code::OutOfRange) => refusal.clone(),
+                    (Some(Reason::UnknownBroker), _) | (None, Code::OutOfRange) => redirect.clone(),
                     _ => error,
                 })?,
         )
@@ -103,7 +107,7 @@ impl Session {
     ///
     /// # Errors
     /// Any error from the call or the transport.
-    pub(super) async fn ask_broker<C: Call>(
+    pub(super) async fn forward_to_broker<C: Call>(
         &self,
         broker: i32,
         request: &C,
@@ -112,11 +116,11 @@ impl Session {
         let peers = self.core().cluster.peers().ok_or_else(|| {
             ApiError::new(Reason::UnknownBroker, "no other brokers are available")
         })?;
-        let mut question = self.handed_on(request);
+        let mut forwarded = self.forward_request(request);
         if let Some((alias, _)) = ALIASES.iter().find(|(_, name)| *name == C::NAME) {
-            question.method = (*alias).to_owned();
+            forwarded.method = (*alias).to_owned();
         }
-        decode(peers.ask_within(broker, question, timeout).await?)
+        decode(peers.request_within(broker, forwarded, timeout).await?)
     }
 
     /// Forwards a call to the controller and waits until its effect is visible locally. Retries
@@ -125,21 +129,24 @@ impl Session {
     /// # Errors
     /// `NO_LEADER` or any error from the call. After `PEER_UNREACHABLE` or `TIMEOUT`, the outcome
     /// is unknown.
-    pub(super) async fn ask_controller<C: Call>(&self, request: &C) -> Result<C::Answer, ApiError> {
+    pub(super) async fn forward_to_controller<C: Call>(
+        &self,
+        request: &C,
+    ) -> Result<C::Answer, ApiError> {
         let core = self.core();
         let deadline = Instant::now() + CONTROLLER_WAIT;
         let mut changes = core.cluster.changes();
         loop {
-            let error = match core.at_controller(self.handed_on(request)).await {
+            let error = match core.at_controller(self.forward_request(request)).await {
                 Ok(payload) => return decode(payload),
                 Err(error) => error,
             };
             // Only these errors guarantee that the call had no effect.
-            let again = matches!(error.reason, Some(Reason::NotLeader | Reason::NoLeader));
-            if !again || core.metadata.is_controller() {
+            let retry = matches!(error.reason, Some(Reason::NotLeader | Reason::NoLeader));
+            if !retry || core.metadata.is_controller() {
                 return Err(error);
             }
-            let _ = tokio::time::timeout(LOOK_EVERY, changes.changed()).await;
+            let _ = tokio::time::timeout(CONTROLLER_RETRY_INTERVAL, changes.changed()).await;
             if Instant::now() >= deadline {
                 return Err(error);
             }
@@ -158,9 +165,9 @@ impl Session {
     ) -> Result<C::Answer, ApiError> {
         let deadline = coordinator_deadline();
         loop {
-            let answer = here(self, request).await;
-            if let Some(answer) = self.or_coordinator(request, answer, deadline).await {
-                return answer;
+            let response = here(self, request).await;
+            if let Some(response) = self.or_coordinator(request, response, deadline).await {
+                return response;
             }
         }
     }
@@ -170,25 +177,25 @@ impl Session {
     pub(super) async fn or_coordinator<C: Call>(
         &self,
         request: &C,
-        mut answer: Result<C::Answer, ApiError>,
+        mut response: Result<C::Answer, ApiError>,
         deadline: Instant,
     ) -> Option<Result<C::Answer, ApiError>> {
-        let elsewhere = answer.as_ref().err().and_then(coordinator_in);
+        let elsewhere = response.as_ref().err().and_then(coordinator_in);
         if let Some(broker) = elsewhere.filter(|_| !self.is_of_peer()) {
-            answer = self.ask_coordinator(broker, request).await;
+            response = self.forward_to_coordinator(broker, request).await;
         }
-        let reason = answer.as_ref().err().and_then(|error| error.reason);
+        let reason = response.as_ref().err().and_then(|error| error.reason);
         // Only these errors guarantee that the call had no effect.
-        let again = matches!(reason, Some(Reason::NotCoordinator | Reason::NoCoordinator));
-        if !again || self.is_of_peer() || Instant::now() >= deadline {
-            return Some(answer);
+        let retry = matches!(reason, Some(Reason::NotCoordinator | Reason::NoCoordinator));
+        if !retry || self.is_of_peer() || Instant::now() >= deadline {
+            return Some(response);
         }
-        tokio::time::sleep(COORDINATOR_EVERY).await;
+        tokio::time::sleep(COORDINATOR_RETRY_INTERVAL).await;
         None
     }
 
     /// Forwards a call to a coordinator's broker.
-    pub(super) async fn ask_coordinator<C: Call>(
+    pub(super) async fn forward_to_coordinator<C: Call>(
         &self,
         broker: i32,
         request: &C,
@@ -197,7 +204,11 @@ impl Session {
         let peers = peers.ok_or_else(|| {
             ApiError::new(Reason::NoCoordinator, "no other brokers are available")
         })?;
-        let answer = peers.ask_within(broker, self.handed_on(request), COORDINATOR_ANSWERS_WITHIN);
-        decode(answer.await?)
+        let response = peers.request_within(
+            broker,
+            self.forward_request(request),
+            COORDINATOR_RESPONSE_TIMEOUT,
+        );
+        decode(response.await?)
     }
 }

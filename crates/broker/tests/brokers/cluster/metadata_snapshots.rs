@@ -70,7 +70,7 @@ async fn knows(member: &Member, wanted: &[&str]) {
 }
 
 #[tokio::test]
-async fn who_was_away_and_who_comes_new_go_on_from_an_image() {
+async fn returning_and_new_brokers_catch_up_from_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     let gone = cluster.topic("gone", 3, 3).await;
     let kept = cluster.topic("kept", 3, 3).await;
@@ -119,7 +119,7 @@ async fn who_was_away_and_who_comes_new_go_on_from_an_image() {
 async fn a_log_that_lost_its_end_and_whose_beginning_was_trimmed_since_is_replaced() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
-    let leader = cluster.settled_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
     let hit = leader % 3 + 1;
     let large = "x".repeat(600_000);
     let write = async |cluster: &Cluster, value: &str| {

@@ -23,10 +23,10 @@ const STREAM_WAIT: Duration = Duration::from_secs(1);
 const OVERVIEW_WAIT: Duration = Duration::from_millis(500);
 
 /// Resolves when the local state is confirmed, or to the error to return if it cannot be.
-pub type Doubt = Pin<Box<dyn Future<Output = Result<(), ApiError>> + Send>>;
+pub type Confirmation = Pin<Box<dyn Future<Output = Result<(), ApiError>> + Send>>;
 
 /// Whether stale metadata could have caused the error.
-pub(super) fn denies(error: &ApiError) -> bool {
+pub(super) fn may_be_stale(error: &ApiError) -> bool {
     matches!(
         error.reason,
         Some(
@@ -45,11 +45,11 @@ pub(super) fn denies(error: &ApiError) -> bool {
 impl Session {
     /// Returns a confirmation if stale metadata could have caused the error. The caller awaits it,
     /// retries once and treats that result as final.
-    pub fn doubt(&self, refusal: &ApiError) -> Option<Doubt> {
-        denies(refusal).then(|| {
+    pub fn confirm_if_stale(&self, error: &ApiError) -> Option<Confirmation> {
+        may_be_stale(error).then(|| {
             let core = Arc::clone(self.core());
             let confirmed = async move { core.confirm_for_call(STREAM_WAIT).await };
-            Box::pin(confirmed) as Doubt
+            Box::pin(confirmed) as Confirmation
         })
     }
 
@@ -62,7 +62,7 @@ impl Session {
     /// Whether this broker has had no controller for longer than an election takes, and so may be
     /// isolated.
     pub fn lacks_controller(&self) -> bool {
-        self.core().lonely().is_some()
+        self.core().missing_controller().is_some()
     }
 
     /// Waits for confirmed metadata before a listing. Only clients wait; the console uses local
@@ -70,9 +70,9 @@ impl Session {
     ///
     /// # Errors
     /// `NO_LEADER` if the metadata cannot be confirmed.
-    pub(super) async fn certain(&self) -> Result<(), ApiError> {
+    pub(super) async fn confirm_metadata(&self) -> Result<(), ApiError> {
         match self.is_of_client() {
-            true => self.core().certain().await,
+            true => self.core().await_current_metadata().await,
             false => Ok(()),
         }
     }
@@ -80,7 +80,7 @@ impl Session {
     /// Confirms leadership of the local partitions whose end offsets these items need, since a
     /// leader may have been replaced unknowingly. Returns true for each unconfirmed item. Its
     /// leader will soon step down or be confirmed.
-    pub(super) async fn unsure_ends(&self, items: &[ListOffsetsItem]) -> Vec<bool> {
+    pub(super) async fn unconfirmed_ends(&self, items: &[ListOffsetsItem]) -> Vec<bool> {
         let led = items.iter().enumerate().filter_map(|(at, item)| {
             if matches!(item.at, Some(At::Earliest(_)) | None) {
                 return None;
@@ -90,15 +90,15 @@ impl Session {
             let lead = partition.lead();
             (lead.is_local && lead.committed_in_term).then_some((at, partition))
         });
-        let (places, led): (Vec<usize>, Vec<_>) = led.unzip();
-        let mut unsure = vec![false; items.len()];
-        for (at, confirmed) in places
+        let (indexes, led): (Vec<usize>, Vec<_>) = led.unzip();
+        let mut unconfirmed = vec![false; items.len()];
+        for (at, confirmed) in indexes
             .into_iter()
-            .zip(self.core().confirm_leads(&led).await)
+            .zip(self.core().confirm_leadership(&led).await)
         {
-            unsure[at] = !confirmed;
+            unconfirmed[at] = !confirmed;
         }
-        unsure
+        unconfirmed
     }
 }
 
@@ -107,13 +107,13 @@ impl Core {
     ///
     /// # Errors
     /// `NO_LEADER` if the metadata cannot be confirmed.
-    pub(super) async fn certain(&self) -> Result<(), ApiError> {
+    pub(super) async fn await_current_metadata(&self) -> Result<(), ApiError> {
         self.confirm_for_call(CALL_WAIT).await
     }
 
-    async fn confirm_for_call(&self, patience: Duration) -> Result<(), ApiError> {
+    async fn confirm_for_call(&self, timeout: Duration) -> Result<(), ApiError> {
         self.check_follows()?;
-        self.confirm(patience).await.map(drop)
+        self.confirm(timeout).await.map(drop)
     }
 
     /// Fails if a stalled or failed disk keeps this broker from applying metadata, so that callers
@@ -135,18 +135,18 @@ impl Core {
 
     /// Briefly tries to confirm the metadata. Ignores failure, because overviews are most useful
     /// during outages.
-    pub(super) async fn nearly_certain(&self) {
+    pub(super) async fn try_confirm_metadata(&self) {
         let _ = self.confirm_for_call(OVERVIEW_WAIT).await;
     }
 
-    /// Whether the topic and partition are in the local metadata. If not, call [`Core::certain`]
-    /// before responding.
+    /// Whether the topic and partition are in the local metadata. If not, call
+    /// [`Core::await_current_metadata`] before responding.
     pub(super) fn knows(&self, topic: Option<&TopicRef>, partition: Option<i32>) -> bool {
         let found = self.directory.resolve(topic);
         let found = found.and_then(|topic| match partition {
             Some(number) => topic.check_number(number),
             None => Ok(()),
         });
-        !found.is_err_and(|error| denies(&error))
+        !found.is_err_and(|error| may_be_stale(&error))
     }
 }

@@ -8,7 +8,10 @@ use timberline_state::machine::{Runner, StateMachine};
 use tokio::sync::mpsc;
 
 use super::replay::{Replay, Unreadable, replay};
-use super::{Ask, Coordinator, Driver, Handle, LOOK_EVERY, MachineTopic, Running, leads, settled};
+use super::{
+    Coordinator, Driver, Envelope, Handle, MachineTopic, POLL_INTERVAL, Running, await_term_commit,
+    leads,
+};
 use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::partition::Partition;
@@ -62,7 +65,7 @@ pub(crate) trait Service: Sized + Send + 'static {
     fn refresh(&mut self, _: &mut Driver<Self::Machine>) {}
 
     /// Applies one request.
-    fn handle(&mut self, driver: &mut Driver<Self::Machine>, request: Ask<Self::Machine>);
+    fn handle(&mut self, driver: &mut Driver<Self::Machine>, request: Envelope<Self::Machine>);
 
     /// Carries out effects whose records are committed.
     fn perform(
@@ -75,7 +78,7 @@ pub(crate) trait Service: Sized + Send + 'static {
 /// Runs the coordinator of a partition while this broker leads it in `term`.
 pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Partition>, term: u64) {
     let started = Instant::now();
-    if !settled(&shared, S::core, &partition, term).await {
+    if !await_term_commit(&shared, S::core, &partition, term).await {
         return;
     }
     let Some(shared) = shared.upgrade() else {
@@ -93,7 +96,7 @@ pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Part
     }
     let (handle, requests) = Handle::new(term);
     let (service, runner) = S::start(&shared, number, replayed, handle.clone());
-    let entered = running.enter(number, &handle);
+    let entered = running.register(number, &handle);
     let took = started.elapsed();
     tracing::info!(
         topic,
@@ -154,7 +157,7 @@ async fn load<S: Service>(
             if !should_run(core, partition, term) {
                 return None;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -196,7 +199,7 @@ async fn await_metadata(core: &Core, partition: &Partition, term: u64, revision:
 async fn serve<S: Service>(
     mut service: S,
     mut driver: Driver<S::Machine>,
-    mut requests: mpsc::Receiver<Ask<S::Machine>>,
+    mut requests: mpsc::Receiver<Envelope<S::Machine>>,
 ) -> &'static str {
     const STOPPING: &str = "the broker is stopping";
     let mut leaders = driver.core.cluster.changes();

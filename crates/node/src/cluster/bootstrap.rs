@@ -16,7 +16,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
-use super::identity::{Identity, OwnCluster, Past};
+use super::identity::{DirectoryHistory, Identity, OwnCluster};
 use super::seeds::ambiguity;
 use crate::Error;
 use crate::partition::{cluster_id, metadata_node};
@@ -24,14 +24,14 @@ use crate::peer::{PeerInfo, Peers};
 use timberline_state::metadata::plan::directory_abandoned;
 
 /// Interval between polls of the seeds.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval for logging the reason for waiting. Not counted in polls, which take a second each if a
 /// firewall drops packets.
 const LOGGED_EVERY: Duration = Duration::from_secs(3);
 /// Delay before reporting the wait, so that starting brokers in sequence stays quiet.
-const TOLD_AFTER: Duration = Duration::from_secs(2);
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Delay and interval for reporting a wait for metadata. Longer than an election.
-const METADATA_TOLD_AFTER: Duration = Duration::from_secs(5);
+const METADATA_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a permanent rejection is retried. A broker with a new disk may return before the
 /// keepalive has detected that it left.
 pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
@@ -39,20 +39,20 @@ pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A duplicate of this broker counts as running if seeds report it for this long. A stopped one
 /// disappears within a second.
-const RUNS_PATIENCE: Duration = Duration::from_secs(2);
+const DUPLICATE_GRACE: Duration = Duration::from_secs(2);
 /// Number of voters in the metadata group.
 pub(super) const VOTERS: usize = 3;
 /// The number of voters in clusters with at least this many brokers.
 pub(super) const VOTERS_MANY: usize = 5;
 
 /// A seed and its response. `None` on timeout or error.
-type Answered<'a> = Option<(&'a str, pb::StatusResponse)>;
+type SeedResponse<'a> = Option<(&'a str, pb::StatusResponse)>;
 
 /// The result of cluster discovery.
 #[derive(Debug)]
-pub(crate) enum Begin {
+pub(crate) enum Discovery {
     /// This broker is an initial broker and writes this entry.
-    Found(ConfigEntry),
+    Bootstrap(ConfigEntry),
     /// The broker joined an existing cluster.
     Joined,
 }
@@ -67,19 +67,19 @@ pub(crate) async fn find(
     peers: &Peers,
     seeds: &[String],
     directory: Uuid,
-    tell: impl Fn(Option<String>),
-) -> Result<Begin, Error> {
+    report: impl Fn(Option<String>),
+) -> Result<Discovery, Error> {
     let me = node.identity();
     let began = Instant::now();
     let mut refused_since = None;
     let mut logged = began;
     loop {
-        let answers = ask(node, peers, seeds, &me).await;
-        let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
+        let responses = poll_seeds(node, peers, seeds, &me).await;
+        let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
         let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
-            match enter(node, peers, &answers, seeds, founded, directory).await {
+            match enter(node, peers, &responses, seeds, founded, directory).await {
                 Ok(Some(begin)) => {
-                    tell(None);
+                    report(None);
                     return Ok(begin);
                 }
                 Ok(None) => {
@@ -97,15 +97,15 @@ pub(crate) async fn find(
                     format!("the cluster rejects this broker: {error}")
                 }
             }
-        } else if let Some(why) = hinders_founding(&answers, seeds) {
-            why
-        } else if let Some(why) = shared_address(&known) {
-            why
-        } else if let Some(why) = ambiguity(&answers, seeds, &me).await {
-            why
+        } else if let Some(reason) = bootstrap_blocker(&responses, seeds) {
+            reason
+        } else if let Some(reason) = shared_address(&known) {
+            reason
+        } else if let Some(reason) = ambiguity(&responses, seeds, &me).await {
+            reason
         } else if let Some(entry) = agree(&known, &me)? {
-            for answer in &known {
-                note(node, answer);
+            for response in &known {
+                trust_responder(node, response);
             }
             if entry.result.voters.len() == 1 && seeds.len() > 1 {
                 tracing::warn!(
@@ -113,19 +113,19 @@ pub(crate) async fn find(
                     "this broker is bootstrapping a cluster by itself because all seeds resolve to it. If they should be other brokers, correct their names and start all brokers with empty data directories"
                 );
             }
-            node.set_found(OwnCluster {
+            node.set_own_cluster(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
-                founding: entry.encode(),
+                bootstrap_entry: entry.encode(),
             });
             connect(peers, &known);
-            tell(None);
-            return Ok(Begin::Found(entry));
+            report(None);
+            return Ok(Discovery::Bootstrap(entry));
         } else {
             "the seeds have no cluster yet, and this broker is not one of them".to_owned()
         };
         if logged.elapsed() >= LOGGED_EVERY {
             let answering = known.len();
-            let silent = why_silent(node, peers, seeds, &me).await;
+            let silent = seed_errors(node, peers, seeds, &me).await;
             tracing::warn!(
                 ?seeds,
                 answering,
@@ -134,42 +134,42 @@ pub(crate) async fn find(
             );
             logged = Instant::now();
         }
-        if began.elapsed() >= TOLD_AFTER {
-            tell(Some(waits_for));
+        if began.elapsed() >= REPORT_DELAY {
+            report(Some(waits_for));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Periodically reports that the broker is waiting for its cluster's metadata, and which seeds are
 /// unreachable.
-pub(crate) async fn tell_of_waiting(
+pub(crate) async fn report_waiting(
     node: &Identity,
     peers: &Peers,
     seeds: &[String],
-    tell: impl Fn(Option<String>),
+    report: impl Fn(Option<String>),
 ) -> Infallible {
-    tokio::time::sleep(METADATA_TOLD_AFTER).await;
+    tokio::time::sleep(METADATA_REPORT_INTERVAL).await;
     loop {
         let me = node.identity();
         let mut waits_for = format!(
             "the data directory belongs to cluster {}; the broker gets its metadata once a majority of the brokers is running and can reach it at {}",
             me.cluster_id, me.peer_address
         );
-        let silent = why_silent(node, peers, seeds, &me).await;
+        let silent = seed_errors(node, peers, seeds, &me).await;
         if !silent.is_empty() {
             waits_for += &format!("; unreachable cluster.seeds: {}", silent.join("; "));
         }
         tracing::warn!("waiting for a cluster: {waits_for}");
-        tell(Some(waits_for));
-        tokio::time::sleep(METADATA_TOLD_AFTER).await;
+        report(Some(waits_for));
+        tokio::time::sleep(METADATA_REPORT_INTERVAL).await;
     }
 }
 
 /// The reason why seeds without a cluster cannot bootstrap one yet, if any.
-fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) -> Option<String> {
-    let asked = answers.iter().zip(seeds);
-    let silent = asked.clone().filter(|(answer, _)| answer.is_none());
+fn bootstrap_blocker(responses: &[Option<pb::StatusResponse>], seeds: &[String]) -> Option<String> {
+    let requests = responses.iter().zip(seeds);
+    let silent = requests.clone().filter(|(response, _)| response.is_none());
     let silent: Vec<&str> = silent.map(|(_, seed)| seed.as_str()).collect();
     if !silent.is_empty() {
         let silent = silent.join(", ");
@@ -179,7 +179,8 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
     }
     // The original directories together recreate the same cluster. A new directory among them would
     // create a different one.
-    let had_one = asked.filter(|(answer, _)| answer.as_ref().is_some_and(|a| a.has_lost_cluster));
+    let had_one =
+        requests.filter(|(response, _)| response.as_ref().is_some_and(|a| a.has_lost_cluster));
     let had_one: Vec<&str> = had_one.map(|(_, seed)| seed.as_str()).collect();
     (!had_one.is_empty() && had_one.len() < seeds.len()).then(|| {
         let had_one = had_one.join(", ");
@@ -190,9 +191,11 @@ fn hinders_founding(answers: &[Option<pb::StatusResponse>], seeds: &[String]) ->
 }
 
 /// Detects two seeds that advertise the same address and so could not reach each other.
-fn shared_address(answers: &[&pb::StatusResponse]) -> Option<String> {
+fn shared_address(responses: &[&pb::StatusResponse]) -> Option<String> {
     let mut brokers = BTreeMap::new();
-    let mut identities = answers.iter().filter_map(|answer| answer.answerer.as_ref());
+    let mut identities = responses
+        .iter()
+        .filter_map(|response| response.answerer.as_ref());
     identities.find_map(|one| {
         let (id, address) = (one.broker_id, &one.peer_address);
         let other = brokers.insert(address, id).filter(|other| *other != id)?;
@@ -211,36 +214,36 @@ fn status_request(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
 
 /// Polls all seeds concurrently and returns the responses in order. A seed known to be this broker
 /// is handled locally, because NAT may keep a broker from reaching its own address.
-async fn ask(
+async fn poll_seeds(
     node: &Identity,
     peers: &Peers,
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Vec<Option<pb::StatusResponse>> {
-    let asked = seeds.iter().map(|seed| async move {
+    let requests = seeds.iter().map(|seed| async move {
         if !node.is_reached_as(seed) {
             return peers.status(seed, status_request(me, seed)).await.ok();
         }
         Some(pb::StatusResponse {
             answerer: Some(node.identity()),
-            has_lost_cluster: node.past().await == Past::Hidden,
+            has_lost_cluster: node.past().await == DirectoryHistory::Hidden,
             ..pb::StatusResponse::default()
         })
     });
-    futures::future::join_all(asked).await
+    futures::future::join_all(requests).await
 }
 
 /// Diagnoses why seeds are not responding.
-async fn why_silent(
+async fn seed_errors(
     node: &Identity,
     peers: &Peers,
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Vec<String> {
     let others = seeds.iter().filter(|seed| !node.is_reached_as(seed));
-    let asked = others.map(|seed| peers.status(seed, status_request(me, seed)));
-    let answers = futures::future::join_all(asked).await;
-    let errors = answers.into_iter().filter_map(Result::err);
+    let requests = others.map(|seed| peers.status(seed, status_request(me, seed)));
+    let responses = futures::future::join_all(requests).await;
+    let errors = responses.into_iter().filter_map(Result::err);
     errors.map(|error| error.message).collect()
 }
 
@@ -249,22 +252,22 @@ fn directory_of(identity: &pb::PeerIdentity) -> Option<Uuid> {
 }
 
 /// Trusts a broker that is not in the metadata yet.
-fn note(node: &Identity, answer: &pb::StatusResponse) {
-    if let Some(identity) = &answer.answerer {
+fn trust_responder(node: &Identity, response: &pb::StatusResponse) {
+    if let Some(identity) = &response.answerer {
         node.trust(identity);
     }
 }
 
-fn connect(peers: &Peers, answers: &[&pb::StatusResponse]) {
-    peers.set_known(addresses(answers.iter().copied()));
+fn connect(peers: &Peers, responses: &[&pb::StatusResponse]) {
+    peers.set_known(addresses(responses.iter().copied()));
 }
 
 /// The addresses of the brokers that responded.
 pub(crate) fn addresses<'a>(
-    answers: impl IntoIterator<Item = &'a pb::StatusResponse>,
+    responses: impl IntoIterator<Item = &'a pb::StatusResponse>,
 ) -> BTreeMap<i32, PeerInfo> {
-    let answers = answers.into_iter();
-    let identities = answers.filter_map(|answer| answer.answerer.as_ref());
+    let responses = responses.into_iter();
+    let identities = responses.filter_map(|response| response.answerer.as_ref());
     identities
         .map(|identity| {
             let info = PeerInfo {
@@ -277,7 +280,7 @@ pub(crate) fn addresses<'a>(
 }
 
 /// Whether a rejection is permanent.
-pub(crate) fn is_hopeless(error: &ApiError) -> bool {
+pub(crate) fn is_permanent(error: &ApiError) -> bool {
     matches!(
         error.reason,
         Some(
@@ -302,62 +305,62 @@ pub(crate) async fn check_seeds(
     seeds: &[String],
 ) -> Result<(), Error> {
     let me = node.identity();
-    let until = Instant::now() + RUNS_PATIENCE;
+    let until = Instant::now() + DUPLICATE_GRACE;
     loop {
-        let answers = ask_soon(&me, peers, seeds).await;
-        check_answers(&me, &answers)?;
-        let mut known = answers.iter().flatten();
-        if !known.any(|(_, answer)| answer.asker_runs) {
+        let responses = poll_seeds_briefly(&me, peers, seeds).await;
+        check_responses(&me, &responses)?;
+        let mut known = responses.iter().flatten();
+        if !known.any(|(_, response)| response.asker_runs) {
             return Ok(());
         }
         if Instant::now() > until {
-            let why = format!(
+            let reason = format!(
                 "broker {} is already running from this data directory or a copy of it",
                 me.broker_id
             );
-            let error = ApiError::new(Reason::DuplicateBroker, why);
+            let error = ApiError::new(Reason::DuplicateBroker, reason);
             return Err(Error::NotLetIn(Box::new(error)));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Polls the seeds with a short timeout.
-async fn ask_soon<'a>(
+async fn poll_seeds_briefly<'a>(
     me: &pb::PeerIdentity,
     peers: &Peers,
     seeds: &'a [String],
-) -> Vec<Answered<'a>> {
-    let asked = seeds.iter().map(|seed| {
+) -> Vec<SeedResponse<'a>> {
+    let requests = seeds.iter().map(|seed| {
         let request = status_request(me, seed);
         async move {
-            let answer = tokio::time::timeout(CHECK_TIMEOUT, peers.status(seed, request)).await;
-            Some((seed.as_str(), answer.ok()?.ok()?))
+            let response = tokio::time::timeout(CHECK_TIMEOUT, peers.status(seed, request)).await;
+            Some((seed.as_str(), response.ok()?.ok()?))
         }
     });
-    futures::future::join_all(asked).await
+    futures::future::join_all(requests).await
 }
 
-fn check_answers(me: &pb::PeerIdentity, answers: &[Answered<'_>]) -> Result<(), Error> {
-    let ours = |answer: &pb::StatusResponse| answer.founded == me.cluster_id;
-    let mut known = answers.iter().flatten();
-    if known.any(|(_, answer)| answer.given_up && ours(answer)) {
+fn check_responses(me: &pb::PeerIdentity, responses: &[SeedResponse<'_>]) -> Result<(), Error> {
+    let ours = |response: &pb::StatusResponse| response.founded == me.cluster_id;
+    let mut known = responses.iter().flatten();
+    if known.any(|(_, response)| response.given_up && ours(response)) {
         return Err(Error::NotLetIn(Box::new(directory_abandoned(me.broker_id))));
     }
-    let others = answers.iter().flatten().filter(|(_, answer)| {
-        let answerer = answer.answerer.as_ref();
-        !answer.founded.is_empty()
+    let others = responses.iter().flatten().filter(|(_, response)| {
+        let answerer = response.answerer.as_ref();
+        !response.founded.is_empty()
             && answerer.is_some_and(|other| other.directory_id != me.directory_id)
     });
     let (ours, theirs): (Vec<_>, Vec<_>) =
-        others.partition(|(_, answer)| answer.founded == me.cluster_id);
+        others.partition(|(_, response)| response.founded == me.cluster_id);
     match theirs.first() {
-        Some((seed, answer)) if ours.is_empty() => {
-            let why = format!(
+        Some((seed, response)) if ours.is_empty() => {
+            let reason = format!(
                 "the data directory belongs to cluster {}, the seed {seed} to cluster {}",
-                me.cluster_id, answer.founded
+                me.cluster_id, response.founded
             );
-            let error = ApiError::new(Reason::WrongCluster, why);
+            let error = ApiError::new(Reason::WrongCluster, reason);
             Err(Error::NotLetIn(Box::new(error)))
         }
         _ => Ok(()),
@@ -372,28 +375,30 @@ fn check_answers(me: &pb::PeerIdentity, answers: &[Answered<'_>]) -> Result<(), 
 async fn enter(
     node: &Arc<Identity>,
     peers: &Peers,
-    answers: &[Option<pb::StatusResponse>],
+    responses: &[Option<pb::StatusResponse>],
     seeds: &[String],
     founded: &pb::StatusResponse,
     directory: Uuid,
-) -> Result<Option<Begin>, ApiError> {
+) -> Result<Option<Discovery>, ApiError> {
     let founding = ConfigEntry::decode(&founded.membership).ok();
     let me = metadata_node(directory);
     let found = OwnCluster {
         cluster_id: founded.founded.clone(),
-        founding: founded.membership.clone(),
+        bootstrap_entry: founded.membership.clone(),
     };
-    let known: Vec<&pb::StatusResponse> = answers.iter().flatten().collect();
+    let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
     if let Some(entry) = founding.filter(|entry| entry.result.is_voter(me)) {
-        known.iter().for_each(|answer| note(node, answer));
-        node.set_found(found);
+        known
+            .iter()
+            .for_each(|response| trust_responder(node, response));
+        node.set_own_cluster(found);
         connect(peers, &known);
-        return Ok(Some(Begin::Found(entry)));
+        return Ok(Some(Discovery::Bootstrap(entry)));
     }
     let mut hopeless = None;
-    let in_it = answers.iter().zip(seeds);
-    let in_it = in_it.filter(|(answer, _)| {
-        let founded = answer.as_ref().map(|answer| answer.founded.as_str());
+    let in_it = responses.iter().zip(seeds);
+    let in_it = in_it.filter(|(response, _)| {
+        let founded = response.as_ref().map(|response| response.founded.as_str());
         founded == Some(found.cluster_id.as_str())
     });
     for (_, seed) in in_it {
@@ -403,8 +408,10 @@ async fn enter(
         match peers.join(seed, request).await {
             Ok(joined) if joined.cluster_id == found.cluster_id => {
                 // Trust the brokers that will send the metadata before it lists them.
-                known.iter().for_each(|answer| note(node, answer));
-                node.set_found(found);
+                known
+                    .iter()
+                    .for_each(|response| trust_responder(node, response));
+                node.set_own_cluster(found);
                 let mut there = addresses(known.iter().copied());
                 for peer in joined.peers {
                     if !there.contains_key(&peer.broker_id) {
@@ -421,12 +428,12 @@ async fn enter(
                     });
                 }
                 peers.set_known(there);
-                return Ok(Some(Begin::Joined));
+                return Ok(Some(Discovery::Joined));
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::debug!(seed, %error, "not admitted to the cluster yet");
-                if is_hopeless(&error) {
+                if is_permanent(&error) {
                     hopeless = Some(error);
                 }
             }
@@ -438,12 +445,12 @@ async fn enter(
 /// Builds the initial membership after all seeds have reported no cluster. `None` if this broker is
 /// not a seed.
 fn agree(
-    answers: &[&pb::StatusResponse],
+    responses: &[&pb::StatusResponse],
     me: &pb::PeerIdentity,
 ) -> Result<Option<ConfigEntry>, Error> {
-    let lists: BTreeSet<BTreeSet<&String>> = answers
+    let lists: BTreeSet<BTreeSet<&String>> = responses
         .iter()
-        .filter_map(|answer| answer.answerer.as_ref())
+        .filter_map(|response| response.answerer.as_ref())
         .map(|identity| identity.seeds.iter().collect())
         .collect();
     let mine: BTreeSet<&String> = me.seeds.iter().collect();
@@ -453,7 +460,10 @@ fn agree(
         )));
     }
     let mut founders: BTreeMap<i32, (&str, Uuid)> = BTreeMap::new();
-    for identity in answers.iter().filter_map(|answer| answer.answerer.as_ref()) {
+    for identity in responses
+        .iter()
+        .filter_map(|response| response.answerer.as_ref())
+    {
         let Some(directory) = directory_of(identity) else {
             continue;
         };
@@ -510,7 +520,7 @@ fn choose(founders: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
 mod tests {
     use super::*;
 
-    fn answer(id: i32, rack: &str, seeds: &[&str]) -> pb::StatusResponse {
+    fn status_response(id: i32, rack: &str, seeds: &[&str]) -> pb::StatusResponse {
         pb::StatusResponse {
             answerer: Some(pb::PeerIdentity {
                 broker_id: id,
@@ -523,16 +533,16 @@ mod tests {
         }
     }
 
-    fn agreed(answers: &[pb::StatusResponse], me: usize) -> Result<Option<ConfigEntry>, Error> {
-        let me = answers[me].answerer.clone().unwrap();
-        agree(&answers.iter().collect::<Vec<_>>(), &me)
+    fn agreed(responses: &[pb::StatusResponse], me: usize) -> Result<Option<ConfigEntry>, Error> {
+        let me = responses[me].answerer.clone().unwrap();
+        agree(&responses.iter().collect::<Vec<_>>(), &me)
     }
 
     #[test]
-    fn founders_write_the_same_entry_whoever_they_are() {
+    fn initial_brokers_write_the_same_entry() {
         let seeds = ["a:1", "b:1", "c:1"];
-        let answers = [3, 1, 2].map(|id| answer(id, &format!("r{id}"), &seeds));
-        let entries: Vec<_> = (0..3).map(|me| agreed(&answers, me).unwrap()).collect();
+        let responses = [3, 1, 2].map(|id| status_response(id, &format!("r{id}"), &seeds));
+        let entries: Vec<_> = (0..3).map(|me| agreed(&responses, me).unwrap()).collect();
         assert!(entries[0].is_some());
         assert_eq!(entries[0], entries[1]);
         assert_eq!(entries[0], entries[2]);
@@ -542,50 +552,51 @@ mod tests {
     }
 
     #[test]
-    fn seeds_that_disagree_found_nothing() {
-        let one = answer(1, "a", &["a:1", "b:1"]);
-        let two = answer(2, "b", &["a:1"]);
+    fn seeds_that_disagree_do_not_bootstrap() {
+        let one = status_response(1, "a", &["a:1", "b:1"]);
+        let two = status_response(2, "b", &["a:1"]);
         assert!(agreed(&[one, two], 0).is_err());
-        let mut twin = answer(1, "b", &["a:1"]);
+        let mut twin = status_response(1, "b", &["a:1"]);
         if let Some(identity) = &mut twin.answerer {
             identity.directory_id = Uuid::from_u128(77).as_bytes().to_vec().into();
         }
-        assert!(agreed(&[answer(1, "a", &["a:1"]), twin], 0).is_err());
+        assert!(agreed(&[status_response(1, "a", &["a:1"]), twin], 0).is_err());
     }
 
     #[test]
-    fn nobody_founds_beside_a_directory_that_had_a_cluster() {
+    fn a_directory_that_had_a_cluster_blocks_bootstrap() {
         let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
-        let mut answers = [1, 2, 3].map(|id| Some(answer(id, "a", &["a:1", "b:1", "c:1"])));
-        assert_eq!(hinders_founding(&answers, &seeds), None);
-        let had_one = |answer: &mut Option<pb::StatusResponse>| {
-            answer.as_mut().unwrap().has_lost_cluster = true;
+        let mut responses =
+            [1, 2, 3].map(|id| Some(status_response(id, "a", &["a:1", "b:1", "c:1"])));
+        assert_eq!(bootstrap_blocker(&responses, &seeds), None);
+        let had_one = |response: &mut Option<pb::StatusResponse>| {
+            response.as_mut().unwrap().has_lost_cluster = true;
         };
-        had_one(&mut answers[1]);
-        let why = hinders_founding(&answers, &seeds).unwrap();
-        assert!(why.ends_with(": b:1"), "{why}");
+        had_one(&mut responses[1]);
+        let reason = bootstrap_blocker(&responses, &seeds).unwrap();
+        assert!(reason.ends_with(": b:1"), "{reason}");
         // Together they are the original initial brokers.
-        answers.iter_mut().for_each(had_one);
-        assert_eq!(hinders_founding(&answers, &seeds), None);
-        answers[0] = None;
-        let why = hinders_founding(&answers, &seeds).unwrap();
-        assert!(why.ends_with(": a:1"), "{why}");
+        responses.iter_mut().for_each(had_one);
+        assert_eq!(bootstrap_blocker(&responses, &seeds), None);
+        responses[0] = None;
+        let reason = bootstrap_blocker(&responses, &seeds).unwrap();
+        assert!(reason.ends_with(": a:1"), "{reason}");
     }
 
     #[test]
-    fn seeds_that_tell_the_same_address_found_nothing() {
+    fn seeds_with_the_same_address_do_not_bootstrap() {
         let at = |id, address: &str| {
-            let mut answer = answer(id, "a", &[]);
-            address.clone_into(&mut answer.answerer.as_mut().unwrap().peer_address);
-            answer
+            let mut response = status_response(id, "a", &[]);
+            address.clone_into(&mut response.answerer.as_mut().unwrap().peer_address);
+            response
         };
         let (one, two, three) = (at(1, "a:1"), at(2, "b:1"), at(3, "a:1"));
         // Several seed addresses may refer to the same broker.
         assert_eq!(shared_address(&[&one, &two, &one]), None);
-        let why = shared_address(&[&one, &two, &three]).unwrap();
+        let reason = shared_address(&[&one, &two, &three]).unwrap();
         assert!(
-            why.starts_with("brokers 1 and 3 both advertise the address a:1"),
-            "{why}"
+            reason.starts_with("brokers 1 and 3 both advertise the address a:1"),
+            "{reason}"
         );
     }
 
@@ -593,13 +604,13 @@ mod tests {
     fn no_rack_has_a_majority_of_the_voters_where_there_are_racks_enough() {
         let racks = ["a", "a", "a", "b", "c"];
         let seeds = ["x:1"];
-        let answers: Vec<_> = (0..5)
-            .map(|n| answer(n + 1, racks[n as usize], &seeds))
+        let responses: Vec<_> = (0..5)
+            .map(|n| status_response(n + 1, racks[n as usize], &seeds))
             .collect();
-        let entry = agreed(&answers[..4], 0).unwrap().unwrap();
+        let entry = agreed(&responses[..4], 0).unwrap().unwrap();
         let in_a = entry.result.voters.iter().filter(|m| m.broker <= 3);
         assert_eq!(in_a.count(), 2, "two racks: one has two of three");
-        let three = [&answers[0], &answers[1], &answers[3], &answers[4]].map(Clone::clone);
+        let three = [&responses[0], &responses[1], &responses[3], &responses[4]].map(Clone::clone);
         let entry = agreed(&three, 0).unwrap().unwrap();
         let mut brokers: Vec<_> = entry.result.voters.iter().map(|m| m.broker).collect();
         brokers.sort_unstable();

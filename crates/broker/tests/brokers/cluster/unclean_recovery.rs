@@ -61,7 +61,7 @@ async fn hosts(cluster: &Cluster, topic: &str) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in_vain() {
+async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
     let mut cluster = Cluster::of(5);
     cluster.start_all().await;
     cluster.all_live().await;
@@ -178,7 +178,7 @@ async fn a_partition_goes_on_with_one_replica_and_its_old_majority_comes_back_in
 }
 
 #[tokio::test]
-async fn a_recovery_that_is_cut_short_is_made_good_at_the_next_start() {
+async fn an_interrupted_recovery_completes_at_the_next_start() {
     let mut cluster = Cluster::of(5);
     cluster.start_all().await;
     cluster.all_live().await;

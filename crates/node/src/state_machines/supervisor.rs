@@ -13,15 +13,15 @@ use crate::core::Core;
 use crate::partition::Partition;
 
 /// Delay before restarting a task that ended while this broker still leads its partition.
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RESTART_DELAY: Duration = Duration::from_millis(20);
 /// Delay before restarting a task that panicked.
-const AFTER_DEFECT: Duration = Duration::from_secs(1);
+const PANIC_RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Each partition's task and the term in which it started.
 type Tasks = HashMap<i32, (u64, JoinHandle<()>)>;
 
 /// Runs a coordinator for each partition of the service's topic that this broker leads.
-pub(crate) async fn keep<S: Service>(owner: Arc<S::Shared>) {
+pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
     let mut tasks = Tasks::new();
     let mut changes = S::core(&owner).cluster.changes();
     let mut revisions = S::core(&owner).metadata.revisions();
@@ -37,7 +37,7 @@ pub(crate) async fn keep<S: Service>(owner: Arc<S::Shared>) {
         // Delay restarts to avoid a tight loop.
         let again = async {
             match ended {
-                true => tokio::time::sleep(AGAIN_AFTER).await,
+                true => tokio::time::sleep(RESTART_DELAY).await,
                 false => std::future::pending().await,
             }
         };
@@ -93,7 +93,7 @@ fn start_missing(
         let task = async move {
             if let Err(defect) = tokio::spawn(task).await {
                 tracing::error!(partition = number, %defect, "a coordinator failed and will be restarted");
-                tokio::time::sleep(AFTER_DEFECT).await;
+                tokio::time::sleep(PANIC_RESTART_DELAY).await;
             }
         };
         tasks.insert(number, (lead.term, tokio::spawn(task)));

@@ -6,21 +6,21 @@ use bytes::Bytes;
 use timberline_proto::error::ApiError;
 
 /// A response, or a request-level error that the response format cannot express.
-pub(super) type Answered<R> = Result<R, ApiError>;
+pub(super) type HandlerResult<R> = Result<R, ApiError>;
 
 /// A pending response.
-pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome> + Send>>;
+pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Outcome> + Send>>;
 
 /// A request waiting for earlier responses to be sent.
 pub(super) enum Pending {
-    Answer(Answer),
+    Response(ResponseFuture),
     /// Consecutive offset commits start together and share a write.
-    Commit(Pin<Box<dyn Future<Output = Begun> + Send>>),
+    Commit(Pin<Box<dyn Future<Output = StartedCommit> + Send>>),
 }
 
 /// An offset commit that has reached the front of the queue.
-pub(super) struct Begun {
-    pub(super) answer: Answer,
+pub(super) struct StartedCommit {
+    pub(super) response: ResponseFuture,
     /// Whether the commit is queued at its coordinator, so that the next may start. If false,
     /// nothing has been done yet.
     pub(super) is_queued: bool,
@@ -32,7 +32,7 @@ pub(super) enum Outcome {
     /// Send the response, then close the connection.
     Last(Vec<Bytes>),
     /// Send no response.
-    Silence,
+    NoResponse,
     /// Close the connection, because no response can express the error.
     Close,
 }

@@ -9,8 +9,8 @@
 //! in the term in which they were appended. Each state machine has at most one batch in flight.
 
 mod coordinator;
-mod keep;
 mod replay;
+mod supervisor;
 mod task;
 mod topic;
 
@@ -24,10 +24,10 @@ use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::oneshot;
 
 pub(crate) use self::coordinator::{
-    Ask, Coordinator, Handle, Location, OtherBroker, Queued, Running, fresh_id, moving,
+    Coordinator, Envelope, Handle, Location, OtherBroker, Queued, Running, fresh_id, moving,
 };
-pub(crate) use self::keep::keep;
 pub(crate) use self::replay::Replay;
+pub(crate) use self::supervisor::supervise;
 pub(crate) use self::task::Service;
 pub(crate) use self::topic::MachineTopic;
 use crate::ack::Ticket;
@@ -42,7 +42,7 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
 const RETRY_OVERLOADED: Duration = Duration::from_millis(20);
 /// Interval between leadership checks when no signal arrives.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Drives a partition's state machine for one leadership term.
 pub(crate) struct Driver<M: StateMachine> {
@@ -51,7 +51,7 @@ pub(crate) struct Driver<M: StateMachine> {
     term: u64,
     pub(crate) runner: Runner<M>,
     /// The batch awaiting commit.
-    flying: Option<oneshot::Receiver<Outcome>>,
+    in_flight: Option<oneshot::Receiver<Outcome>>,
 }
 
 impl<M: StateMachine> Driver<M> {
@@ -66,7 +66,7 @@ impl<M: StateMachine> Driver<M> {
             partition,
             term,
             runner,
-            flying: None,
+            in_flight: None,
         }
     }
 
@@ -85,11 +85,11 @@ impl<M: StateMachine> Driver<M> {
     /// The reason the state machine must stop.
     pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
         self.runner.tick(now(&self.core));
-        if self.flying.is_none()
+        if self.in_flight.is_none()
             && let Some(batch) = self.runner.next_batch()
         {
             self.check_leads()?;
-            self.flying = Some(self.hand_over(batch));
+            self.in_flight = Some(self.submit(batch));
         }
         self.check_leads()?;
         Ok(self.runner.released().collect())
@@ -103,7 +103,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Appends a batch, retrying while the broker is overloaded.
-    fn hand_over(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
+    fn submit(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
         let (sender, outcome) = oneshot::channel();
         let core = Arc::clone(&self.core);
         let (partition, term) = (Arc::clone(&self.partition), self.term);
@@ -132,7 +132,7 @@ impl<M: StateMachine> Driver<M> {
     /// Waits for the in-flight batch's outcome, for [`Driver::batch_ended`]. Never resolves if
     /// there is none.
     pub(crate) async fn committed(&mut self) -> Outcome {
-        match &mut self.flying {
+        match &mut self.in_flight {
             Some(outcome) => outcome
                 .await
                 .unwrap_or_else(|_| Err(Box::new(refusals::draining()))),
@@ -143,11 +143,11 @@ impl<M: StateMachine> Driver<M> {
     /// # Errors
     /// The reason the state machine must stop.
     pub(crate) fn batch_ended(&mut self, outcome: Outcome) -> Result<(), &'static str> {
-        self.flying = None;
+        self.in_flight = None;
         let acked = match outcome {
             Ok(acked) => acked,
             Err(error) => {
-                self.refused(&error);
+                self.log_rejection(&error);
                 return Err("a batch was not committed");
             }
         };
@@ -166,7 +166,7 @@ impl<M: StateMachine> Driver<M> {
         Ok(())
     }
 
-    fn refused(&self, error: &ApiError) {
+    fn log_rejection(&self, error: &ApiError) {
         let number = self.partition.number;
         match error.reason {
             Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining) => {
@@ -187,7 +187,7 @@ pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
 
 /// Waits until the local leader has committed an entry in its term. Returns false if it loses
 /// leadership.
-async fn settled<T>(
+async fn await_term_commit<T>(
     owner: &Weak<T>,
     core: impl Fn(&T) -> &Arc<Core>,
     partition: &Partition,
@@ -206,7 +206,7 @@ async fn settled<T>(
         if partition.lead().committed_in_term {
             return true;
         }
-        let _ = tokio::time::timeout(LOOK_EVERY, signal.wait()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, signal.wait()).await;
     }
 }
 
@@ -253,7 +253,7 @@ fn append(
         Work::Batch {
             batch,
             rules: WriteRules::default(),
-            ticket: Ticket::of_broker(sender, permit, bytes),
+            ticket: Ticket::for_broker(sender, permit, bytes),
         },
     );
     Ok(outcome)

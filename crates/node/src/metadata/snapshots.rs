@@ -30,7 +30,7 @@ const CUT_FROM_FILES: usize = 32;
 
 /// The applied snapshots and the commands since the last one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Images {
+pub(crate) struct Snapshots {
     /// Index of the latest snapshot, or 0 if there is none.
     last: u64,
     before_last: u64,
@@ -41,15 +41,15 @@ pub(crate) struct Images {
     command_bytes: u64,
 }
 
-impl Images {
+impl Snapshots {
     /// Records that an entry was applied or read.
     pub(crate) fn note(&mut self, index: u64, bytes: usize, is_image: bool) {
         if is_image {
-            *self = Images {
+            *self = Snapshots {
                 last: index,
                 before_last: self.last,
                 bytes: bytes as u64,
-                ..Images::default()
+                ..Snapshots::default()
             };
         } else {
             self.commands += 1;
@@ -69,7 +69,7 @@ impl Images {
     }
 
     /// Whether a snapshot is worthwhile while idle.
-    pub(crate) fn is_welcome(&self, log: &Log) -> bool {
+    pub(crate) fn is_worthwhile(&self, log: &Log) -> bool {
         let many =
             self.commands >= AT_REST_COMMANDS && self.command_bytes >= self.bytes / AT_REST_SHARE;
         many || self.commands > 0 && log.segments() > CUT_FROM_FILES
@@ -98,7 +98,7 @@ pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
         let mut image = 0;
         if first <= end {
             log.replay_part(first..=end, |entry: EntryRef| {
-                if entry.kind == EntryKind::Command && is_image(entry.payload) {
+                if entry.kind == EntryKind::Command && is_snapshot(entry.payload) {
                     image = entry.index;
                 }
                 Ok(())
@@ -116,7 +116,7 @@ pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
 ///
 /// # Errors
 /// Any read error other than damage.
-pub(crate) fn founding(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
+pub(crate) fn bootstrap_entry(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
     let mut founding = None;
     if log.first_stored_index() == 1 && log.commit_index() > 0 {
         log.replay_part(1..=1, |entry| {
@@ -128,7 +128,7 @@ pub(crate) fn founding(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
 }
 
 /// Whether a command is a snapshot, without decoding its contents.
-fn is_image(payload: Bytes) -> bool {
+fn is_snapshot(payload: Bytes) -> bool {
     pb::MaybeImage::decode(payload).is_ok_and(|command| command.image.is_some())
 }
 
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_told_from_other_commands() {
+    fn a_snapshot_is_distinguished_from_other_commands() {
         let image = Command::Image(pb::MetadataImage::default());
         let found = Command::FoundCluster(pb::FoundCluster {
             cluster_id: "x".repeat(300),
@@ -150,14 +150,14 @@ mod tests {
                 command: Some(command),
                 request_id: "r".to_owned(),
             };
-            assert_eq!(is_image(command.encode_to_vec().into()), expected);
+            assert_eq!(is_snapshot(command.encode_to_vec().into()), expected);
         }
-        assert!(!is_image(Bytes::from_static(b"\xff\xff")));
+        assert!(!is_snapshot(Bytes::from_static(b"\xff\xff")));
     }
 
     #[test]
-    fn an_image_is_due_by_commands_or_by_bytes_and_two_are_kept() {
-        let mut images = Images::default();
+    fn a_snapshot_is_triggered_by_command_count_or_bytes_and_two_are_retained() {
+        let mut images = Snapshots::default();
         assert_eq!((images.is_due(3), images.cut()), (false, None));
         (2..5).for_each(|index| images.note(index, 100, false));
         assert!(images.is_due(3) && !images.is_due(4));

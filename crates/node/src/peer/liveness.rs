@@ -3,36 +3,36 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::convert::ShardBeats;
+use super::convert::ShardHeartbeats;
 
 /// The time of each shard's last heartbeat. Recording one wakes no other thread.
-pub(super) struct TurningShards {
+pub(super) struct ShardLiveness {
     since: Instant,
     /// The time of each shard's last heartbeat, in milliseconds after `since`, starting at 1. Zero
     /// means never.
-    beat_at: Box<[AtomicU64]>,
+    heartbeat_at: Box<[AtomicU64]>,
 }
 
-impl TurningShards {
-    pub(super) fn new(shards: u16) -> TurningShards {
-        TurningShards {
+impl ShardLiveness {
+    pub(super) fn new(shards: u16) -> ShardLiveness {
+        ShardLiveness {
             since: Instant::now(),
-            beat_at: (0..shards).map(|_| AtomicU64::new(0)).collect(),
+            heartbeat_at: (0..shards).map(|_| AtomicU64::new(0)).collect(),
         }
     }
 
-    pub(super) fn beat(&self, shard: u16) {
-        if let Some(at) = self.beat_at.get(usize::from(shard)) {
+    pub(super) fn heartbeat(&self, shard: u16) {
+        if let Some(at) = self.heartbeat_at.get(usize::from(shard)) {
             at.store(self.now_ms(), Ordering::Relaxed);
         }
     }
 
     /// The shards with a heartbeat within `time`.
-    pub(super) fn within(&self, time: Duration) -> ShardBeats {
+    pub(super) fn within(&self, time: Duration) -> ShardHeartbeats {
         let oldest = self.now_ms().saturating_sub(time.as_millis() as u64).max(1);
-        let mut beats = ShardBeats::default();
-        let count = self.beat_at.len() as u16;
-        for (shard, at) in (0..count).zip(&self.beat_at) {
+        let mut beats = ShardHeartbeats::default();
+        let count = self.heartbeat_at.len() as u16;
+        for (shard, at) in (0..count).zip(&self.heartbeat_at) {
             if at.load(Ordering::Relaxed) >= oldest {
                 beats.set(shard, count);
             }
@@ -50,17 +50,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_counts_as_long_as_its_last_beat_is_young() {
-        let shards = TurningShards::new(3);
+    fn a_shard_is_alive_while_its_heartbeat_is_recent() {
+        let shards = ShardLiveness::new(3);
         assert!(shards.within(Duration::MAX).is_empty());
-        shards.beat(2);
-        shards.beat(7);
+        shards.heartbeat(2);
+        shards.heartbeat(7);
         let alive = |time| Vec::from_iter(shards.within(time).alive());
         assert_eq!(alive(Duration::from_secs(60)), [2]);
         while shards.now_ms() < 4 {
             std::hint::spin_loop();
         }
-        shards.beat(0);
+        shards.heartbeat(0);
         assert_eq!(alive(Duration::ZERO), [0]);
     }
 }

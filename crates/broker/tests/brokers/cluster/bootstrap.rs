@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use crate::cluster::support::*;
 
 #[tokio::test]
-async fn seeds_found_one_cluster_and_all_are_registered() {
+async fn seeds_bootstrap_one_cluster_and_all_are_registered() {
     let cluster = Cluster::start(3).await;
     let ids: BTreeSet<String> = cluster.up().map(Member::cluster_id).collect();
     assert_eq!(ids.len(), 1, "{ids:?}");
@@ -33,7 +33,7 @@ async fn seeds_found_one_cluster_and_all_are_registered() {
 }
 
 #[tokio::test]
-async fn nobody_founds_while_a_seed_does_not_answer() {
+async fn bootstrap_waits_for_every_seed() {
     let mut cluster = Cluster::of(3);
     let seeds = cluster.seeds.clone();
     let mut first = cluster.members.remove(&1).unwrap();
@@ -65,7 +65,7 @@ async fn nobody_founds_while_a_seed_does_not_answer() {
 }
 
 #[tokio::test]
-async fn who_calls_a_broker_that_waits_for_another_is_told_at_once() {
+async fn a_waiting_broker_rejects_calls_immediately() {
     let mut cluster = Cluster::of(2);
     let missing = cluster.seeds[1].clone();
     let (grpc, http, kafka) = (free_peer(), free_peer(), free_peer());
@@ -104,7 +104,7 @@ async fn who_calls_a_broker_that_waits_for_another_is_told_at_once() {
         topics: vec![topic],
         ..Default::default()
     };
-    let made = client.ask(&request, 7).await;
+    let made = client.call(&request, 7).await;
     let why = made.topics[0].error_message.clone().unwrap_or_default();
     assert!(why.contains(&missing), "{made:?}");
     // The errors stop once the other seed starts.
@@ -116,7 +116,7 @@ async fn who_calls_a_broker_that_waits_for_another_is_told_at_once() {
 }
 
 #[tokio::test]
-async fn a_broker_that_does_not_get_the_metadata_says_so_and_who_is_missing() {
+async fn broker_without_metadata_reports_the_missing_brokers() {
     let cluster = Cluster::start(3).await;
     let (missing, unreachable, grpc) = (free_peer(), free_peer(), free_peer());
     let seeds = [cluster.seeds[0].clone(), missing.clone()];
@@ -184,7 +184,7 @@ async fn a_restart_of_everybody_keeps_the_cluster_its_topics_and_records() {
     let before = cluster.at(1).cluster_id();
     let topic = cluster.topic("kept", 3, 3).await;
     let load = Load::start(&cluster, "kept", 0).await;
-    load.goes_on(20).await;
+    load.await_acks(20).await;
     for power_loss in [false, true] {
         for member in cluster.members.values_mut() {
             member.crash(power_loss).await;
@@ -192,7 +192,7 @@ async fn a_restart_of_everybody_keeps_the_cluster_its_topics_and_records() {
         cluster.start_all().await;
         cluster.in_sync("kept", 3).await;
         load.brokers.lock().clone_from(&cluster.addresses());
-        load.goes_on(20).await;
+        load.await_acks(20).await;
     }
     for member in cluster.up() {
         assert_eq!(member.cluster_id(), before);
@@ -210,9 +210,9 @@ async fn a_clean_restart_one_by_one_is_not_seen_by_a_producer() {
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     for id in 1..=3 {
-        load.goes_on(20).await;
+        load.await_acks(20).await;
         cluster.at_mut(id).stop().await;
-        load.goes_on(20).await;
+        load.await_acks(20).await;
         cluster.at_mut(id).start().await.unwrap();
         cluster.all_live().await;
         cluster.in_sync("t", 3).await;

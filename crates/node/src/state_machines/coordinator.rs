@@ -17,9 +17,9 @@ use crate::core::Core;
 /// Capacity of a coordinator's inbox. Senders wait while it is full.
 const INBOX_MAX: usize = 8192;
 /// How long a call waits for room in an inbox.
-const ROOM_WAIT: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The retry delay suggested while there is no coordinator.
-const RETRY_WITHOUT: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A state machine that serves requests.
 pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {
@@ -31,14 +31,14 @@ pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {
 }
 
 /// An input and its reply channel.
-pub(crate) struct Ask<M: Coordinator> {
+pub(crate) struct Envelope<M: Coordinator> {
     pub(crate) input: M::Input,
     pub(crate) reply: M::Reply,
 }
 
 /// A handle to a local coordinator.
 pub(crate) struct Handle<M: Coordinator> {
-    inbox: mpsc::Sender<Ask<M>>,
+    inbox: mpsc::Sender<Envelope<M>>,
     pub(crate) term: u64,
 }
 
@@ -52,20 +52,20 @@ impl<M: Coordinator> Clone for Handle<M> {
 }
 
 impl<M: Coordinator> Handle<M> {
-    pub(crate) fn new(term: u64) -> (Handle<M>, mpsc::Receiver<Ask<M>>) {
-        let (inbox, asks) = mpsc::channel(INBOX_MAX);
-        (Handle { inbox, term }, asks)
+    pub(crate) fn new(term: u64) -> (Handle<M>, mpsc::Receiver<Envelope<M>>) {
+        let (inbox, envelopes) = mpsc::channel(INBOX_MAX);
+        (Handle { inbox, term }, envelopes)
     }
 
     /// # Errors
     /// `NO_COORDINATOR` if the coordinator has stepped down, `OVERLOADED` if its inbox stays full.
-    pub(crate) async fn send(&self, ask: Ask<M>) -> Result<(), ApiError> {
-        let sent = self.inbox.send_timeout(ask, ROOM_WAIT).await;
+    pub(crate) async fn send(&self, envelope: Envelope<M>) -> Result<(), ApiError> {
+        let sent = self.inbox.send_timeout(envelope, SEND_TIMEOUT).await;
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Closed(_) => moving::<M>(),
             mpsc::error::SendTimeoutError::Timeout(_) => {
-                let why = format!("{}'s coordinator is overloaded", M::OF);
-                ApiError::new(Reason::Overloaded, why).with_retry_after(ROOM_WAIT)
+                let message = format!("{}'s coordinator is overloaded", M::OF);
+                ApiError::new(Reason::Overloaded, message).with_retry_after(SEND_TIMEOUT)
             }
         })
     }
@@ -79,7 +79,7 @@ impl<M: Coordinator> Handle<M> {
         &self,
         input: impl FnOnce(u64) -> M::Input,
     ) -> Result<M::Answer, ApiError> {
-        self.queue(input).await?.answer().await
+        self.queue(input).await?.response().await
     }
 
     /// Queues a request. Requests are applied in queue order.
@@ -90,35 +90,35 @@ impl<M: Coordinator> Handle<M> {
         &self,
         input: impl FnOnce(u64) -> M::Input,
     ) -> Result<Queued<M>, ApiError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let input = input(fresh_id());
         let reply = reply.into();
-        self.send(Ask { input, reply }).await?;
-        Ok(Queued(answer))
+        self.send(Envelope { input, reply }).await?;
+        Ok(Queued(response))
     }
 
     /// Sends an input that needs no reply, waiting indefinitely for inbox space. Returns false if
     /// the coordinator has stopped.
-    pub(crate) async fn tell(&self, input: M::Input) -> bool {
+    pub(crate) async fn notify(&self, input: M::Input) -> bool {
         let reply = M::Reply::default();
-        self.inbox.send(Ask { input, reply }).await.is_ok()
+        self.inbox.send(Envelope { input, reply }).await.is_ok()
     }
 
-    /// Like [`Handle::tell`], for callers that cannot wait.
-    pub(crate) fn tell_later(&self, input: M::Input) {
+    /// Like [`Handle::notify`], for callers that cannot wait.
+    pub(crate) fn notify_later(&self, input: M::Input) {
         let reply = M::Reply::default();
-        let refused = self.inbox.try_send(Ask { input, reply });
-        if let Err(mpsc::error::TrySendError::Full(ask)) = refused
+        let refused = self.inbox.try_send(Envelope { input, reply });
+        if let Err(mpsc::error::TrySendError::Full(envelope)) = refused
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let inbox = self.inbox.clone();
             runtime.spawn(async move {
-                let _ = inbox.send(ask).await;
+                let _ = inbox.send(envelope).await;
             });
         }
     }
 
-    pub(crate) fn has_gone(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.inbox.is_closed()
     }
 }
@@ -129,10 +129,10 @@ pub(crate) struct Queued<M: Coordinator>(oneshot::Receiver<M::Answer>);
 impl<M: Coordinator> Queued<M> {
     /// # Errors
     /// `TIMEOUT`: the coordinator stepped down meanwhile, and the outcome is unknown.
-    pub(crate) async fn answer(self) -> Result<M::Answer, ApiError> {
+    pub(crate) async fn response(self) -> Result<M::Answer, ApiError> {
         self.0.await.map_err(|_| {
-            let why = "coordinator moved before it could respond; the outcome is unknown";
-            ApiError::new(Reason::Timeout, format!("{}'s {why}", M::OF))
+            let message = "coordinator moved before it could respond; the outcome is unknown";
+            ApiError::new(Reason::Timeout, format!("{}'s {message}", M::OF))
         })
     }
 }
@@ -145,8 +145,8 @@ pub(crate) fn fresh_id() -> u64 {
 
 /// The error returned while a coordinator is moving or replaying its log.
 pub(crate) fn moving<M: Coordinator>() -> ApiError {
-    let why = format!("{}'s coordinator is changing", M::OF);
-    ApiError::new(Reason::NoCoordinator, why).with_retry_after(RETRY_WITHOUT)
+    let message = format!("{}'s coordinator is changing", M::OF);
+    ApiError::new(Reason::NoCoordinator, message).with_retry_after(RETRY_DELAY)
 }
 
 /// A coordinator's location.
@@ -171,16 +171,16 @@ impl<M: Coordinator> Location<M> {
     pub(crate) fn here(self) -> Result<Handle<M>, ApiError> {
         match self {
             Location::Here(handle) => Ok(handle),
-            Location::Elsewhere(broker) => Err(broker.refusal::<M>()),
+            Location::Elsewhere(broker) => Err(broker.redirect::<M>()),
         }
     }
 }
 
 impl OtherBroker {
     /// A `NOT_COORDINATOR` error that redirects to this broker.
-    pub(crate) fn refusal<M: Coordinator>(&self) -> ApiError {
-        let why = format!("{} is coordinated by broker {}", M::OF, self.id);
-        ApiError::new(Reason::NotCoordinator, why)
+    pub(crate) fn redirect<M: Coordinator>(&self) -> ApiError {
+        let message = format!("{} is coordinated by broker {}", M::OF, self.id);
+        ApiError::new(Reason::NotCoordinator, message)
             .with("coordinator_id", self.id)
             .with("coordinator_address", &self.address)
             .with("coordinator_epoch", self.term)
@@ -205,9 +205,9 @@ impl<M: Coordinator> Default for Running<M> {
 
 impl<M: Coordinator> Running<M> {
     /// Registers a coordinator until the returned guard is dropped.
-    pub(crate) fn enter(&self, number: i32, handle: &Handle<M>) -> Entered<M> {
+    pub(crate) fn register(&self, number: i32, handle: &Handle<M>) -> Registration<M> {
         self.handles.lock().insert(number, handle.clone());
-        Entered {
+        Registration {
             all: Arc::clone(&self.handles),
             number,
             term: handle.term,
@@ -281,13 +281,13 @@ impl<M: Coordinator> Running<M> {
 }
 
 /// Unregisters a coordinator on drop.
-pub(crate) struct Entered<M: Coordinator> {
+pub(crate) struct Registration<M: Coordinator> {
     all: Arc<Mutex<HashMap<i32, Handle<M>>>>,
     number: i32,
     term: u64,
 }
 
-impl<M: Coordinator> Drop for Entered<M> {
+impl<M: Coordinator> Drop for Registration<M> {
     fn drop(&mut self) {
         let mut all = self.all.lock();
         // A successor with a later term may already be registered.

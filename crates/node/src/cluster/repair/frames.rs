@@ -13,42 +13,42 @@ use uuid::Uuid;
 use super::FRAMES;
 use super::blocking;
 use crate::core::Core;
-use crate::peer::question;
+use crate::peer::internal_request;
 use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
 /// Maximum bytes per response.
 const PIECE_BYTES: usize = 1 << 20;
 /// Response timeout, which allows for throttling by `cluster.transfer_rate`.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The contents of one response.
-pub(super) struct Came {
+pub(super) struct FetchedFrames {
     pub(super) frames: Vec<(FrameHeader, Bytes)>,
     pub(super) commit_index: u64,
     pub(super) last_index: u64,
 }
 
 /// Fetches a partition's frames from one broker and buffers a partially received frame.
-pub(super) struct Asked<'a> {
+pub(super) struct FrameFetcher<'a> {
     core: &'a Core,
     broker: i32,
-    place: (Uuid, i32),
+    partition: (Uuid, i32),
     leader_term: Option<u64>,
     part: BytesMut,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> FrameFetcher<'a> {
     pub(super) fn new(
         core: &'a Core,
         broker: i32,
         place: (Uuid, i32),
         leader_term: Option<u64>,
-    ) -> Asked<'a> {
-        Asked {
+    ) -> FrameFetcher<'a> {
+        FrameFetcher {
             core,
             broker,
-            place,
+            partition: place,
             leader_term,
             part: BytesMut::new(),
         }
@@ -59,43 +59,43 @@ impl<'a> Asked<'a> {
     /// # Errors
     /// The request's error; `MALFORMED_MESSAGE`; `OFFSET_OUT_OF_RANGE` if the peer's log starts
     /// after `from`.
-    pub(super) async fn more(&mut self, from: u64, to: u64) -> Result<Came, ApiError> {
+    pub(super) async fn fetch(&mut self, from: u64, to: u64) -> Result<FetchedFrames, ApiError> {
         let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
         let peers = self.core.cluster.peers().ok_or_else(refusals::gone)?;
         self.part.clear();
         loop {
             let request = pb::FramesRequest {
-                topic_id: id_bytes(self.place.0),
-                partition: self.place.1,
+                topic_id: id_bytes(self.partition.0),
+                partition: self.partition.1,
                 from,
                 to,
                 skip: self.part.len() as u64,
                 leader_term: self.leader_term,
             };
-            let request = question(FRAMES, request.encode_to_vec().into());
-            let answer = peers
-                .ask_within(self.broker, request, ANSWER_WITHIN)
+            let request = internal_request(FRAMES, request.encode_to_vec().into());
+            let response = peers
+                .request_within(self.broker, request, RESPONSE_TIMEOUT)
                 .await?;
-            let answer = pb::FramesResponse::decode(answer)
+            let response = pb::FramesResponse::decode(response)
                 .map_err(|error| malformed(&error.to_string()))?;
-            if answer.first_index > from {
+            if response.first_index > from {
                 let why = "the missing entries were trimmed, compacted or replaced by a snapshot";
                 return Err(ApiError::new(Reason::OffsetOutOfRange, why));
             }
-            let ended = answer.data.is_empty();
-            if ended && from <= answer.last_index {
+            let ended = response.data.is_empty();
+            if ended && from <= response.last_index {
                 return Err(malformed("the response has no frames"));
             }
-            self.part.extend_from_slice(&answer.data);
+            self.part.extend_from_slice(&response.data);
             let mut frames = Vec::new();
             while let Some(frame) = take_frame(&mut self.part)? {
                 frames.push(frame);
             }
             if ended || !frames.is_empty() {
-                return Ok(Came {
+                return Ok(FetchedFrames {
                     frames,
-                    commit_index: answer.commit_index,
-                    last_index: answer.last_index,
+                    commit_index: response.commit_index,
+                    last_index: response.last_index,
                 });
             }
         }
@@ -123,7 +123,7 @@ pub(super) fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Byt
 /// # Errors
 /// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or is not the leader when
 /// the request requires one. Also any read error.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     core: &Core,
     wanted: pb::FramesRequest,
 ) -> Result<pb::FramesResponse, ApiError> {

@@ -13,10 +13,10 @@ const BURST_S: f64 = 1.0;
 /// Fetches keep their debt: they can be completed without records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Above this many buckets, those without debt are evicted.
-const REMEMBERED_MAX: usize = 10_000;
+const BUCKETS_MAX: usize = 10_000;
 
 /// A balance in bytes or microseconds. A negative balance is debt.
-struct Room {
+struct Bucket {
     amount: f64,
     /// When the balance was last updated. It grows by `rate` per second.
     at: Instant,
@@ -25,7 +25,7 @@ struct Room {
     keeps_debt: bool,
 }
 
-impl Room {
+impl Bucket {
     fn left(&self, now: Instant) -> f64 {
         let since = now.saturating_duration_since(self.at).as_secs_f64();
         (self.amount + since * self.rate).min(self.rate * BURST_S)
@@ -49,16 +49,16 @@ impl Room {
 
 /// The token buckets of all quota entities.
 #[derive(Default)]
-pub(crate) struct Paces(Mutex<Rooms>);
+pub(crate) struct Throttles(Mutex<Buckets>);
 
 #[derive(Default)]
-struct Rooms {
-    all: HashMap<(Flow, Entity), Room>,
+struct Buckets {
+    all: HashMap<(Flow, Entity), Bucket>,
     /// Number of buckets left after the last eviction.
     kept: usize,
 }
 
-impl Paces {
+impl Throttles {
     /// Charges usage to the applicable quota and returns the throttle time.
     pub(crate) fn take(
         &self,
@@ -74,19 +74,19 @@ impl Paces {
             return Duration::ZERO;
         };
         let (rate, now) = (rate as f64, Instant::now());
-        let mut rooms = self.0.lock();
-        if rooms.all.len() >= REMEMBERED_MAX.max(2 * rooms.kept) {
-            rooms.all.retain(|_, room| room.left(now) < 0.0);
-            rooms.kept = rooms.all.len();
+        let mut buckets = self.0.lock();
+        if buckets.all.len() >= BUCKETS_MAX.max(2 * buckets.kept) {
+            buckets.all.retain(|_, bucket| bucket.left(now) < 0.0);
+            buckets.kept = buckets.all.len();
         }
-        let full = || Room {
+        let full = || Bucket {
             amount: rate * BURST_S,
             at: now,
             rate,
             keeps_debt: flow == Flow::Consume,
         };
-        let room = rooms.all.entry((flow, entity)).or_insert_with(full);
-        room.take(rate, amount as f64, now)
+        let bucket = buckets.all.entry((flow, entity)).or_insert_with(full);
+        bucket.take(rate, amount as f64, now)
     }
 }
 
@@ -95,28 +95,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_takes_more_waits_for_what_it_owes() {
+    fn usage_over_quota_is_throttled() {
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
-        let mut room = Room {
+        let mut bucket = Bucket {
             amount: 1000.0,
             at: begin,
             rate: 1000.0,
             keeps_debt: false,
         };
-        assert_eq!(room.take(1000.0, 1000.0, at(0)), Duration::ZERO);
-        assert_eq!(room.take(1000.0, 500.0, at(0)), Duration::from_millis(500));
+        assert_eq!(bucket.take(1000.0, 1000.0, at(0)), Duration::ZERO);
         assert_eq!(
-            room.take(1000.0, 500.0, at(500)),
+            bucket.take(1000.0, 500.0, at(0)),
+            Duration::from_millis(500)
+        );
+        assert_eq!(
+            bucket.take(1000.0, 500.0, at(500)),
             Duration::from_millis(500)
         );
         // Idle time earns at most one second of credit.
-        assert_eq!(room.take(1000.0, 1000.0, at(60_000)), Duration::ZERO);
-        assert_eq!(room.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
+        assert_eq!(bucket.take(1000.0, 1000.0, at(60_000)), Duration::ZERO);
+        assert_eq!(bucket.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
         // Waiting for the throttle time clears the debt.
-        assert_eq!(room.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
-        room.keeps_debt = true;
-        assert_eq!(room.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);
-        assert_eq!(room.take(1000.0, 0.0, at(180_000)), Duration::from_secs(10));
+        assert_eq!(bucket.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
+        bucket.keeps_debt = true;
+        assert_eq!(bucket.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);
+        assert_eq!(
+            bucket.take(1000.0, 0.0, at(180_000)),
+            Duration::from_secs(10)
+        );
     }
 }

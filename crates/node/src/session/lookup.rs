@@ -21,10 +21,10 @@ impl Session {
     /// `UNAUTHENTICATED`, or an error if the response would be too large.
     pub fn metadata_here(
         &self,
-        asked: &GetMetadataRequest,
+        request: &GetMetadataRequest,
     ) -> Result<GetMetadataResponse, ApiError> {
         self.allow(Operation::Describe, Resource::Visible)?;
-        metadata(self, &asked.topics, asked.no_topics)
+        metadata(self, &request.topics, request.no_topics)
     }
 
     /// The registered brokers.
@@ -84,7 +84,7 @@ impl Session {
     }
 
     /// The preferred read replica: another broker in the consumer's rack with an in-sync replica.
-    pub fn nearer(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
+    pub fn preferred_read_replica(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();
         let is_there = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
         let me = self.core().cluster.me();
@@ -130,7 +130,7 @@ impl Session {
         };
         let core = self.core();
         if !core.knows(Some(&reference), Some(partition)) {
-            core.certain().await?;
+            core.await_current_metadata().await?;
         }
         let topic = self.topic(Operation::Describe, Some(&reference))?;
         let partition = core.readable(&topic, partition)?;

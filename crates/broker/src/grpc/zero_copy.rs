@@ -16,9 +16,9 @@ use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 use tower_service::Service;
 
-use super::{Answers, Services};
+use super::{ResponseStream, Services};
 
-type Answered = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// A tonic service with one record stream.
 pub(super) trait HasRecords {
@@ -34,7 +34,7 @@ impl HasRecords for ProducerServiceServer<Services> {
 
     fn open(services: Services, request: Request<Body>, bytes_max: usize) -> Response<Body> {
         let request = request.map(|body| Incoming::of_request(body, bytes_max));
-        answer(services.produce_stream(of_tonic(request)))
+        stream_response(services.produce_stream(of_tonic(request)))
     }
 }
 
@@ -43,7 +43,7 @@ impl HasRecords for ConsumerServiceServer<Services> {
 
     fn open(services: Services, request: Request<Body>, bytes_max: usize) -> Response<Body> {
         let request = request.map(|body| Incoming::of_request(body, bytes_max));
-        answer(services.fetch_stream(of_tonic(request)))
+        stream_response(services.fetch_stream(of_tonic(request)))
     }
 }
 
@@ -53,7 +53,9 @@ fn of_tonic<T>(request: Request<T>) -> tonic::Request<T> {
     tonic::Request::from_parts(metadata, parts.extensions, body)
 }
 
-fn answer<M: Pieces + 'static>(answers: Result<Answers<M>, Status>) -> Response<Body> {
+fn stream_response<M: Pieces + 'static>(
+    answers: Result<ResponseStream<M>, Status>,
+) -> Response<Body> {
     let answers = match answers {
         Ok(answers) => answers,
         Err(status) => return status.into_http(),
@@ -65,16 +67,16 @@ fn answer<M: Pieces + 'static>(answers: Result<Answers<M>, Status>) -> Response<
 
 /// Wraps a service to serve its record stream without copying.
 #[derive(Clone)]
-pub(super) struct InPieces<S> {
+pub(super) struct ZeroCopy<S> {
     services: Services,
     others: S,
     bytes_max: usize,
 }
 
-impl<S> InPieces<S> {
+impl<S> ZeroCopy<S> {
     /// `others` handles all other calls. `bytes_max` limits the message size.
-    pub(super) fn new(services: &Services, others: S, bytes_max: usize) -> InPieces<S> {
-        InPieces {
+    pub(super) fn new(services: &Services, others: S, bytes_max: usize) -> ZeroCopy<S> {
+        ZeroCopy {
             services: services.clone(),
             others,
             bytes_max,
@@ -82,24 +84,24 @@ impl<S> InPieces<S> {
     }
 }
 
-impl<S: NamedService> NamedService for InPieces<S> {
+impl<S: NamedService> NamedService for ZeroCopy<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for InPieces<S>
+impl<S> Service<Request<Body>> for ZeroCopy<S>
 where
     S: HasRecords + Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answered;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.others.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Answered {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         if request.uri().path() != S::PATH {
             return Box::pin(self.others.call(request));
         }
