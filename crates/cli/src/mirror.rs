@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use serde_json::json;
-use timberline_mirror::{Error, Mirror, News, Options, Plan, Progress};
+use timberline_mirror::{Error, Mirror, MirrorEvent, Options, Plan, Progress};
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -75,11 +75,11 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     let mut last = String::new();
     let copying = mirror.run(|news| {
         let progress = match news {
-            News::Note(what) => {
+            MirrorEvent::Note(what) => {
                 note(what);
                 return;
             }
-            News::Progress(progress) => progress,
+            MirrorEvent::Progress(progress) => progress,
         };
         let line = match is_table {
             true => line(progress),
@@ -166,14 +166,14 @@ fn json_line(progress: &Progress) -> String {
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let next = match &error {
-            Error::Here(error) => return error.clone().into(),
+            Error::Target(error) => return error.clone().into(),
             Error::Unreachable { .. } | Error::Unreadable { .. } => {
                 "Check --from: it takes Kafka listener addresses, usually port 9092. Use --from-tls-ca if the source requires TLS, and --from-user if it requires authentication."
             }
             Error::Login(_) => {
                 "Check --from-user and TIMBERLINE_FROM_PASSWORD, or TIMBERLINE_FROM_TOKEN."
             }
-            Error::Itself => "Specify a different cluster with --from or --bootstrap.",
+            Error::SameCluster => "Specify a different cluster with --from or --bootstrap.",
             Error::NoTopic { .. } => "Check --topic; without it all topics are copied.",
             Error::Incomplete(_) => {
                 "Everything else was copied. Skip unwanted topics with --exclude, or fix the reported problems and run the mirror again."

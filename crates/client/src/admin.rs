@@ -57,14 +57,14 @@ impl Admin {
                 config: topic.config.into_iter().collect(),
                 validate_only: topic.validate_only,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("CreateTopic", |connection| {
                     let request = request.clone();
                     async move { connection.admin().create_topic(request).await }
                 })
                 .await?;
-            let made = TopicInfo::from(answer.topic.unwrap_or_default());
+            let made = TopicInfo::from(response.topic.unwrap_or_default());
             if !topic.validate_only {
                 self.client.expect_topic(&made);
             }
@@ -87,7 +87,7 @@ impl Admin {
                 topic: Some(by_name(topic)),
                 validate_only,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("DeleteTopic", |connection| {
                     let request = request.clone();
@@ -95,9 +95,9 @@ impl Admin {
                 })
                 .await?;
             if !validate_only {
-                self.client.forget_topic(topic);
+                self.client.evict_topic(topic);
             }
-            Ok(TopicId::from_wire(&answer.topic_id).unwrap_or_default())
+            Ok(TopicId::from_wire(&response.topic_id).unwrap_or_default())
         })
     }
 
@@ -119,16 +119,16 @@ impl Admin {
                 total,
                 validate_only,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("AddPartitions", |connection| {
                     let request = request.clone();
                     async move { connection.admin().add_partitions(request).await }
                 })
                 .await?;
-            let grown = TopicInfo::from(answer.topic.unwrap_or_default());
+            let grown = TopicInfo::from(response.topic.unwrap_or_default());
             if !validate_only {
-                self.client.doubt_topic(topic);
+                self.client.invalidate_topic(topic);
                 self.client.expect_topic(&grown);
             }
             Ok(grown)
@@ -155,14 +155,14 @@ impl Admin {
                 let view = self.client.fetch_topic(topic).await?;
                 let mut by_leader: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
                 for (at, target) in targets.iter().enumerate() {
-                    if outcomes[at].as_ref().is_none_or(may_end_otherwise) {
+                    if outcomes[at].as_ref().is_none_or(should_retry) {
                         let known = usize::try_from(target.partition).ok();
                         let leader = known.and_then(|at| view.leaders.get(at).cloned().flatten());
                         let leader = leader.map(|address| address.to_string());
                         by_leader.entry(leader).or_default().push(at);
                     }
                 }
-                let mut silent = None;
+                let mut last_error = None;
                 for (leader, asked) in by_leader {
                     let chosen: Vec<_> = asked.iter().map(|&at| targets[at]).collect();
                     match self
@@ -175,14 +175,14 @@ impl Admin {
                             }
                         }
                         Err(error) if !error.is_retriable() => return Err(error),
-                        Err(error) => silent = Some(error),
+                        Err(error) => last_error = Some(error),
                     }
                 }
                 let wait = backoff.next_pause();
                 let is_late = Instant::now() + wait >= deadline;
-                match silent {
+                match last_error {
                     Some(error) if is_late => return Err(error),
-                    None if is_late || !outcomes.iter().flatten().any(may_end_otherwise) => {
+                    None if is_late || !outcomes.iter().flatten().any(should_retry) => {
                         return Ok(outcomes.into_iter().flatten().collect());
                     }
                     _ => tokio::time::sleep(wait).await,
@@ -209,16 +209,16 @@ impl Admin {
             partitions: targets.iter().map(partition).collect(),
             validate_only,
         };
-        let ask = |connection: Connection| {
+        let send = |connection: Connection| {
             let request = request.clone();
             async move { connection.admin().trim_topic(request).await }
         };
-        let answer = match leader {
-            Some(address) => self.client.ask_broker(address, ask).await?,
-            None => self.client.call("TrimTopic", ask).await?,
+        let response = match leader {
+            Some(address) => self.client.call_broker(address, send).await?,
+            None => self.client.call("TrimTopic", send).await?,
         };
-        if answer.results.len() != targets.len() {
-            let (told, asked) = (answer.results.len(), targets.len());
+        if response.results.len() != targets.len() {
+            let (told, asked) = (response.results.len(), targets.len());
             return Err(Error::Protocol {
                 message: format!("received {told} results for {asked} trim targets"),
             });
@@ -230,7 +230,7 @@ impl Admin {
                 None => Ok(result.log_start_offset),
             },
         };
-        Ok(answer.results.into_iter().map(outcome).collect())
+        Ok(response.results.into_iter().map(outcome).collect())
     }
 
     /// Lists all topics, sorted by name.
@@ -240,13 +240,13 @@ impl Admin {
     pub fn list_topics(&self, include_internal: bool) -> BoxFuture<'_, Result<Vec<TopicInfo>>> {
         Box::pin(async move {
             let request = v1::ListTopicsRequest { include_internal };
-            let answer = self
+            let response = self
                 .client
                 .call("ListTopics", |connection| async move {
                     connection.admin().list_topics(request).await
                 })
                 .await?;
-            let mut topics: Vec<_> = answer.topics.into_iter().map(TopicInfo::from).collect();
+            let mut topics: Vec<_> = response.topics.into_iter().map(TopicInfo::from).collect();
             topics.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(topics)
         })
@@ -274,17 +274,17 @@ impl Admin {
             let request = v1::DescribeTopicRequest {
                 topic: Some(by_name(topic)),
             };
-            let answer = self
+            let response = self
                 .client
-                .make_call(Call::long("DescribeTopic").about(topic), |connection| {
+                .make_call(Call::long("DescribeTopic").for_topic(topic), |connection| {
                     let request = request.clone();
                     async move { connection.admin().describe_topic(request).await }
                 })
                 .await?;
-            let info = TopicInfo::from(answer.topic.unwrap_or_default());
+            let info = TopicInfo::from(response.topic.unwrap_or_default());
             let leaders = info.partitions.iter();
             let leaders: BTreeSet<i32> = leaders.filter_map(|one| one.leader_id).collect();
-            let told = self.ask_each(leaders, |connection| {
+            let told = self.call_each(leaders, |connection| {
                 let request = request.clone();
                 async move { connection.admin().describe_topic(request).await }
             });
@@ -304,7 +304,7 @@ impl Admin {
             let description = TopicDescription {
                 topic: info,
                 partitions: partitions.into_iter().map(PartitionState::from).collect(),
-                config: answer.config.into_iter().map(ConfigEntry::from).collect(),
+                config: response.config.into_iter().map(ConfigEntry::from).collect(),
             };
             Ok((description, compaction))
         })
@@ -322,14 +322,21 @@ impl Admin {
             let request = v1::DescribeConfigRequest {
                 topic: Some(by_name(topic)),
             };
-            let answer = self
+            let response = self
                 .client
-                .make_call(Call::long("DescribeConfig").about(topic), |connection| {
-                    let request = request.clone();
-                    async move { connection.admin().describe_config(request).await }
-                })
+                .make_call(
+                    Call::long("DescribeConfig").for_topic(topic),
+                    |connection| {
+                        let request = request.clone();
+                        async move { connection.admin().describe_config(request).await }
+                    },
+                )
                 .await?;
-            Ok(answer.entries.into_iter().map(ConfigEntry::from).collect())
+            Ok(response
+                .entries
+                .into_iter()
+                .map(ConfigEntry::from)
+                .collect())
         })
     }
 
@@ -354,19 +361,23 @@ impl Admin {
                 changes: changes.iter().map(change).collect(),
                 validate_only,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("AlterConfig", |connection| {
                     let request = request.clone();
                     async move { connection.admin().alter_config(request).await }
                 })
                 .await?;
-            Ok(answer.entries.into_iter().map(ConfigEntry::from).collect())
+            Ok(response
+                .entries
+                .into_iter()
+                .map(ConfigEntry::from)
+                .collect())
         })
     }
 
     /// Calls the given brokers concurrently, with a shorter timeout for brokers known to be down.
-    pub(crate) async fn ask_each<T, F>(
+    pub(crate) async fn call_each<T, F>(
         &self,
         brokers: BTreeSet<i32>,
         make: impl Fn(Connection) -> F,
@@ -383,14 +394,14 @@ impl Admin {
         let asked = known.map(|one| {
             let make = &make;
             async move {
-                let answer = match one.live {
-                    true => self.client.ask_live_broker(&one.address, make).await,
-                    false => self.client.ask_broker(&one.address, make).await,
+                let response = match one.live {
+                    true => self.client.call_live_broker(&one.address, make).await,
+                    false => self.client.call_broker(&one.address, make).await,
                 };
-                let answer = answer.inspect_err(|error| {
+                let response = response.inspect_err(|error| {
                     tracing::debug!(broker = one.broker_id, %error, "request to broker failed");
                 });
-                (one.broker_id, answer)
+                (one.broker_id, response)
             }
         });
         Ok(futures::future::join_all(asked).await)
@@ -407,10 +418,10 @@ impl Admin {
         items: &'a [(i32, Position)],
     ) -> BoxFuture<'a, Result<Vec<OffsetInfo>>> {
         Box::pin(async move {
-            let patience = self.client.options().request_timeout;
+            let timeout = self.client.options().request_timeout;
             let found = self
                 .client
-                .offsets_of(topic, by_name(topic), items, patience);
+                .offsets_of(topic, by_name(topic), items, timeout);
             found.await
         })
     }
@@ -445,7 +456,7 @@ impl Admin {
 }
 
 /// Whether a retry, possibly on another broker, could succeed.
-fn may_end_otherwise(outcome: &TrimOutcome) -> bool {
+fn should_retry(outcome: &TrimOutcome) -> bool {
     outcome.result.as_ref().is_err_and(is_retriable)
 }
 

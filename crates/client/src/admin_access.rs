@@ -127,19 +127,19 @@ impl Acl {
     }
 
     /// Returns `None` for an unknown resource type or operation.
-    fn from_wire(told: v1::Acl) -> Option<Acl> {
-        let resource = AclResource::from_wire(told.resource)?;
+    fn from_wire(proto: v1::Acl) -> Option<Acl> {
+        let resource = AclResource::from_wire(proto.resource)?;
         Some(Acl {
             resource,
-            prefix: told.pattern == i32::from(v1::AclPattern::Prefixed),
+            prefix: proto.pattern == i32::from(v1::AclPattern::Prefixed),
             name: match resource {
                 AclResource::Cluster => String::new(),
-                _ => told.name,
+                _ => proto.name,
             },
-            user: told.user,
-            host: told.host,
-            operation: AclOperation::from_wire(told.operation)?,
-            deny: told.deny,
+            user: proto.user,
+            host: proto.host,
+            operation: AclOperation::from_wire(proto.operation)?,
+            deny: proto.deny,
         })
     }
 }
@@ -271,8 +271,8 @@ impl Admin {
     /// The request fails or times out.
     pub fn list_users(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
-            let answer = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?;
-            Ok(answer.users.into_iter().map(|one| one.name).collect())
+            let response = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?;
+            Ok(response.users.into_iter().map(|one| one.name).collect())
         })
     }
 
@@ -302,8 +302,12 @@ impl Admin {
     /// The request fails or times out.
     pub fn list_acls(&self) -> BoxFuture<'_, Result<Vec<Acl>>> {
         Box::pin(async move {
-            let answer = call!(self, "ListAcls", list_acls, v1::ListAclsRequest {})?;
-            Ok(answer.acls.into_iter().filter_map(Acl::from_wire).collect())
+            let response = call!(self, "ListAcls", list_acls, v1::ListAclsRequest {})?;
+            Ok(response
+                .acls
+                .into_iter()
+                .filter_map(Acl::from_wire)
+                .collect())
         })
     }
 
@@ -362,15 +366,15 @@ impl Admin {
     /// The request fails or times out.
     pub fn list_usage_limits(&self) -> BoxFuture<'_, Result<Vec<UsageLimits>>> {
         Box::pin(async move {
-            let answer = call!(self, "ListQuotas", list_quotas, v1::ListQuotasRequest {})?;
-            let limits = answer.quotas.into_iter().map(|told| UsageLimits {
+            let response = call!(self, "ListQuotas", list_quotas, v1::ListQuotasRequest {})?;
+            let limits = response.quotas.into_iter().map(|proto| UsageLimits {
                 quota: Quota {
-                    user: told.user,
-                    client_id: told.client_id,
-                    produce_bytes: told.produce_bytes,
-                    consume_bytes: told.consume_bytes,
+                    user: proto.user,
+                    client_id: proto.client_id,
+                    produce_bytes: proto.produce_bytes,
+                    consume_bytes: proto.consume_bytes,
                 },
-                request_time: told.request_micros.map(Duration::from_micros),
+                request_time: proto.request_micros.map(Duration::from_micros),
             });
             Ok(limits.collect())
         })
@@ -396,11 +400,11 @@ impl Admin {
                 resource: resource.to_wire(),
                 name: name.to_owned(),
             };
-            let answer = call!(self, "ExplainAccess", explain_access, request)?;
+            let response = call!(self, "ExplainAccess", explain_access, request)?;
             Ok(AccessDecision {
-                allowed: answer.allowed,
-                acl: answer.acl.and_then(Acl::from_wire),
-                why: answer.why,
+                allowed: response.allowed,
+                acl: response.acl.and_then(Acl::from_wire),
+                why: response.why,
             })
         })
     }

@@ -25,8 +25,8 @@ macro_rules! call {
     }};
 }
 
-fn operation(told: Option<v1::Operation>) -> Result<Operation> {
-    told.map(Operation::from).ok_or_else(|| Error::Protocol {
+fn operation(proto: Option<v1::Operation>) -> Result<Operation> {
+    proto.map(Operation::from).ok_or_else(|| Error::Protocol {
         message: "the response does not identify the operation".to_owned(),
     })
 }
@@ -52,8 +52,8 @@ impl Admin {
                 brokers: brokers.to_vec(),
                 validate_only,
             };
-            let answer = call!(self, "MovePartition", move_partition, request)?;
-            Ok(answer.operation.map(Operation::from))
+            let response = call!(self, "MovePartition", move_partition, request)?;
+            Ok(response.operation.map(Operation::from))
         })
     }
 
@@ -82,13 +82,13 @@ impl Admin {
                 take,
                 validate_only,
             };
-            let answer = call!(
+            let response = call!(
                 self,
                 "ForceRecoverPartition",
                 force_recover_partition,
                 request
             )?;
-            Ok(answer.into())
+            Ok(response.into())
         })
     }
 
@@ -104,8 +104,8 @@ impl Admin {
             let request = v1::ListReassignmentsRequest {
                 topic: topic.map(by_name),
             };
-            let answer = call!(self, "ListReassignments", list_reassignments, request)?;
-            Ok(answer
+            let response = call!(self, "ListReassignments", list_reassignments, request)?;
+            Ok(response
                 .reassignments
                 .into_iter()
                 .map(Reassignment::from)
@@ -151,8 +151,8 @@ impl Admin {
                 topic: topic.map(by_name),
                 validate_only,
             };
-            let answer = call!(self, "ElectPreferred", elect_preferred, request)?;
-            Ok(answer.moves.into_iter().map(LeaderMove::from).collect())
+            let response = call!(self, "ElectPreferred", elect_preferred, request)?;
+            Ok(response.moves.into_iter().map(LeaderMove::from).collect())
         })
     }
 
@@ -170,9 +170,9 @@ impl Admin {
                 request_id: request_id(),
                 validate_only,
             };
-            let answer = call!(self, "Balance", balance, request)?;
-            let moves = answer.moves.into_iter().map(ReplicaMove::from).collect();
-            Ok((answer.operation.map(Operation::from), moves))
+            let response = call!(self, "Balance", balance, request)?;
+            let moves = response.moves.into_iter().map(ReplicaMove::from).collect();
+            Ok((response.operation.map(Operation::from), moves))
         })
     }
 
@@ -201,8 +201,8 @@ impl Admin {
                 request_id: request_id(),
                 broker_id,
             };
-            let answer = call!(self, "UndrainBroker", undrain_broker, request)?;
-            Ok(answer.broker.unwrap_or_default().into())
+            let response = call!(self, "UndrainBroker", undrain_broker, request)?;
+            Ok(response.broker.unwrap_or_default().into())
         })
     }
 
@@ -222,8 +222,8 @@ impl Admin {
                 broker_id,
                 validate_only,
             };
-            let answer = call!(self, "DecommissionBroker", decommission_broker, request)?;
-            Ok(answer.operation.map(Operation::from))
+            let response = call!(self, "DecommissionBroker", decommission_broker, request)?;
+            Ok(response.operation.map(Operation::from))
         })
     }
 
@@ -288,8 +288,12 @@ impl Admin {
     pub fn list_operations(&self, include_ended: bool) -> BoxFuture<'_, Result<Vec<Operation>>> {
         Box::pin(async move {
             let request = v1::ListOperationsRequest { include_ended };
-            let answer = call!(self, "ListOperations", list_operations, request)?;
-            Ok(answer.operations.into_iter().map(Operation::from).collect())
+            let response = call!(self, "ListOperations", list_operations, request)?;
+            Ok(response
+                .operations
+                .into_iter()
+                .map(Operation::from)
+                .collect())
         })
     }
 

@@ -266,15 +266,15 @@ impl Admin {
             let request = v1::ListGroupsRequest {
                 prefix: prefix.to_owned(),
             };
-            let answer = self
+            let response = self
                 .client
                 .call("ListGroups", |connection| {
                     let request = request.clone();
                     async move { connection.group().list_groups(request).await }
                 })
                 .await?;
-            let groups = answer.groups.into_iter().map(GroupSummary::from);
-            let errors = answer.errors.iter().map(ApiError::from_item);
+            let groups = response.groups.into_iter().map(GroupSummary::from);
+            let errors = response.errors.iter().map(ApiError::from_item);
             Ok(GroupList {
                 groups: groups.collect(),
                 errors: errors.collect(),
@@ -291,7 +291,7 @@ impl Admin {
             let request = v1::FindCoordinatorRequest {
                 group_id: group.to_owned(),
             };
-            let answer = self
+            let response = self
                 .client
                 .call("FindCoordinator", |connection| {
                     let request = request.clone();
@@ -299,9 +299,9 @@ impl Admin {
                 })
                 .await?;
             Ok(Coordinator {
-                broker_id: answer.broker_id,
-                address: answer.address,
-                epoch: answer.coordinator_epoch,
+                broker_id: response.broker_id,
+                address: response.address,
+                epoch: response.coordinator_epoch,
             })
         })
     }
@@ -321,14 +321,14 @@ impl Admin {
                 group_id: group.to_owned(),
                 no_lag: !with_lag,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("DescribeGroup", |connection| {
                     let request = request.clone();
                     async move { connection.group().describe_group(request).await }
                 })
                 .await?;
-            Ok(answer.into())
+            Ok(response.into())
         })
     }
 
@@ -371,7 +371,7 @@ impl Admin {
                 group_id: group.to_owned(),
                 topics: topics.iter().map(selection).collect(),
             };
-            let answer = self
+            let response = self
                 .client
                 .call("FetchOffsets", |connection| {
                     let request = request.clone();
@@ -382,7 +382,7 @@ impl Admin {
                 Some(error) => Err(ApiError::from_item(error).into()),
                 None => Ok(one.into()),
             };
-            answer.offsets.into_iter().map(offset).collect()
+            response.offsets.into_iter().map(offset).collect()
         })
     }
 
@@ -412,20 +412,20 @@ impl Admin {
                 member_epoch: None,
                 items: offsets.iter().map(item).collect(),
             };
-            let answer = self
+            let response = self
                 .client
                 .call("Commit", |connection| {
                     let request = request.clone();
                     async move { connection.group().commit(request).await }
                 })
                 .await?;
-            all_told(answer.results.len(), offsets.len())?;
+            check_result_count(response.results.len(), offsets.len())?;
             let outcome = |one: v1::CommitResult| OffsetOutcome {
                 topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
                 partition: one.partition,
                 error: one.error.as_ref().map(ApiError::from_item),
             };
-            Ok(answer.results.into_iter().map(outcome).collect())
+            Ok(response.results.into_iter().map(outcome).collect())
         })
     }
 
@@ -446,14 +446,18 @@ impl Admin {
                 items: targets.iter().map(reset_item).collect(),
                 validate_only,
             };
-            let answer = self
+            let response = self
                 .client
                 .call("ResetOffsets", |connection| {
                     let request = request.clone();
                     async move { connection.group().reset_offsets(request).await }
                 })
                 .await?;
-            Ok(answer.results.into_iter().map(ResetOutcome::from).collect())
+            Ok(response
+                .results
+                .into_iter()
+                .map(ResetOutcome::from)
+                .collect())
         })
     }
 
@@ -466,11 +470,11 @@ impl Admin {
             let request = v1::DeleteGroupRequest {
                 group_id: group.to_owned(),
             };
-            let ask = |connection: Connection| {
+            let send = |connection: Connection| {
                 let request = request.clone();
                 async move { connection.group().delete_group(request).await }
             };
-            self.client.call("DeleteGroup", ask).await.map(|_| ())
+            self.client.call("DeleteGroup", send).await.map(|_| ())
         })
     }
 
@@ -489,11 +493,11 @@ impl Admin {
                 group_id: group.to_owned(),
                 validate_only,
             };
-            let ask = |connection: Connection| {
+            let send = |connection: Connection| {
                 let request = request.clone();
                 async move { connection.group().repair_group(request).await }
             };
-            let repair = self.client.call("RepairGroup", ask).await?;
+            let repair = self.client.call("RepairGroup", send).await?;
             Ok(GroupRepair {
                 unread_records: repair.unread_records,
                 offsets: repair.offsets,
@@ -516,7 +520,7 @@ impl Admin {
                 group_id: group.to_owned(),
                 topics: topics.iter().map(selection).collect(),
             };
-            let answer = self
+            let response = self
                 .client
                 .call("DeleteOffsets", |connection| {
                     let request = request.clone();
@@ -528,17 +532,17 @@ impl Admin {
                 partition: one.partition,
                 error: one.error.as_ref().map(ApiError::from_item),
             };
-            Ok(answer.results.into_iter().map(outcome).collect())
+            Ok(response.results.into_iter().map(outcome).collect())
         })
     }
 }
 
-fn all_told(told: usize, asked: usize) -> Result<()> {
-    if told == asked {
+fn check_result_count(received: usize, requested: usize) -> Result<()> {
+    if received == requested {
         return Ok(());
     }
     Err(Error::Protocol {
-        message: format!("received {told} results for {asked} items"),
+        message: format!("received {received} results for {requested} items"),
     })
 }
 
@@ -576,11 +580,11 @@ fn flat(topics: Vec<v1::TopicPartitions>) -> Vec<TopicPartition> {
     topics.into_iter().flat_map(of_topic).collect()
 }
 
-fn some(text: String) -> Option<String> {
+fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-fn span(ms: i64) -> Duration {
+fn duration_from_ms(ms: i64) -> Duration {
     Duration::from_millis(ms.max(0) as u64)
 }
 
@@ -610,15 +614,19 @@ impl From<v1::GroupSummary> for GroupSummary {
 }
 
 impl From<v1::DescribeGroupResponse> for GroupDescription {
-    fn from(told: v1::DescribeGroupResponse) -> Self {
+    fn from(received: v1::DescribeGroupResponse) -> Self {
         GroupDescription {
-            state: told.state().into(),
-            group: told.group_id,
-            assignor: told.assignor,
-            epoch: told.group_epoch,
-            coordinator_id: told.coordinator_id,
-            members: told.members.into_iter().map(GroupMember::from).collect(),
-            partitions: told
+            state: received.state().into(),
+            group: received.group_id,
+            assignor: received.assignor,
+            epoch: received.group_epoch,
+            coordinator_id: received.coordinator_id,
+            members: received
+                .members
+                .into_iter()
+                .map(GroupMember::from)
+                .collect(),
+            partitions: received
                 .partitions
                 .into_iter()
                 .map(GroupPartition::from)
@@ -635,14 +643,14 @@ impl From<v1::GroupMember> for GroupMember {
             instance_id: member.instance_id,
             client_id: member.client_id,
             client_address: member.client_address,
-            rack: some(member.rack),
+            rack: non_empty(member.rack),
             epoch: member.member_epoch,
             topics: subscription.topics,
             topic_pattern: subscription.topic_pattern,
             assigned: flat(member.assigned),
             target: flat(member.target),
             connected: member.connected,
-            session_timeout: span(member.session_timeout_ms),
+            session_timeout: duration_from_ms(member.session_timeout_ms),
         }
     }
 }
@@ -653,14 +661,14 @@ impl From<v1::GroupPartition> for GroupPartition {
             topic: one.topic,
             topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
             partition: one.partition,
-            member_id: some(one.member_id),
+            member_id: non_empty(one.member_id),
             committed: one.committed_offset,
             committed_at_ms: one.committed_at_ms,
             metadata: one.metadata,
             log_start: one.log_start_offset,
             end: one.end_offset,
             lag: one.lag,
-            lag_time: one.lag_ms.map(span),
+            lag_time: one.lag_ms.map(duration_from_ms),
             error: one.error.as_ref().map(ApiError::from_item),
         }
     }

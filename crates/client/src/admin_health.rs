@@ -64,10 +64,10 @@ impl Admin {
     /// The request fails or times out.
     pub fn cluster_info(&self) -> BoxFuture<'_, Result<ClusterStatus>> {
         Box::pin(async move {
-            let mut health = self.ask_any().await?;
+            let mut health = self.fetch_cluster_view().await?;
             let mut others = health.live_brokers();
             others.retain(|id| !health.has_state_of(*id));
-            self.ask_for_states(others, &mut health).await?;
+            self.fetch_broker_states(others, &mut health).await?;
             Ok(health.status)
         })
     }
@@ -79,19 +79,22 @@ impl Admin {
     /// The request fails or times out.
     pub fn cluster_health(&self) -> BoxFuture<'_, Result<ClusterHealth>> {
         Box::pin(async move {
-            let mut health = self.ask_any().await?;
-            self.ask_for_states(health.live_brokers(), &mut health)
+            let mut health = self.fetch_cluster_view().await?;
+            self.fetch_broker_states(health.live_brokers(), &mut health)
                 .await?;
             Ok(health)
         })
     }
 
     /// One broker's view of the cluster, and its own state.
-    async fn ask_any(&self) -> Result<ClusterHealth> {
-        let mut answer = self.client.call("ClusterInfo", ask).await?;
-        let states = std::mem::take(&mut answer.brokers);
+    async fn fetch_cluster_view(&self) -> Result<ClusterHealth> {
+        let mut response = self
+            .client
+            .call("ClusterInfo", request_cluster_info)
+            .await?;
+        let states = std::mem::take(&mut response.brokers);
         let mut health = ClusterHealth {
-            status: ClusterStatus::from(answer),
+            status: ClusterStatus::from(response),
             answered_by: states.first().map(id_of),
             ..ClusterHealth::default()
         };
@@ -99,16 +102,16 @@ impl Admin {
         Ok(health)
     }
 
-    async fn ask_for_states(
+    async fn fetch_broker_states(
         &self,
         brokers: BTreeSet<i32>,
         health: &mut ClusterHealth,
     ) -> Result<()> {
-        for (id, answer) in self.ask_each(brokers, ask).await? {
-            match answer {
+        for (id, response) in self.call_each(brokers, request_cluster_info).await? {
+            match response {
                 Ok(_) if health.has_state_of(id) => {}
-                Ok(answer) => {
-                    let own = answer.brokers.into_iter().filter(|one| id_of(one) == id);
+                Ok(response) => {
+                    let own = response.brokers.into_iter().filter(|one| id_of(one) == id);
                     own.for_each(|state| health.add(state));
                 }
                 Err(error) => drop(health.silent.insert(id, error)),
@@ -120,7 +123,9 @@ impl Admin {
     }
 }
 
-async fn ask(connection: Connection) -> Result<Response<v1::ClusterInfoResponse>, Status> {
+async fn request_cluster_info(
+    connection: Connection,
+) -> Result<Response<v1::ClusterInfoResponse>, Status> {
     let request = v1::ClusterInfoRequest {};
     connection.admin().cluster_info(request).await
 }

@@ -60,7 +60,7 @@ impl Admin {
             let options = self.client.options();
             let deadline = Instant::now() + options.request_timeout;
             let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
-            let ask = |connection: Connection| async move {
+            let send = |connection: Connection| async move {
                 let request = v1::AppendCopyRequest {
                     topic: Some(by_name(topic)),
                     partition,
@@ -70,10 +70,10 @@ impl Admin {
             };
             let mut view = self.client.topic_with(topic, partition).await?;
             loop {
-                let answer = match view.leaders.get(partition as usize).cloned().flatten() {
+                let response = match view.leaders.get(partition as usize).cloned().flatten() {
                     Some(address) => {
                         self.client
-                            .ask_within(options.request_timeout, &address, ask)
+                            .call_broker_within(options.request_timeout, &address, send)
                             .await
                     }
                     None => Err(ApiError::new(
@@ -83,11 +83,11 @@ impl Admin {
                     .into()),
                 };
                 let pause = backoff.next_pause();
-                match answer {
+                match response {
                     Err(error) if error.is_retriable() && Instant::now() + pause < deadline => {
                         tokio::time::sleep(pause).await
                     }
-                    answer => return answer.map(|answer| answer.end_offset),
+                    response => return response.map(|response| response.end_offset),
                 }
                 view = self.client.fetch_topic(topic).await?;
             }

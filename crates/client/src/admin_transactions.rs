@@ -74,26 +74,26 @@ pub struct TransactionList {
 }
 
 impl From<v1::Transaction> for TransactionSummary {
-    fn from(told: v1::Transaction) -> TransactionSummary {
+    fn from(proto: v1::Transaction) -> TransactionSummary {
         let ms = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
-        let topics = told.topics.iter();
+        let topics = proto.topics.iter();
         let topics = topics.map(|one| (one.topic.clone(), one.partitions.clone()));
-        let producer = told.producer.unwrap_or_default();
+        let producer = proto.producer.unwrap_or_default();
         TransactionSummary {
-            phase: match told.phase() {
+            phase: match proto.phase() {
                 v1::TransactionPhase::Idle => TransactionPhase::Idle,
                 v1::TransactionPhase::Open => TransactionPhase::Open,
                 v1::TransactionPhase::Committing => TransactionPhase::Committing,
                 v1::TransactionPhase::Aborting => TransactionPhase::Aborting,
                 v1::TransactionPhase::Unspecified => TransactionPhase::Unknown,
             },
-            age: ms(told.age_ms),
-            timeout: ms(told.timeout_ms),
+            age: ms(proto.age_ms),
+            timeout: ms(proto.timeout_ms),
             producer: (producer.id, producer.epoch),
             topics: topics.collect(),
-            has_offsets: told.has_offsets,
-            coordinator_id: told.coordinator_id,
-            transactional_id: told.transactional_id,
+            has_offsets: proto.has_offsets,
+            coordinator_id: proto.coordinator_id,
+            transactional_id: proto.transactional_id,
         }
     }
 }
@@ -116,16 +116,16 @@ impl Admin {
                 open_for_ms: open_for.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX)),
                 max: 0,
             };
-            let asked = self.client.call("ListTransactions", |connection| {
+            let call = self.client.call("ListTransactions", |connection| {
                 let request = request.clone();
                 async move { connection.transaction().list_transactions(request).await }
             });
-            let answer = asked.await?;
-            let transactions = answer.transactions.into_iter().map(Into::into);
+            let response = call.await?;
+            let transactions = response.transactions.into_iter().map(Into::into);
             Ok(TransactionList {
                 transactions: transactions.collect(),
-                left_out: u64::try_from(answer.left_out).unwrap_or(0),
-                errors: answer.errors.iter().map(ApiError::from_item).collect(),
+                left_out: u64::try_from(response.left_out).unwrap_or(0),
+                errors: response.errors.iter().map(ApiError::from_item).collect(),
             })
         })
     }
@@ -142,11 +142,11 @@ impl Admin {
             let request = v1::DescribeTransactionRequest {
                 transactional_id: id.to_owned(),
             };
-            let asked = self.client.call("DescribeTransaction", |connection| {
+            let call = self.client.call("DescribeTransaction", |connection| {
                 let request = request.clone();
                 async move { connection.transaction().describe_transaction(request).await }
             });
-            Ok(asked.await?.transaction.unwrap_or_default().into())
+            Ok(call.await?.transaction.unwrap_or_default().into())
         })
     }
 
@@ -160,11 +160,11 @@ impl Admin {
             let request = v1::AbortTransactionRequest {
                 transactional_id: id.to_owned(),
             };
-            let asked = self.client.call("AbortTransaction", |connection| {
+            let call = self.client.call("AbortTransaction", |connection| {
                 let request = request.clone();
                 async move { connection.transaction().abort_transaction(request).await }
             });
-            asked.await.map(drop)
+            call.await.map(drop)
         })
     }
 }

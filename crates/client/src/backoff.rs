@@ -8,9 +8,9 @@ use std::time::Duration;
 use rand::Rng;
 
 /// The initial cap on a delay.
-const SHORT: Duration = Duration::from_millis(50);
+const INITIAL_CAP: Duration = Duration::from_millis(50);
 /// The cap grows to the total time waited divided by this value.
-const PART: u32 = 16;
+const ELAPSED_DIVISOR: u32 = 16;
 
 /// A delay that doubles from `first`, limited by the growing cap and by `max`.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,9 @@ impl Backoff {
     pub(crate) fn next_exact(&mut self) -> Duration {
         let pause = self.next;
         self.spent = self.spent.saturating_add(pause);
-        let due = SHORT.max(self.first).max(self.spent / PART);
+        let due = INITIAL_CAP
+            .max(self.first)
+            .max(self.spent / ELAPSED_DIVISOR);
         self.next = pause.saturating_mul(2).min(due).min(self.max);
         pause
     }
@@ -68,7 +70,7 @@ mod tests {
         assert_eq!(pauses[..4], [ms(20), ms(40), ms(50), ms(50)]);
         for pause in &pauses {
             assert!(
-                *pause <= ms(50).max(waited / PART),
+                *pause <= ms(50).max(waited / ELAPSED_DIVISOR),
                 "{pause:?} after {waited:?}"
             );
             waited += *pause;
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_pause_that_is_long_is_kept() {
+    fn long_initial_delay_is_preserved() {
         let mut backoff = Backoff::new(ms(400), ms(900));
         let pauses: Vec<_> = (0..5).map(|_| backoff.next_exact()).collect();
         assert_eq!(pauses, [ms(400); 5]);

@@ -27,7 +27,7 @@ use crate::producer::Producer;
 use crate::types::{ClusterInfo, TopicInfo};
 
 pub(crate) use calls::Call;
-pub(crate) use offsets::Finding;
+pub(crate) use offsets::OffsetLookup;
 
 /// A handle to a cluster. Clones share all state.
 #[derive(Clone)]
@@ -51,13 +51,13 @@ struct Inner {
 
 /// Timeout for a cheap request before trying another broker. Doubles on each retry, because all
 /// brokers may be slow.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const QUICK_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Total timeout for a request that only one specific live broker can serve.
-const LIVE_ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const LIVE_BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before also trying the next address while a connection attempt is pending.
-const NEXT_AFTER: Duration = Duration::from_millis(300);
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 /// How long a failed address is tried last.
-const SHUN_FOR: Duration = Duration::from_secs(5);
+const FAILED_ADDRESS_PENALTY: Duration = Duration::from_secs(5);
 /// Error message for an address that is not a client listener.
 const NOT_FOR_CLIENTS: &str =
     "this listener does not serve clients; is it the address of listen.grpc?";
@@ -88,16 +88,21 @@ impl Client {
         let deadline = Instant::now() + options.connect_patience;
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
         loop {
-            let error = match client.ask_each_once().await {
+            let error = match client.try_bootstrap_brokers().await {
                 Ok(()) => return Ok(client),
                 Err(error) => error,
             };
             let pause = backoff.next_pause();
             // Retrying cannot fix a wrong listener or a TLS failure.
-            let is_wrong = matches!(&error, Error::Transport { message, .. }
+            let is_misconfigured = matches!(&error, Error::Transport { message, .. }
                 if message == NOT_FOR_CLIENTS || message.split("; ").all(|one| one.starts_with(TLS_FAILED)));
-            let is_told = !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
-            if !error.is_retriable() || is_wrong || is_told || Instant::now() + pause >= deadline {
+            let is_unclustered =
+                !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
+            if !error.is_retriable()
+                || is_misconfigured
+                || is_unclustered
+                || Instant::now() + pause >= deadline
+            {
                 return Err(error);
             }
             tokio::time::sleep(pause).await;
@@ -105,20 +110,20 @@ impl Client {
     }
 
     /// Requests the broker list from each bootstrap broker until one responds.
-    async fn ask_each_once(&self) -> Result<()> {
+    async fn try_bootstrap_brokers(&self) -> Result<()> {
         let mut left = self.options().bootstrap.len();
         loop {
             left -= 1;
             let connection = self.control().await?;
             // The last broker gets the full request timeout.
-            let patience = match left {
+            let timeout = match left {
                 0 => self.options().request_timeout,
-                _ => ANSWER_WITHIN.min(self.options().request_timeout),
+                _ => QUICK_CALL_TIMEOUT.min(self.options().request_timeout),
             };
-            match self.ask(&connection, patience).await {
+            match self.fetch_brokers(&connection, timeout).await {
                 Ok(()) => return Ok(()),
                 Err(error) if left == 0 || !error.is_retriable() => return Err(error),
-                Err(_) => self.give_up(&connection).await,
+                Err(_) => self.discard_connection(&connection).await,
             }
         }
     }
@@ -199,14 +204,14 @@ impl Client {
             no_topics: true,
             ..Default::default()
         };
-        let answer = self
-            .call_soon("GetMetadata", |connection| {
+        let response = self
+            .quick_call("GetMetadata", |connection| {
                 let request = request.clone();
                 async move { connection.metadata().get_metadata(request).await }
             })
             .await?;
-        let cluster = answer.cluster.clone().unwrap_or_default().into();
-        self.inner.cache.update(answer);
+        let cluster = response.cluster.clone().unwrap_or_default().into();
+        self.inner.cache.update(response);
         Ok(cluster)
     }
 
@@ -215,8 +220,8 @@ impl Client {
     }
 
     /// Marks the topic's cached metadata as possibly stale.
-    pub(crate) fn doubt_topic(&self, name: &str) {
-        self.inner.cache.doubt(name);
+    pub(crate) fn invalidate_topic(&self, name: &str) {
+        self.inner.cache.invalidate(name);
     }
 
     /// See [`MetadataCache::stamp_ms`].
@@ -225,8 +230,8 @@ impl Client {
     }
 
     /// Removes a deleted topic from the cache.
-    pub(crate) fn forget_topic(&self, name: &str) {
-        self.inner.cache.forget(name);
+    pub(crate) fn evict_topic(&self, name: &str) {
+        self.inner.cache.evict(name);
     }
 
     /// Records a change to the topic, so that older metadata from lagging brokers is rejected.
@@ -282,23 +287,27 @@ impl Client {
             ..Default::default()
         };
         let cache = &self.inner.cache;
-        let call = Call::soon("GetMetadata").about(name);
-        let answer = self.make_call(call, |connection| {
+        let call = Call::quick("GetMetadata").for_topic(name);
+        let response = self.make_call(call, |connection| {
             let request = request.clone();
             async move {
-                let answer = connection.metadata().get_metadata(request).await?;
-                cache.check(answer.get_ref(), name, partitions)?;
-                if seems_cut_off(answer.get_ref()) && self.addresses().len() > 1 {
-                    self.leave(connection.address());
+                let response = connection.metadata().get_metadata(request).await?;
+                cache.check(response.get_ref(), name, partitions)?;
+                if appears_isolated(response.get_ref()) && self.addresses().len() > 1 {
+                    self.avoid_broker(connection.address());
                 }
-                Ok(answer)
+                Ok(response)
             }
         });
-        self.take_in(answer.await?, name)
+        self.cache_metadata(response.await?, name)
     }
 
-    fn take_in(&self, answer: v1::GetMetadataResponse, name: &str) -> Result<Arc<TopicView>> {
-        let bad = self.inner.cache.update(answer);
+    fn cache_metadata(
+        &self,
+        response: v1::GetMetadataResponse,
+        name: &str,
+    ) -> Result<Arc<TopicView>> {
+        let bad = self.inner.cache.update(response);
         let view = self.inner.cache.topic(name, Duration::MAX);
         view.filter(|_| bad == 0).ok_or_else(|| Error::Protocol {
             message: format!(
@@ -308,16 +317,16 @@ impl Client {
     }
 
     /// Fetches the broker list.
-    async fn ask(&self, connection: &Connection, patience: Duration) -> Result<()> {
+    async fn fetch_brokers(&self, connection: &Connection, timeout: Duration) -> Result<()> {
         let request = v1::GetMetadataRequest {
             no_topics: true,
             ..Default::default()
         };
         let mut service = connection.metadata();
-        let answer = tokio::time::timeout(patience, service.get_metadata(request))
+        let response = tokio::time::timeout(timeout, service.get_metadata(request))
             .await
-            .map_err(|_| timed_out("GetMetadata", patience))?;
-        let answer = answer.map_err(|status| match status.code() {
+            .map_err(|_| timed_out("GetMetadata", timeout))?;
+        let response = response.map_err(|status| match status.code() {
             // Every client listener implements this RPC.
             tonic::Code::Unimplemented => Error::Transport {
                 address: connection.address().to_owned(),
@@ -325,11 +334,11 @@ impl Client {
             },
             _ => Error::from_status(connection.address(), &status),
         })?;
-        self.inner.cache.update(answer.into_inner());
+        self.inner.cache.update(response.into_inner());
         Ok(())
     }
 
-    fn shun(&self, address: &str) {
+    fn mark_failed(&self, address: &str) {
         let mut failed = self.inner.failed.lock();
         if failed.len() >= ADDRESSES_MAX {
             failed.clear();
@@ -338,8 +347,8 @@ impl Client {
     }
 
     /// Temporarily avoids a broker that is shutting down, unreachable or apparently isolated.
-    pub(crate) fn leave(&self, address: &str) {
-        self.shun(address);
+    pub(crate) fn avoid_broker(&self, address: &str) {
+        self.mark_failed(address);
         // If the lock is held, another task is already reconnecting.
         if let Ok(mut control) = self.inner.control.try_lock()
             && control.as_ref().is_some_and(|now| now.address() == address)
@@ -349,8 +358,8 @@ impl Client {
     }
 
     /// Discards this connection and marks its address as failed. A newer connection is kept.
-    async fn give_up(&self, connection: &Connection) {
-        self.shun(connection.address());
+    async fn discard_connection(&self, connection: &Connection) {
+        self.mark_failed(connection.address());
         let mut control = self.inner.control.lock().await;
         if control.as_ref().is_some_and(|now| now.is_same(connection)) {
             *control = None;
@@ -392,7 +401,7 @@ impl Client {
     }
 
     /// Calls a specific broker without retrying.
-    pub(crate) async fn ask_broker<T, F>(
+    pub(crate) async fn call_broker<T, F>(
         &self,
         address: &str,
         make: impl Fn(Connection) -> F,
@@ -400,12 +409,13 @@ impl Client {
     where
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.ask_within(ANSWER_WITHIN, address, make).await
+        self.call_broker_within(QUICK_CALL_TIMEOUT, address, make)
+            .await
     }
 
-    /// Like [`ask_broker`](Self::ask_broker), but retries with a doubled timeout, because a live
+    /// Like [`call_broker`](Self::call_broker), but retries with a doubled timeout, because a live
     /// broker may just be slow.
-    pub(crate) async fn ask_live_broker<T, F>(
+    pub(crate) async fn call_live_broker<T, F>(
         &self,
         address: &str,
         make: impl Fn(Connection) -> F,
@@ -413,41 +423,44 @@ impl Client {
     where
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
     {
-        let deadline = Instant::now() + LIVE_ANSWER_WITHIN.min(self.options().request_timeout);
-        let mut patience = ANSWER_WITHIN;
+        let deadline = Instant::now() + LIVE_BROKER_TIMEOUT.min(self.options().request_timeout);
+        let mut timeout = QUICK_CALL_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_within(patience.min(left), address, &make).await {
-                Err(Error::Timeout { .. }) if patience < left => {
-                    patience = patience.saturating_mul(2);
+            match self
+                .call_broker_within(timeout.min(left), address, &make)
+                .await
+            {
+                Err(Error::Timeout { .. }) if timeout < left => {
+                    timeout = timeout.saturating_mul(2);
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
 
-    pub(crate) async fn ask_within<T, F>(
+    pub(crate) async fn call_broker_within<T, F>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         address: &str,
         make: impl Fn(Connection) -> F,
     ) -> Result<T>
     where
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>>,
     {
-        let asked = async {
+        let call = async {
             let connection = self.leader(address).await?;
-            let answer = make(connection.clone()).await;
-            let answer = answer.map_err(|status| Error::from_status(address, &status));
-            if matches!(&answer, Err(error) if error.reason() == Some(Reason::NotCoordinator)) {
+            let response = make(connection.clone()).await;
+            let response = response.map_err(|status| Error::from_status(address, &status));
+            if matches!(&response, Err(error) if error.reason() == Some(Reason::NotCoordinator)) {
                 // The address may now resolve to a different broker.
-                self.give_up(&connection).await;
+                self.discard_connection(&connection).await;
             }
-            Ok(answer?.into_inner())
+            Ok(response?.into_inner())
         };
-        match tokio::time::timeout(patience, asked).await {
-            Ok(answer) => answer,
-            Err(_) => Err(timed_out("a request to a broker", patience)),
+        match tokio::time::timeout(timeout, call).await {
+            Ok(response) => response,
+            Err(_) => Err(timed_out("a request to a broker", timeout)),
         }
     }
 
@@ -466,11 +479,11 @@ impl Client {
         addresses.rotate_left(first);
         {
             let failed = self.inner.failed.lock();
-            let shunned = |address: &String| {
+            let recently_failed = |address: &String| {
                 let failed = failed.get(address);
-                failed.is_some_and(|failed| failed.elapsed() < SHUN_FOR)
+                failed.is_some_and(|failed| failed.elapsed() < FAILED_ADDRESS_PENALTY)
             };
-            addresses.sort_by_cached_key(shunned);
+            addresses.sort_by_cached_key(recently_failed);
         }
         let mut failures = Vec::new();
         let mut left = addresses.iter();
@@ -487,7 +500,7 @@ impl Client {
             let next_is_due = async {
                 match left.len() {
                     0 => std::future::pending().await,
-                    _ => tokio::time::sleep(NEXT_AFTER).await,
+                    _ => tokio::time::sleep(NEXT_ADDRESS_DELAY).await,
                 }
             };
             let result = tokio::select! {
@@ -498,12 +511,12 @@ impl Client {
                 Some((address, Ok(connection))) => {
                     // Unresponsive addresses are tried last for a while.
                     let silent = tried.into_iter().filter(|one| **one != address);
-                    silent.for_each(|one| self.shun(one));
+                    silent.for_each(|one| self.mark_failed(one));
                     *control = Some(connection.clone());
                     return Ok(connection);
                 }
                 Some((address, Err(Error::Transport { message, .. }))) => {
-                    self.shun(&address);
+                    self.mark_failed(&address);
                     failures.push(message);
                 }
                 Some((_, Err(error))) => return Err(error),
@@ -552,9 +565,9 @@ pub(crate) fn is_misdirected(error: &ApiError, address: &str) -> bool {
 
 /// Whether the responding broker appears isolated: it knows no controller and is missing some
 /// leaders.
-fn seems_cut_off(answer: &v1::GetMetadataResponse) -> bool {
-    let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
-    let controller = answer.cluster.as_ref().and_then(|one| one.controller_id);
+fn appears_isolated(response: &v1::GetMetadataResponse) -> bool {
+    let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
+    let controller = response.cluster.as_ref().and_then(|one| one.controller_id);
     controller.is_none() && partitions.any(|one| one.leader_id.is_none())
 }
 

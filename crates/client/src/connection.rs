@@ -25,9 +25,9 @@ use tokio_stream::Stream;
 use tonic::body::Body;
 
 use crate::error::{Error, Result};
-use crate::keepalive::{self, Counted, PatientTimer, Traffic, Watch};
+use crate::keepalive::{self, CountingSocket, KeepaliveTimer, ProgressMonitor, Traffic};
 use crate::options::{ClientOptions, Login};
-use crate::refusal::{Listening, Refusal};
+use crate::rejection::{Rejection, RejectionDetector};
 
 /// Largest HTTP/2 frame accepted: a fetched chunk should not come in 16 KiB pieces.
 const FRAME_BYTES: u32 = 1 << 20;
@@ -47,9 +47,9 @@ pub(crate) struct Connection {
     origin: http::Uri,
     max_message_bytes: usize,
     traffic: Arc<Traffic>,
-    refusal: Refusal,
+    rejection: Rejection,
     /// The `authorization` header sent with every request.
-    login: Option<http::HeaderValue>,
+    authorization: Option<http::HeaderValue>,
     /// The `user-agent` header, which identifies the client in broker logs.
     software: Option<http::HeaderValue>,
 }
@@ -69,31 +69,31 @@ impl Connection {
             socket
                 .set_nodelay(true)
                 .map_err(|e| failed(e.to_string()))?;
-            let socket = Counted::new(socket);
+            let socket = CountingSocket::new(socket);
             let traffic = socket.traffic();
             let socket = match &options.tls {
                 None => Outgoing::Plain(socket),
                 Some(tls) => {
-                    let shaken = tls.shake_hands(address, socket).await;
-                    shaken.map_err(|e| failed(e.to_string()))?
+                    let handshake = tls.shake_hands(address, socket).await;
+                    handshake.map_err(|e| failed(e.to_string()))?
                 }
             };
             let mut builder = http2::Builder::new(TokioExecutor::new());
             builder
-                .timer(PatientTimer(Arc::clone(&traffic)))
+                .timer(KeepaliveTimer(Arc::clone(&traffic)))
                 .max_frame_size(FRAME_BYTES)
                 .max_send_buf_size(SEND_BUFFER_BYTES)
                 .initial_stream_window_size(options.stream_window_bytes)
                 .initial_connection_window_size(options.connection_window_bytes)
                 .keep_alive_interval(keepalive::INTERVAL)
                 .keep_alive_timeout(keepalive::TIMEOUT);
-            let socket = Listening::new(socket);
-            let refusal = socket.refusal();
-            let shaken = builder.handshake(TokioIo::new(socket)).await;
-            let (requests, connection) = shaken.map_err(|e| failed(e.to_string()))?;
-            Ok::<_, Error>((requests, connection, traffic, refusal))
+            let socket = RejectionDetector::new(socket);
+            let rejection = socket.rejection();
+            let handshake = builder.handshake(TokioIo::new(socket)).await;
+            let (requests, connection) = handshake.map_err(|e| failed(e.to_string()))?;
+            Ok::<_, Error>((requests, connection, traffic, rejection))
         };
-        let (requests, connection, traffic, refusal) =
+        let (requests, connection, traffic, rejection) =
             tokio::time::timeout(options.connect_timeout, connect)
                 .await
                 .map_err(|_| {
@@ -115,15 +115,15 @@ impl Connection {
             origin,
             max_message_bytes: options.max_message_bytes,
             traffic,
-            refusal,
-            login: options.login.as_ref().and_then(Login::header),
+            rejection,
+            authorization: options.login.as_ref().and_then(Login::header),
             software: http::HeaderValue::try_from(software(options)).ok(),
         })
     }
 
     /// Returns a monitor for the connection's traffic.
-    pub(crate) fn watch(&self) -> Watch {
-        Watch::new(&self.traffic)
+    pub(crate) fn watch(&self) -> ProgressMonitor {
+        ProgressMonitor::new(&self.traffic)
     }
 
     /// HOST:PORT.
@@ -213,19 +213,19 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         let ready = self.requests.poll_ready(cx);
-        ready.map_err(|error| self.refusal.or(error))
+        ready.map_err(|error| self.rejection.or(error))
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let headers = request.headers_mut();
-        if let Some(login) = &self.login {
+        if let Some(login) = &self.authorization {
             headers.insert(http::header::AUTHORIZATION, login.clone());
         }
         if let Some(software) = &self.software {
             headers.insert(http::header::USER_AGENT, software.clone());
         }
-        let (sent, refusal) = (self.requests.send_request(request), self.refusal.clone());
-        Box::pin(async move { sent.await.map_err(|error| refusal.or(error)) })
+        let (sent, rejection) = (self.requests.send_request(request), self.rejection.clone());
+        Box::pin(async move { sent.await.map_err(|error| rejection.or(error)) })
     }
 }
 

@@ -292,7 +292,7 @@ pub(crate) fn is_retriable(error: &ApiError) -> bool {
 
 /// Whether the error reports an unknown topic or partition. The broker may be lagging, so confirm
 /// with a metadata lookup.
-pub(crate) fn is_denial(error: &ApiError) -> bool {
+pub(crate) fn is_not_found(error: &ApiError) -> bool {
     matches!(
         error.reason,
         Some(Reason::UnknownTopic | Reason::UnknownPartition)

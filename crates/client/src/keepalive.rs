@@ -27,20 +27,20 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(3);
 const SLOW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum bytes that count as progress. A hung broker's kernel still acknowledges small frames
 /// such as pings.
-const MOVED_BYTES: u64 = 512;
+const PROGRESS_BYTES_MIN: u64 = 512;
 
 /// The slowest link supported for large records, in bytes per millisecond (128 kbit/s).
-const SLOWEST: u64 = 16;
+const SLOWEST_BYTES_PER_MS: u64 = 16;
 /// Maximum assumed transit time of written data; enough for a 1 MiB record.
-const UNDER_WAY_MAX: Duration = Duration::from_secs(90);
+const TRANSIT_TIME_MAX: Duration = Duration::from_secs(90);
 /// Number of unacknowledged retransmissions after which the host counts as dead.
-const RESENT_MAX: u64 = 2;
+const RETRANSMITS_MAX: u64 = 2;
 
 /// The kernel's TCP tables and when they were read. Cached so that many simultaneously late
 /// connections share one read.
 static TABLES: [Mutex<Option<ReadTable>>; 2] = [const { Mutex::new(None) }; 2];
 type ReadTable = (Instant, Arc<str>);
-const TABLE_LASTS: Duration = Duration::from_millis(100);
+const TABLE_TTL: Duration = Duration::from_millis(100);
 
 /// Traffic counters of a connection.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct Traffic {
     written: AtomicU64,
     began: Instant,
     /// When written data would have crossed the slowest link, in milliseconds since `began`.
-    under_way_until: AtomicU64,
+    in_transit_until: AtomicU64,
     /// The local and remote addresses, for lookups in the kernel's TCP table.
     ends: Option<(SocketAddr, SocketAddr)>,
 }
@@ -60,7 +60,7 @@ impl Traffic {
             read: AtomicU64::new(0),
             written: AtomicU64::new(0),
             began: Instant::now(),
-            under_way_until: AtomicU64::new(0),
+            in_transit_until: AtomicU64::new(0),
             ends,
         }
     }
@@ -68,41 +68,41 @@ impl Traffic {
     fn wrote(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
         let now = self.began.elapsed().as_millis() as u64;
-        let most = now + UNDER_WAY_MAX.as_millis() as u64;
+        let most = now + TRANSIT_TIME_MAX.as_millis() as u64;
         // Only one task writes this value.
-        let until = self.under_way_until.load(Ordering::Relaxed).max(now);
-        let until = (until + bytes / SLOWEST).min(most);
-        self.under_way_until.store(until, Ordering::Relaxed);
+        let until = self.in_transit_until.load(Ordering::Relaxed).max(now);
+        let until = (until + bytes / SLOWEST_BYTES_PER_MS).min(most);
+        self.in_transit_until.store(until, Ordering::Relaxed);
     }
 
     /// Returns the bytes delivered in both directions, and the current retransmission count.
     fn arrived(&self) -> (u64, u64) {
         let written = self.written.load(Ordering::Relaxed);
-        let sending = self.ends.and_then(|(here, there)| sending(here, there));
-        let Sending { waiting, resent } = sending.unwrap_or_default();
+        let sending = self.ends.and_then(|(local, remote)| sending(local, remote));
+        let SendQueue { waiting, resent } = sending.unwrap_or_default();
         let read = self.read.load(Ordering::Relaxed);
         (read + written.saturating_sub(waiting), resent)
     }
 
-    fn is_under_way(&self) -> bool {
-        let until = self.under_way_until.load(Ordering::Relaxed);
+    fn is_in_transit(&self) -> bool {
+        let until = self.in_transit_until.load(Ordering::Relaxed);
         u128::from(until) > self.began.elapsed().as_millis()
     }
 }
 
 /// Checks a connection for progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Watch {
+pub(crate) struct ProgressMonitor {
     traffic: Arc<Traffic>,
     seen: u64,
 }
 
-impl Watch {
+impl ProgressMonitor {
     /// Assumes that all written data has arrived. Reading the kernel's table is expensive, so it is
     /// deferred until a response is late.
-    pub(crate) fn new(traffic: &Arc<Traffic>) -> Watch {
+    pub(crate) fn new(traffic: &Arc<Traffic>) -> ProgressMonitor {
         let [read, written] = [&traffic.read, &traffic.written];
-        Watch {
+        ProgressMonitor {
             traffic: Arc::clone(traffic),
             seen: read.load(Ordering::Relaxed) + written.load(Ordering::Relaxed),
         }
@@ -112,26 +112,26 @@ impl Watch {
     /// be in transit.
     pub(crate) fn is_slow(&mut self) -> bool {
         let (arrived, resent) = self.traffic.arrived();
-        if arrived.saturating_sub(self.seen) >= MOVED_BYTES {
+        if arrived.saturating_sub(self.seen) >= PROGRESS_BYTES_MIN {
             self.seen = arrived;
             return true;
         }
         self.seen = self.seen.min(arrived);
-        resent < RESENT_MAX && self.traffic.is_under_way()
+        resent < RETRANSMITS_MAX && self.traffic.is_in_transit()
     }
 }
 
 /// A socket whose traffic is counted.
-pub(crate) struct Counted {
+pub(crate) struct CountingSocket {
     socket: TcpStream,
     traffic: Arc<Traffic>,
 }
 
-impl Counted {
-    pub(crate) fn new(socket: TcpStream) -> Counted {
+impl CountingSocket {
+    pub(crate) fn new(socket: TcpStream) -> CountingSocket {
         let ends = socket.local_addr().ok().zip(socket.peer_addr().ok());
         let traffic = Arc::new(Traffic::new(ends));
-        Counted { socket, traffic }
+        CountingSocket { socket, traffic }
     }
 
     pub(crate) fn traffic(&self) -> Arc<Traffic> {
@@ -146,7 +146,7 @@ impl Counted {
     }
 }
 
-impl AsyncRead for Counted {
+impl AsyncRead for CountingSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -161,7 +161,7 @@ impl AsyncRead for Counted {
     }
 }
 
-impl AsyncWrite for Counted {
+impl AsyncWrite for CountingSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -197,9 +197,9 @@ impl AsyncWrite for Counted {
 
 /// A keepalive timer that extends its timeout while data is flowing.
 #[derive(Clone)]
-pub(crate) struct PatientTimer(pub(crate) Arc<Traffic>);
+pub(crate) struct KeepaliveTimer(pub(crate) Arc<Traffic>);
 
-impl Timer for PatientTimer {
+impl Timer for KeepaliveTimer {
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
         self.sleep_until(self.now() + duration)
     }
@@ -207,9 +207,9 @@ impl Timer for PatientTimer {
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
         // Only the response timeout is longer than the PING interval.
         let is_timeout = deadline.saturating_duration_since(self.now()) > INTERVAL;
-        Box::pin(PatientSleep {
+        Box::pin(KeepaliveSleep {
             sleep: Box::pin(tokio::time::sleep_until(deadline.into())),
-            watch: is_timeout.then(|| Watch::new(&self.0)),
+            watch: is_timeout.then(|| ProgressMonitor::new(&self.0)),
         })
     }
 
@@ -218,21 +218,21 @@ impl Timer for PatientTimer {
     }
 }
 
-struct PatientSleep {
+struct KeepaliveSleep {
     sleep: Pin<Box<tokio::time::Sleep>>,
-    watch: Option<Watch>,
+    watch: Option<ProgressMonitor>,
 }
 
-impl Sleep for PatientSleep {}
+impl Sleep for KeepaliveSleep {}
 
-impl Future for PatientSleep {
+impl Future for KeepaliveSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
         loop {
             ready!(this.sleep.as_mut().poll(context));
-            if !this.watch.as_mut().is_some_and(Watch::is_slow) {
+            if !this.watch.as_mut().is_some_and(ProgressMonitor::is_slow) {
                 return Poll::Ready(());
             }
             let longer = tokio::time::Instant::now() + SLOW_TIMEOUT;
@@ -243,7 +243,7 @@ impl Future for PatientSleep {
 
 /// The state of a socket's kernel send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Sending {
+struct SendQueue {
     /// Bytes that the peer has not acknowledged.
     waiting: u64,
     /// Retransmissions of the oldest unacknowledged data.
@@ -251,14 +251,14 @@ struct Sending {
 }
 
 /// Reads the send queue state. If it is unavailable, callers count all written bytes as delivered.
-fn sending(here: SocketAddr, there: SocketAddr) -> Option<Sending> {
-    let (path, last) = match here {
+fn sending(local: SocketAddr, remote: SocketAddr) -> Option<SendQueue> {
+    let (path, last) = match local {
         SocketAddr::V4(_) => ("/proc/self/net/tcp", &TABLES[0]),
         SocketAddr::V6(_) => ("/proc/self/net/tcp6", &TABLES[1]),
     };
     let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
     let table = match &*last {
-        Some((read, table)) if read.elapsed() < TABLE_LASTS => Arc::clone(table),
+        Some((read, table)) if read.elapsed() < TABLE_TTL => Arc::clone(table),
         _ => {
             let table = Arc::from(std::fs::read_to_string(path).ok()?);
             *last = Some((Instant::now(), Arc::clone(&table)));
@@ -266,20 +266,20 @@ fn sending(here: SocketAddr, there: SocketAddr) -> Option<Sending> {
         }
     };
     drop(last);
-    find(&table, here, there)
+    find(&table, local, remote)
 }
 
 /// Finds a connection in the proc(5) TCP table. The columns are: number, local and remote address,
 /// state, `tx_queue:rx_queue`, timer, retransmits.
-fn find(table: &str, here: SocketAddr, there: SocketAddr) -> Option<Sending> {
-    let ends = [end(here), end(there)];
+fn find(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<SendQueue> {
+    let ends = [proc_address(local), proc_address(remote)];
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().take(7).collect();
         let [_, one, other, _, queues, _, resent] = fields[..] else {
             return None;
         };
         let (waiting, _) = queues.split_once(':').filter(|_| ends == [one, other])?;
-        Some(Sending {
+        Some(SendQueue {
             waiting: u64::from_str_radix(waiting, 16).ok()?,
             resent: u64::from_str_radix(resent, 16).ok()?,
         })
@@ -287,7 +287,7 @@ fn find(table: &str, here: SocketAddr, there: SocketAddr) -> Option<Sending> {
 }
 
 /// Formats an address as in `/proc/net/tcp`, with words in host byte order.
-fn end(address: SocketAddr) -> String {
+fn proc_address(address: SocketAddr) -> String {
     let octets = match address {
         SocketAddr::V4(v4) => v4.ip().octets().to_vec(),
         SocketAddr::V6(v6) => v6.ip().octets().to_vec(),
@@ -307,19 +307,19 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_that_nobody_takes_have_not_arrived() {
+    async fn unacknowledged_bytes_do_not_count_as_delivered() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(host).await else {
                 // IPv6 is not available on this host.
                 continue;
             };
             let socket = TcpStream::connect(listener.local_addr().unwrap());
-            let mut here = Counted::new(socket.await.unwrap());
-            let (mut there, _) = listener.accept().await.unwrap();
-            let traffic = here.traffic();
+            let mut local = CountingSocket::new(socket.await.unwrap());
+            let (mut remote, _) = listener.accept().await.unwrap();
+            let traffic = local.traffic();
             // Write until both socket buffers are full.
             loop {
-                let write = here.write(&[0; 1 << 16]);
+                let write = local.write(&[0; 1 << 16]);
                 let write = tokio::time::timeout(Duration::from_millis(200), write);
                 if write.await.is_err() {
                     break;
@@ -328,36 +328,36 @@ mod tests {
             let written = traffic.written.load(Ordering::Relaxed);
             assert!(traffic.arrived().0 < written, "{traffic:?}");
             let mut all = vec![0; written as usize];
-            there.read_exact(&mut all).await.unwrap();
+            remote.read_exact(&mut all).await.unwrap();
             while traffic.arrived().0 < written {
                 tokio::task::yield_now().await;
             }
-            there.write_all(&[0; 600]).await.unwrap();
-            here.read_exact(&mut [0; 600]).await.unwrap();
+            remote.write_all(&[0; 600]).await.unwrap();
+            local.read_exact(&mut [0; 600]).await.unwrap();
             assert_eq!(traffic.arrived(), (written + 600, 0));
         }
     }
 
     #[test]
-    fn a_host_that_is_gone_has_everything_sent_again() {
+    fn retransmissions_are_read_from_the_tcp_table() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n   \
              7: 0100007F:1B9F 0200007F:C350 01 00000A00:00000000 01:00000020 00000003     0        0 41 2\n";
-        let [here, there] = ["127.0.0.1:7071", "127.0.0.2:50000"].map(|end| end.parse().unwrap());
-        let found = Sending {
+        let [local, remote] = ["127.0.0.1:7071", "127.0.0.2:50000"].map(|end| end.parse().unwrap());
+        let found = SendQueue {
             waiting: 2560,
             resent: 3,
         };
-        assert_eq!(find(table, here, there), Some(found));
-        assert_eq!(find(table, there, here), None);
+        assert_eq!(find(table, local, remote), Some(found));
+        assert_eq!(find(table, remote, local), None);
     }
 
     #[tokio::test]
-    async fn an_answer_may_take_as_long_as_the_bytes_before_it() {
+    async fn ping_timeout_extends_while_data_flows() {
         let is_over = async |is_timeout: bool, meanwhile: &dyn Fn(&Traffic)| {
             let traffic = Arc::new(Traffic::new(None));
-            let mut sleep = PatientSleep {
+            let mut sleep = KeepaliveSleep {
                 sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
-                watch: is_timeout.then(|| Watch::new(&traffic)),
+                watch: is_timeout.then(|| ProgressMonitor::new(&traffic)),
             };
             meanwhile(&traffic);
             tokio::time::sleep(Duration::from_millis(2)).await;

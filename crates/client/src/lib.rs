@@ -48,7 +48,7 @@ mod metadata;
 mod operations;
 mod options;
 mod producer;
-mod refusal;
+mod rejection;
 mod transaction;
 mod types;
 

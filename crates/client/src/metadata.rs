@@ -20,12 +20,12 @@ use crate::types::{ClusterInfo, PartitionInfo, TopicId, TopicInfo};
 const MAX_TOPICS: usize = 10_000;
 /// If brokers report older metadata for this long, assume that they were restored from a backup and
 /// accept it.
-const BEHIND_FOR: Duration = Duration::from_secs(30);
+const STALE_METADATA_GRACE: Duration = Duration::from_secs(30);
 /// Maximum number of former IDs kept per topic name.
 const FORMER_IDS_MAX: usize = 8;
 
 /// The local clock is ignored if it lags the brokers' time by more than this many milliseconds.
-const BEHIND_MS: i64 = 60_000;
+const CLOCK_LAG_MAX_MS: i64 = 60_000;
 
 /// A topic with the addresses of the leaders of its partitions.
 #[derive(Debug)]
@@ -34,37 +34,39 @@ pub(crate) struct TopicView {
     /// Leader addresses by partition; `None` if unknown.
     pub(crate) leaders: Vec<Option<Arc<str>>>,
     /// Same-rack replicas by partition.
-    pub(crate) near: Vec<Near>,
+    pub(crate) local_replicas: Vec<LocalReplica>,
     fetched: Instant,
 }
 
 /// A replica in the client's rack, for a partition whose leader is in another rack.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Near {
+pub(crate) enum LocalReplica {
     /// The rack has no replica, the rack contains the leader, or the client has no rack.
     #[default]
     None,
     /// The rack's replicas are out of sync or offline.
-    Behind,
+    Lagging,
     /// The address of an in-sync replica.
     At(Arc<str>),
 }
 
-impl Near {
-    fn of(partition: &PartitionInfo, cluster: &ClusterInfo, rack: &str) -> Near {
+impl LocalReplica {
+    fn of(partition: &PartitionInfo, cluster: &ClusterInfo, rack: &str) -> LocalReplica {
         let broker = |id: i32| cluster.brokers.iter().find(|one| one.broker_id == id);
         let is_here = |id: i32| broker(id).is_some_and(|one| one.rack.as_deref() == Some(rack));
         let here = partition.replicas.iter().copied().filter(|&id| is_here(id));
         let here: Vec<i32> = here.collect();
         if here.is_empty() || partition.leader_id.is_some_and(is_here) {
-            return Near::None;
+            return LocalReplica::None;
         }
         let serves = |id: &i32| partition.in_sync.contains(id) && !partition.offline.contains(id);
         let serving: Vec<i32> = here.into_iter().filter(serves).collect();
         // Spread partitions across the eligible replicas.
-        let turn = usize::try_from(partition.partition).unwrap_or(0) % serving.len().max(1);
-        let chosen = serving.get(turn).and_then(|&id| broker(id));
-        chosen.map_or(Near::Behind, |one| Near::At(one.address.as_str().into()))
+        let index = usize::try_from(partition.partition).unwrap_or(0) % serving.len().max(1);
+        let chosen = serving.get(index).and_then(|&id| broker(id));
+        chosen.map_or(LocalReplica::Lagging, |one| {
+            LocalReplica::At(one.address.as_str().into())
+        })
     }
 }
 
@@ -96,19 +98,23 @@ impl TopicView {
             .iter()
             .map(|p| p.leader_id.and_then(address))
             .collect();
-        let near = |partition| rack.map_or(Near::None, |rack| Near::of(partition, cluster, rack));
+        let near = |partition| {
+            rack.map_or(LocalReplica::None, |rack| {
+                LocalReplica::of(partition, cluster, rack)
+            })
+        };
         let near = info.partitions.iter().map(near).collect();
         Some(TopicView {
             info,
             leaders,
-            near,
+            local_replicas: near,
             fetched: Instant::now(),
         })
     }
 }
 
 /// The newest known state of a topic.
-struct Seen {
+struct CachedTopic {
     topic_id: TopicId,
     partitions: usize,
     /// The IDs of deleted topics that had this name.
@@ -119,7 +125,7 @@ struct Seen {
     view: Option<Arc<TopicView>>,
 }
 
-impl Seen {
+impl CachedTopic {
     /// Whether a response with this ID and partition count is stale. Partition counts never
     /// decrease.
     fn is_newer_than(&mut self, topic_id: TopicId, partitions: usize) -> bool {
@@ -132,7 +138,7 @@ impl Seen {
             return false;
         }
         let since = *self.contradicted.get_or_insert_with(Instant::now);
-        since.elapsed() < BEHIND_FOR
+        since.elapsed() < STALE_METADATA_GRACE
     }
 }
 
@@ -140,7 +146,7 @@ impl Seen {
 pub(crate) struct MetadataCache {
     /// The client's rack.
     rack: Option<String>,
-    topics: Mutex<HashMap<String, Seen>>,
+    topics: Mutex<HashMap<String, CachedTopic>>,
     brokers: Mutex<Vec<String>>,
     /// The brokers' time, and when it was received.
     time: Mutex<Option<(i64, Instant)>>,
@@ -181,12 +187,12 @@ impl MetadataCache {
     /// lagging.
     pub(crate) fn check(
         &self,
-        answer: &v1::GetMetadataResponse,
+        response: &v1::GetMetadataResponse,
         name: &str,
         partitions: usize,
     ) -> Result<(), ApiError> {
-        let Some(told) = answer.topics.iter().find(|topic| topic.name == name) else {
-            if answer.denied.contains(&by_name(name)) {
+        let Some(reported) = response.topics.iter().find(|topic| topic.name == name) else {
+            if response.denied.contains(&by_name(name)) {
                 let message = format!("no ACL allows this user to describe topic {name}");
                 return Err(ApiError::new(Reason::PermissionDenied, message));
             }
@@ -194,12 +200,12 @@ impl MetadataCache {
             return Err(ApiError::new(Reason::UnknownTopic, message));
         };
         let mut topics = self.topics.lock();
-        let is_behind = topics.get_mut(name).is_some_and(|seen| {
-            let topic_id = TopicId::from_wire(&told.topic_id);
-            topic_id.is_some_and(|id| seen.is_newer_than(id, told.partitions.len()))
+        let is_stale = topics.get_mut(name).is_some_and(|seen| {
+            let topic_id = TopicId::from_wire(&reported.topic_id);
+            topic_id.is_some_and(|id| seen.is_newer_than(id, reported.partitions.len()))
         });
-        let count = told.partitions.len();
-        match is_behind {
+        let count = reported.partitions.len();
+        match is_stale {
             true => Err(ApiError::new(
                 Reason::NoLeader,
                 format!("a broker has stale metadata for topic {name}"),
@@ -213,13 +219,13 @@ impl MetadataCache {
     }
 
     /// Caches a response. Returns the number of invalid topics in it.
-    pub(crate) fn update(&self, answer: v1::GetMetadataResponse) -> usize {
-        if answer.time_ms > 0 {
-            *self.time.lock() = Some((answer.time_ms, Instant::now()));
-            let earliest_ms = answer.time_ms - BEHIND_MS;
+    pub(crate) fn update(&self, response: v1::GetMetadataResponse) -> usize {
+        if response.time_ms > 0 {
+            *self.time.lock() = Some((response.time_ms, Instant::now()));
+            let earliest_ms = response.time_ms - CLOCK_LAG_MAX_MS;
             self.earliest_ms.store(earliest_ms, Ordering::Relaxed);
         }
-        let cluster = ClusterInfo::from(answer.cluster.unwrap_or_default());
+        let cluster = ClusterInfo::from(response.cluster.unwrap_or_default());
         if !cluster.brokers.is_empty() {
             *self.brokers.lock() = cluster
                 .brokers
@@ -229,11 +235,11 @@ impl MetadataCache {
         }
         let mut bad = 0;
         let mut topics = self.topics.lock();
-        for topic in answer.topics {
+        for topic in response.topics {
             match TopicView::new(topic, &cluster, self.rack.as_deref()) {
                 Some(view) => {
                     let view = Arc::new(view);
-                    see(&mut topics, &view.info, Some(view.clone()));
+                    store_topic(&mut topics, &view.info, Some(view.clone()));
                 }
                 None => bad += 1,
             }
@@ -242,7 +248,7 @@ impl MetadataCache {
     }
 
     /// Forces a refresh before the topic's next use.
-    pub(crate) fn doubt(&self, name: &str) {
+    pub(crate) fn invalidate(&self, name: &str) {
         if let Some(seen) = self.topics.lock().get_mut(name) {
             seen.view = None;
         }
@@ -251,12 +257,12 @@ impl MetadataCache {
     /// Records the state of a topic after a change by this client.
     pub(crate) fn expect(&self, info: &TopicInfo) {
         if !info.partitions.is_empty() {
-            see(&mut self.topics.lock(), info, None);
+            store_topic(&mut self.topics.lock(), info, None);
         }
     }
 
     /// Removes a deleted topic.
-    pub(crate) fn forget(&self, name: &str) {
+    pub(crate) fn evict(&self, name: &str) {
         self.topics.lock().remove(name);
     }
 
@@ -266,8 +272,8 @@ impl MetadataCache {
         if own_ms >= self.earliest_ms.load(Ordering::Relaxed) {
             return own_ms;
         }
-        let said = *self.time.lock();
-        said.map_or(own_ms, |(then_ms, at)| {
+        let broker_time = *self.time.lock();
+        broker_time.map_or(own_ms, |(then_ms, at)| {
             then_ms.saturating_add(at.elapsed().as_millis() as i64)
         })
     }
@@ -279,7 +285,11 @@ impl MetadataCache {
 }
 
 /// Stores a topic's state unless the cached state is newer.
-fn see(topics: &mut HashMap<String, Seen>, info: &TopicInfo, view: Option<Arc<TopicView>>) {
+fn store_topic(
+    topics: &mut HashMap<String, CachedTopic>,
+    info: &TopicInfo,
+    view: Option<Arc<TopicView>>,
+) {
     let (name, topic_id) = (info.name.clone(), info.topic_id);
     let partitions = info.partitions.len();
     let mut former = VecDeque::new();
@@ -297,7 +307,7 @@ fn see(topics: &mut HashMap<String, Seen>, info: &TopicInfo, view: Option<Arc<To
     } else if topics.len() >= MAX_TOPICS {
         topics.clear();
     }
-    let seen = Seen {
+    let seen = CachedTopic {
         topic_id,
         partitions,
         former,
@@ -336,7 +346,7 @@ mod tests {
         in_sync: &[i32],
         offline: &[i32],
         rack: &str,
-    ) -> Near {
+    ) -> LocalReplica {
         let topic = v1::TopicInfo {
             name: "t".into(),
             topic_id: vec![1; 16].into(),
@@ -354,12 +364,12 @@ mod tests {
         };
         let cache = MetadataCache::new(Some(rack.to_owned()));
         let view = TopicView::new(topic, &cluster(), cache.rack.as_deref()).unwrap();
-        view.near[number as usize].clone()
+        view.local_replicas[number as usize].clone()
     }
 
     #[test]
     fn the_replica_in_the_rack_is_read_from_if_it_is_in_sync_and_the_leader_is_elsewhere() {
-        let at = |id: i32| Near::At(format!("h:{id}").as_str().into());
+        let at = |id: i32| LocalReplica::At(format!("h:{id}").as_str().into());
         let all = [1, 2, 3, 4];
         assert_eq!(near(0, Some(1), &all, &[], "b"), at(3));
         assert_eq!(
@@ -367,23 +377,35 @@ mod tests {
             at(3),
             "also during an election"
         );
-        assert_eq!(near(0, Some(3), &all, &[], "b"), Near::None, "it leads");
+        assert_eq!(
+            near(0, Some(3), &all, &[], "b"),
+            LocalReplica::None,
+            "it leads"
+        );
         assert_eq!(
             near(0, Some(1), &all, &[], "a"),
-            Near::None,
+            LocalReplica::None,
             "the leader is as near"
         );
-        assert_eq!(near(0, Some(1), &[1, 2], &[], "b"), Near::Behind);
-        assert_eq!(near(0, Some(1), &all, &[3], "b"), Near::Behind);
-        assert_eq!(near(0, Some(1), &all, &[], "c"), Near::None, "no such rack");
-        assert_eq!(near(0, Some(1), &all, &[], ""), Near::None, "no rack");
+        assert_eq!(near(0, Some(1), &[1, 2], &[], "b"), LocalReplica::Lagging);
+        assert_eq!(near(0, Some(1), &all, &[3], "b"), LocalReplica::Lagging);
+        assert_eq!(
+            near(0, Some(1), &all, &[], "c"),
+            LocalReplica::None,
+            "no such rack"
+        );
+        assert_eq!(
+            near(0, Some(1), &all, &[], ""),
+            LocalReplica::None,
+            "no rack"
+        );
         // Partitions are spread across the rack's replicas.
         assert_eq!(near(0, Some(3), &all, &[], "a"), at(1));
         assert_eq!(near(1, Some(3), &all, &[], "a"), at(2));
         assert_eq!(near(1, Some(3), &[3, 1], &[], "a"), at(1));
     }
 
-    fn answer(id: u8, partitions: i32) -> v1::GetMetadataResponse {
+    fn metadata_response(id: u8, partitions: i32) -> v1::GetMetadataResponse {
         let topic = v1::TopicInfo {
             name: "t".into(),
             topic_id: vec![id; 16].into(),
@@ -402,35 +424,35 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_that_is_behind_is_not_believed() {
+    fn stale_metadata_is_rejected() {
         let cache = MetadataCache::new(None);
         let known = || {
             let view = cache.topic("t", Duration::MAX).unwrap();
             (view.info.topic_id.0[0], view.info.partitions.len())
         };
-        cache.update(answer(1, 2));
-        cache.update(answer(1, 6));
-        let reason = |answer| cache.check(&answer, "t", 0).map_err(|error| error.reason);
-        assert_eq!(reason(answer(1, 2)), Err(Some(Reason::NoLeader)));
-        cache.update(answer(1, 2));
+        cache.update(metadata_response(1, 2));
+        cache.update(metadata_response(1, 6));
+        let reason = |response| cache.check(&response, "t", 0).map_err(|error| error.reason);
+        assert_eq!(reason(metadata_response(1, 2)), Err(Some(Reason::NoLeader)));
+        cache.update(metadata_response(1, 2));
         assert_eq!(known(), (1, 6));
         // After a topic is recreated, its former ID is rejected.
-        assert_eq!(reason(answer(2, 1)), Ok(()));
-        cache.update(answer(2, 1));
-        assert_eq!(reason(answer(1, 6)), Err(Some(Reason::NoLeader)));
-        cache.update(answer(1, 6));
+        assert_eq!(reason(metadata_response(2, 1)), Ok(()));
+        cache.update(metadata_response(2, 1));
+        assert_eq!(reason(metadata_response(1, 6)), Err(Some(Reason::NoLeader)));
+        cache.update(metadata_response(1, 6));
         assert_eq!(known(), (2, 1));
         // An invalidated topic must be refetched but still counts as seen.
-        cache.doubt("t");
+        cache.invalidate("t");
         assert!(cache.topic("t", Duration::MAX).is_none() && cache.has_seen("t"));
         let nothing = v1::GetMetadataResponse::default();
         assert_eq!(reason(nothing), Err(Some(Reason::UnknownTopic)));
-        cache.forget("t");
+        cache.evict("t");
         assert!(!cache.has_seen("t"));
     }
 
     #[test]
-    fn a_clock_far_behind_stamps_nothing() {
+    fn lagging_clock_is_not_used_for_timestamps() {
         const NOW: i64 = 1_800_000_000_000;
         let cache = MetadataCache::new(None);
         assert_eq!(cache.stamp_ms(5), 5, "nobody said what time it is");
@@ -438,10 +460,10 @@ mod tests {
             time_ms: NOW,
             ..Default::default()
         });
-        for own in [NOW, NOW - BEHIND_MS, NOW + 1, i64::MAX] {
+        for own in [NOW, NOW - CLOCK_LAG_MAX_MS, NOW + 1, i64::MAX] {
             assert_eq!(cache.stamp_ms(own), own);
         }
-        for own in [0, NOW - BEHIND_MS - 1] {
+        for own in [0, NOW - CLOCK_LAG_MAX_MS - 1] {
             assert!(cache.stamp_ms(own) >= NOW);
         }
     }

@@ -484,7 +484,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_grow_with_the_distance_unless_a_size_was_chosen() {
+    fn default_batch_size_grows_with_latency() {
         let over =
             |options: &ProducerOptions, ms| options.batch_bytes_for(Duration::from_millis(ms), 0.0);
         let options = ProducerOptions::default();
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_grow_with_the_rate_where_none_can_be_overtaken() {
+    fn idempotent_batch_size_grows_with_throughput() {
         let at = |options: &ProducerOptions, rate| options.batch_bytes_for(Duration::ZERO, rate);
         let options = ProducerOptions::default();
         assert_eq!(

@@ -71,7 +71,7 @@ pub struct TransactionalProducer {
     /// Whether anything may have been sent in this epoch.
     is_used: Arc<AtomicBool>,
     /// Whether the last transaction's outcome is unknown.
-    is_unsure: bool,
+    outcome_unknown: bool,
 }
 
 impl Client {
@@ -113,7 +113,7 @@ impl Client {
             timeout: options.timeout,
             epoch,
             is_used: Arc::default(),
-            is_unsure: false,
+            outcome_unknown: false,
         })
     }
 }
@@ -129,11 +129,11 @@ async fn begin_producer(
         timeout_ms: i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX),
         returning: returning.map(identity),
     };
-    let asked = client.call("BeginProducer", |connection| {
+    let call = client.call("BeginProducer", |connection| {
         let request = request.clone();
         async move { connection.transaction().begin_producer(request).await }
     });
-    granted(asked.await?.producer)
+    granted(call.await?.producer)
 }
 
 fn identity(epoch: Epoch) -> v1::ProducerIdentity {
@@ -165,20 +165,20 @@ impl TransactionalProducer {
     /// `PRODUCER_FENCED` if another producer has taken over the transactional ID, or the request
     /// fails.
     pub async fn transaction(&mut self) -> Result<Transaction<'_>> {
-        if self.is_unsure || self.is_used.load(Ordering::Acquire) {
-            self.is_unsure = true;
+        if self.outcome_unknown || self.is_used.load(Ordering::Acquire) {
+            self.outcome_unknown = true;
             let known = Some(self.epoch);
             let epoch = begin_producer(&self.client, &self.id, self.timeout, known).await?;
-            self.go_on(epoch).await?;
+            self.switch_epoch(epoch).await?;
         }
         Ok(Transaction { producer: self })
     }
 
-    async fn go_on(&mut self, epoch: Epoch) -> Result<()> {
+    async fn switch_epoch(&mut self, epoch: Epoch) -> Result<()> {
         self.producer.shared().begin_transaction(epoch).await?;
         self.epoch = epoch;
         self.is_used.store(false, Ordering::Release);
-        self.is_unsure = false;
+        self.outcome_unknown = false;
         Ok(())
     }
 
@@ -187,9 +187,9 @@ impl TransactionalProducer {
         if !self.is_used.load(Ordering::Acquire) {
             return Ok(());
         }
-        self.is_unsure = true;
+        self.outcome_unknown = true;
         let ended = end(&self.client, &self.id, self.epoch, commits).await?;
-        self.go_on(ended).await
+        self.switch_epoch(ended).await
     }
 
     /// Closes the producer's streams.
@@ -210,11 +210,11 @@ async fn end(client: &Client, id: &str, epoch: Epoch, commits: bool) -> Result<E
         producer: Some(identity(epoch)),
         commits,
     };
-    let asked = client.call("EndTransaction", |connection| {
+    let call = client.call("EndTransaction", |connection| {
         let request = request.clone();
         async move { connection.transaction().end_transaction(request).await }
     });
-    granted(asked.await?.producer)
+    granted(call.await?.producer)
 }
 
 /// An open transaction. Dropping it aborts it.
@@ -228,7 +228,7 @@ impl Drop for Transaction<'_> {
         // Abort now so that read-committed consumers need not wait for the timeout. The next
         // transaction confirms the abort.
         if producer.is_used.load(Ordering::Acquire)
-            && !producer.is_unsure
+            && !producer.outcome_unknown
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (client, id) = (producer.client.clone(), Arc::clone(&producer.id));
@@ -339,19 +339,19 @@ impl Transaction<'_> {
             producer: Some(identity(producer.epoch)),
             offsets: Some(offsets),
         };
-        let asked = producer.client.call("AddOffsets", |connection| {
+        let call = producer.client.call("AddOffsets", |connection| {
             let request = request.clone();
             async move { connection.transaction().add_offsets(request).await }
         });
-        let answer = asked.await;
-        let refused = match &answer {
-            Ok(answer) => {
-                let mut errors = answer.results.iter().filter_map(|one| one.error.as_ref());
+        let response = call.await;
+        let rejection = match &response {
+            Ok(response) => {
+                let mut errors = response.results.iter().filter_map(|one| one.error.as_ref());
                 errors.next().map(|error| ApiError::from_item(error).into())
             }
             Err(error) => Some(error.clone()),
         };
-        match refused {
+        match rejection {
             None => Ok(()),
             Some(error) => {
                 // The records must not be committed without their offsets.

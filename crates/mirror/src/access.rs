@@ -13,7 +13,7 @@ use crate::{Error, Mirror};
 /// The only Kafka principal type that Timberline supports.
 const USER: &str = "User:";
 /// The wildcard for all users in ACLs, and for the default quota.
-const EACH: &str = "*";
+const WILDCARD: &str = "*";
 /// The prefix of the common name in a certificate principal.
 const COMMON_NAME: &str = "CN=";
 /// Thread time per second for each point of Kafka's `request_percentage` quota.
@@ -31,11 +31,11 @@ impl Mirror {
         let admin = self.client.admin();
         let mut notes = Vec::new();
         let mut named = BTreeSet::new();
-        let acls = told("ACLs", self.source.acls().await, &mut notes)?;
+        let acls = items_or_empty("ACLs", self.source.acls().await, &mut notes)?;
         copy_acls(&admin, acls, writes, &mut named, &mut notes).await?;
-        let limits = told("quotas", self.source.limits().await, &mut notes)?;
-        copy_limits(&admin, limits, writes, &mut named, &mut notes).await?;
-        let users = told("users", self.source.users().await, &mut notes)?;
+        let limits = items_or_empty("quotas", self.source.quotas().await, &mut notes)?;
+        copy_quotas(&admin, limits, writes, &mut named, &mut notes).await?;
+        let users = items_or_empty("users", self.source.users().await, &mut notes)?;
         let known = admin.list_users().await?;
         let mut new = Vec::new();
         for user in users {
@@ -50,14 +50,14 @@ impl Mirror {
                     if error.is_retriable() {
                         return Err(error.into());
                     }
-                    let why = Error::from(error).cause();
-                    notes.push(format!("user {user} is not copied: {why}"));
+                    let reason = Error::from(error).cause();
+                    notes.push(format!("user {user} is not copied: {reason}"));
                     continue;
                 }
             }
             new.push(user);
         }
-        named.retain(|user| user != EACH && !known.contains(user));
+        named.retain(|user| user != WILDCARD && !known.contains(user));
         if !new.is_empty() {
             notes.push(format!(
                 "users who need a new password in the target cluster (`timberline user create USER`): {}",
@@ -77,34 +77,34 @@ impl Mirror {
 
 /// Returns the listed items, or none if the source has security disabled, rejects the request or is
 /// too old.
-fn told<T>(
+fn items_or_empty<T>(
     what: &str,
-    answer: Result<Vec<T>, Error>,
+    response: Result<Vec<T>, Error>,
     notes: &mut Vec<String>,
 ) -> Result<Vec<T>, Error> {
-    match answer {
-        Err(Error::Refused {
+    match response {
+        Err(Error::Rejected {
             code: Some(Code::SecurityDisabled),
             ..
         }) => Ok(Vec::new()),
-        Err(error @ (Error::Refused { .. } | Error::NotSpoken { .. })) => {
+        Err(error @ (Error::Rejected { .. } | Error::UnsupportedApi { .. })) => {
             notes.push(format!("{what} are not copied: {error}"));
             Ok(Vec::new())
         }
-        answer => answer,
+        response => response,
     }
 }
 
 async fn copy_acls(
     admin: &Admin,
-    there: Vec<describe_acls::DescribeAclsResource>,
+    source: Vec<describe_acls::DescribeAclsResource>,
     writes: bool,
     named: &mut BTreeSet<String>,
     notes: &mut Vec<String>,
 ) -> Result<(), Error> {
     let known = admin.list_acls().await?;
     let mut count = 0;
-    for about in there {
+    for about in source {
         for one in &about.acls {
             let shown = format!(
                 "{} of {} on {}",
@@ -112,8 +112,10 @@ async fn copy_acls(
             );
             let acl = match read_acl(&about, one) {
                 Ok(acl) => acl,
-                Err(why) => {
-                    notes.push(format!("an ACL is not copied (operation {shown}): {why}"));
+                Err(reason) => {
+                    notes.push(format!(
+                        "an ACL is not copied (operation {shown}): {reason}"
+                    ));
                     continue;
                 }
             };
@@ -131,8 +133,10 @@ async fn copy_acls(
                 match admin.alter_acls(std::slice::from_ref(&acl), &[]).await {
                     Err(error) if error.is_retriable() => return Err(error.into()),
                     Err(error) => {
-                        let why = Error::from(error).cause();
-                        notes.push(format!("an ACL is not copied (operation {shown}): {why}"));
+                        let reason = Error::from(error).cause();
+                        notes.push(format!(
+                            "an ACL is not copied (operation {shown}): {reason}"
+                        ));
                         continue;
                     }
                     Ok(()) => {}
@@ -197,32 +201,32 @@ fn common_name(user: &str) -> Result<String, &'static str> {
     }
 }
 
-async fn copy_limits(
+async fn copy_quotas(
     admin: &Admin,
-    there: Vec<describe_client_quotas::EntryData>,
+    source: Vec<describe_client_quotas::EntryData>,
     writes: bool,
     named: &mut BTreeSet<String>,
     notes: &mut Vec<String>,
 ) -> Result<(), Error> {
     let known = admin.list_usage_limits().await?;
     let mut count = 0;
-    for entry in there {
-        let (limits, others) = read_limits(&entry);
+    for entry in source {
+        let (limits, others) = read_quotas(&entry);
         if !others.is_empty() {
             notes.push(format!(
                 "unsupported quotas: {} of {}",
                 others.join(", "),
-                shown(&entry)
+                entity_label(&entry)
             ));
         }
         let Some(limits) = limits else { continue };
         named.extend(limits.quota.user.clone());
         match known.iter().find(|one| one.is_of(&limits.quota)) {
-            Some(here) if *here == limits => continue,
+            Some(existing) if *existing == limits => continue,
             Some(_) => {
                 notes.push(format!(
                     "quotas of {} differ in the target cluster",
-                    shown(&entry)
+                    entity_label(&entry)
                 ));
                 continue;
             }
@@ -232,8 +236,11 @@ async fn copy_limits(
             match admin.set_usage_limits(&limits).await {
                 Err(error) if error.is_retriable() => return Err(error.into()),
                 Err(error) => {
-                    let why = Error::from(error).cause();
-                    notes.push(format!("quotas of {} are not copied: {why}", shown(&entry)));
+                    let reason = Error::from(error).cause();
+                    notes.push(format!(
+                        "quotas of {} are not copied: {reason}",
+                        entity_label(&entry)
+                    ));
                     continue;
                 }
                 Ok(()) => {}
@@ -247,9 +254,9 @@ async fn copy_limits(
     Ok(())
 }
 
-fn shown(entry: &describe_client_quotas::EntryData) -> String {
+fn entity_label(entry: &describe_client_quotas::EntryData) -> String {
     let name = |part: &describe_client_quotas::EntityData| {
-        let name = part.entity_name.as_deref().unwrap_or(EACH);
+        let name = part.entity_name.as_deref().unwrap_or(WILDCARD);
         format!("{} {name}", part.entity_type)
     };
     let parts: Vec<_> = entry.entity.iter().map(name).collect();
@@ -257,11 +264,14 @@ fn shown(entry: &describe_client_quotas::EntryData) -> String {
 }
 
 /// Converts Kafka quotas. Also returns the keys of unsupported ones.
-fn read_limits(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits>, Vec<String>) {
+fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits>, Vec<String>) {
     let mut quota = Quota::default();
     let all = || entry.values.iter().map(|one| one.key.clone()).collect();
     for part in &entry.entity {
-        let name = part.entity_name.clone().unwrap_or_else(|| EACH.to_owned());
+        let name = part
+            .entity_name
+            .clone()
+            .unwrap_or_else(|| WILDCARD.to_owned());
         match part.entity_type.as_str() {
             "user" => match common_name(&name) {
                 Ok(name) => quota.user = Some(name),

@@ -10,7 +10,7 @@ use timberline_kafka::Code;
 use tokio::time::{Instant, timeout};
 
 use crate::Error;
-use crate::partition::{ARRIVE_WITHIN, Halt, Partition, Target};
+use crate::partition::{ACK_TIMEOUT, Halt, Partition, Target};
 use crate::source::{Connection, End, fetch_from, offset_of};
 
 /// Delay when none of a leader's partitions is ready.
@@ -18,9 +18,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Delay while the send buffer is full.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
 /// Timeout for committing offsets.
-const STORE_WITHIN: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Checkpoints per request. Each may be several kilobytes.
-const CHECKPOINTS_AT_ONCE: usize = 256;
+const CHECKPOINTS_PER_REQUEST: usize = 256;
 
 /// Copies one broker's partitions until the deadline, until none is ready or, if `ends` is set,
 /// until caught up.
@@ -32,18 +32,20 @@ pub(crate) async fn from_leader(
     stop: &AtomicBool,
 ) -> Result<Connection, Error> {
     let key = |one: &Partition| (one.topic.to_string(), one.number);
-    let places: HashMap<(String, i32), usize> = partitions
+    let indexes: HashMap<(String, i32), usize> = partitions
         .iter()
         .enumerate()
         .map(|(at, one)| (key(one), at))
         .collect();
-    partitions.iter_mut().for_each(|one| one.refused = None);
+    partitions
+        .iter_mut()
+        .for_each(|one| one.source_error = None);
     if stop.load(Ordering::Relaxed) {
         // When stopping, only refresh the end offsets so that the reported lag is accurate.
         for one in partitions.iter_mut().filter(|one| one.is_ready()) {
             match offset_of(&mut leader, (&*one.topic, one.number), End::Last).await {
                 Ok(end) => one.set_end(end),
-                Err(Error::Refused { code, .. }) => one.refused = code.map(Code::number),
+                Err(Error::Rejected { code, .. }) => one.source_error = code.map(Code::number),
                 Err(error) => return Err(error),
             }
         }
@@ -56,8 +58,7 @@ pub(crate) async fn from_leader(
             break;
         }
         partitions.iter_mut().for_each(|one| one.check_sent());
-        let is_idle =
-            |one: &&mut Partition| !one.is_ready() || one.is_late || one.behind() == Some(0);
+        let is_idle = |one: &&mut Partition| !one.is_ready() || one.is_late || one.lag() == Some(0);
         let is_at_end = ends && partitions.iter().all(is_idle);
         if is_at_end || Instant::now() >= until || stop.load(Ordering::Relaxed) {
             break;
@@ -70,30 +71,30 @@ pub(crate) async fn from_leader(
             tokio::time::sleep(FULL_PAUSE).await;
             continue;
         }
-        let told = fetch_from(&mut leader, wanted).await?;
-        for topic in told.responses {
+        let response = fetch_from(&mut leader, wanted).await?;
+        for topic in response.responses {
             for data in topic.partitions {
-                let place = places.get(&(topic.topic.clone(), data.partition_index));
+                let place = indexes.get(&(topic.topic.clone(), data.partition_index));
                 let Some(partition) = place.map(|at| &mut *partitions[*at]) else {
                     continue;
                 };
                 match data.error_code {
-                    0 => match partition.take(data, target).await {
+                    0 => match partition.copy_fetched(data, target).await {
                         // A retriable error from the target cluster.
-                        Err(error) if error.passes() => {
-                            partition.halted = Some(Halt::Again(error.to_string()));
+                        Err(error) if error.is_retriable() => {
+                            partition.halted = Some(Halt::Temporary(error.to_string()));
                         }
                         taken => taken?,
                     },
                     code if code == Code::OffsetOutOfRange.number() => {
                         let place = (&*partition.topic, partition.number);
                         match offset_of(&mut leader, place, End::First).await {
-                            Err(Error::Refused { .. }) => partition.refused = Some(code),
-                            start => partition.go_on_at(start?),
+                            Err(Error::Rejected { .. }) => partition.source_error = Some(code),
+                            start => partition.resume_at_log_start(start?),
                         }
                     }
                     // Retry in the next pass, possibly with another leader.
-                    code => partition.refused = Some(code),
+                    code => partition.source_error = Some(code),
                 }
             }
         }
@@ -102,32 +103,32 @@ pub(crate) async fn from_leader(
 }
 
 /// Waits for outstanding writes and stores checkpoints.
-pub(crate) async fn make_sure(
+pub(crate) async fn checkpoint(
     partitions: &mut BTreeMap<(Arc<str>, i32), Partition>,
     target: &Target<'_>,
 ) -> Result<(), Error> {
-    let until = Instant::now() + ARRIVE_WITHIN;
+    let until = Instant::now() + ACK_TIMEOUT;
     for partition in partitions.values_mut() {
-        partition.arrive(until).await;
+        partition.await_acks(until).await;
     }
     let due = partitions.values_mut().filter_map(|partition| {
         let (commit, text) = partition.due_checkpoint()?;
         Some((partition, commit, text))
     });
     let mut due: Vec<_> = due.collect();
-    for some in due.chunks_mut(CHECKPOINTS_AT_ONCE) {
+    for some in due.chunks_mut(CHECKPOINTS_PER_REQUEST) {
         let commits: Vec<_> = some.iter().map(|(_, commit, _)| commit.clone()).collect();
         match commit_each(&target.admin, target.store, &commits).await {
-            Ok(told) => {
-                for ((partition, _, text), refused) in some.iter_mut().zip(told) {
-                    match refused {
+            Ok(response) => {
+                for ((partition, _, text), rejection) in some.iter_mut().zip(response) {
+                    match rejection {
                         None => partition.set_stored(std::mem::take(text)),
                         Some(error) if error.reason.is_none_or(|one| one.is_retriable()) => {
                             tracing::warn!(%error, "could not store a checkpoint");
                         }
                         Some(error) => {
-                            let why = format!("its checkpoint cannot be stored: {error}");
-                            partition.halted = Some(Halt::ForGood(why));
+                            let reason = format!("its checkpoint cannot be stored: {error}");
+                            partition.halted = Some(Halt::Permanent(reason));
                         }
                     }
                 }
@@ -151,8 +152,8 @@ pub(crate) async fn commit(
     group: &str,
     commits: &[OffsetCommit],
 ) -> Result<Vec<ApiError>, timberline_client::Error> {
-    let told = commit_each(admin, group, commits).await?;
-    Ok(told.into_iter().flatten().collect())
+    let response = commit_each(admin, group, commits).await?;
+    Ok(response.into_iter().flatten().collect())
 }
 
 /// Like [`commit`], with one outcome per offset.
@@ -162,12 +163,12 @@ async fn commit_each(
     commits: &[OffsetCommit],
 ) -> Result<Vec<Option<ApiError>>, timberline_client::Error> {
     let stored = admin.commit_group_offsets(group, commits);
-    let told = timeout(STORE_WITHIN, stored).await;
-    let told = told.unwrap_or_else(|_| {
+    let response = timeout(COMMIT_TIMEOUT, stored).await;
+    let response = response.unwrap_or_else(|_| {
         Err(timberline_client::Error::Timeout {
             what: format!("committing offsets of group {group}"),
-            after: STORE_WITHIN,
+            after: COMMIT_TIMEOUT,
         })
     })?;
-    Ok(told.into_iter().map(|one| one.error).collect())
+    Ok(response.into_iter().map(|one| one.error).collect())
 }

@@ -16,7 +16,7 @@ pub enum Error {
     },
     /// The source cluster rejected a request.
     #[error("the source cluster rejected {what}: {}", .code.map_or_else(|| "an unknown error".to_owned(), |code| format!("{code:?}")))]
-    Refused {
+    Rejected {
         /// A description of the request.
         what: &'static str,
         /// The Kafka error code, if recognized.
@@ -35,10 +35,10 @@ pub enum Error {
     },
     /// A request to the target cluster failed.
     #[error(transparent)]
-    Here(#[from] timberline_client::Error),
+    Target(#[from] timberline_client::Error),
     /// A source broker supports no compatible version of an API.
     #[error("{address} supports no compatible version of {call}; Kafka 2.1 or later is required")]
-    NotSpoken {
+    UnsupportedApi {
         /// The broker's address.
         address: String,
         /// The API name.
@@ -49,7 +49,7 @@ pub enum Error {
     Incomplete(Vec<String>),
     /// The source and the target are the same cluster.
     #[error("the source and the target are the same cluster")]
-    Itself,
+    SameCluster,
     /// A requested topic does not exist in the source.
     #[error("the source cluster has no topic {topic}")]
     NoTopic {
@@ -61,16 +61,16 @@ pub enum Error {
 /// Maximum problems listed in an error. The rest were reported earlier.
 const NAMED_MAX: usize = 10;
 
-fn listed(troubles: &[String]) -> String {
-    let mut named = troubles[..troubles.len().min(NAMED_MAX)].join("; ");
-    if troubles.len() > NAMED_MAX {
-        named += &format!("; and {} more", troubles.len() - NAMED_MAX);
+fn listed(problems: &[String]) -> String {
+    let mut named = problems[..problems.len().min(NAMED_MAX)].join("; ");
+    if problems.len() > NAMED_MAX {
+        named += &format!("; and {} more", problems.len() - NAMED_MAX);
     }
     named
 }
 
 /// Returns the target cluster's error message without the client's advice.
-pub(crate) fn told(error: &timberline_client::Error) -> String {
+pub(crate) fn bare_message(error: &timberline_client::Error) -> String {
     match error {
         timberline_client::Error::Api(error) => error.message.clone(),
         other => other.to_string(),
@@ -78,8 +78,8 @@ pub(crate) fn told(error: &timberline_client::Error) -> String {
 }
 
 impl Error {
-    pub(crate) fn refused(what: &'static str, code: i16) -> Error {
-        Error::Refused {
+    pub(crate) fn rejected(what: &'static str, code: i16) -> Error {
+        Error::Rejected {
             what,
             code: Code::ALL.iter().copied().find(|one| one.number() == code),
         }
@@ -88,16 +88,16 @@ impl Error {
     /// Returns the error message without the client's advice.
     pub(crate) fn cause(&self) -> String {
         match self {
-            Error::Here(error) => told(error),
+            Error::Target(error) => bare_message(error),
             other => other.to_string(),
         }
     }
 
     /// Whether a retry may succeed.
-    pub(crate) fn passes(&self) -> bool {
+    pub(crate) fn is_retriable(&self) -> bool {
         match self {
-            Error::Unreachable { .. } | Error::Refused { .. } => true,
-            Error::Here(error) => error.is_retriable(),
+            Error::Unreachable { .. } | Error::Rejected { .. } => true,
+            Error::Target(error) => error.is_retriable(),
             _ => false,
         }
     }

@@ -9,19 +9,19 @@ use timberline_client::{Admin, Error as ClientError, OffsetCommit, Reason, Topic
 
 use crate::Error;
 use crate::copy::commit;
-use crate::partition::{Partition, STORE_AGAIN};
+use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
 use crate::source::{Committed, Group, Source};
 
 /// The name prefix of the groups in which mirrors store checkpoints.
-pub(crate) const OWN: &str = "mirror-";
+pub(crate) const CHECKPOINT_GROUP_PREFIX: &str = "mirror-";
 
 /// The number of groups committed concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENT_COMMITS: usize = 16;
 /// Maximum size of an offset's metadata in bytes.
 const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum notes kept to suppress repeats.
-const TOLD_MAX: usize = 1000;
+const REPORTED_MAX: usize = 1000;
 /// Maximum characters of a group name in a message.
 const NAME_CHARS_MAX: usize = 60;
 
@@ -30,7 +30,7 @@ const NAME_CHARS_MAX: usize = 60;
 pub(crate) struct Groups {
     /// A `BTreeMap`, because a hash table would retain its peak capacity.
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
-    told: BTreeSet<String>,
+    reported: BTreeSet<String>,
     /// Groups that cannot be copied.
     barred: BTreeSet<String>,
 }
@@ -43,42 +43,44 @@ struct Stored {
 
 /// The result of one pass over the groups.
 #[derive(Default)]
-pub(crate) struct Followed {
+pub(crate) struct GroupSyncResult {
     /// The number of groups that consume mirrored topics.
     pub(crate) count: usize,
     /// Permanent problems, each reported once.
     pub(crate) notes: Vec<String>,
     /// Problems that may be transient.
-    pub(crate) troubles: BTreeSet<String>,
+    pub(crate) problems: BTreeSet<String>,
 }
 
 impl Groups {
     /// Copies group offsets. A group that has members or higher offsets in the target has already
     /// migrated and is left unchanged.
-    pub(crate) async fn follow(
+    pub(crate) async fn sync_offsets(
         &mut self,
         source: &mut Source,
         partitions: &BTreeMap<(Arc<str>, i32), Partition>,
         admin: &Admin,
-    ) -> Result<Followed, Error> {
-        let mut followed = Followed::default();
+    ) -> Result<GroupSyncResult, Error> {
+        let mut result = GroupSyncResult::default();
         let mut commits: Vec<(String, Vec<OffsetCommit>)> = Vec::new();
         let mut all = source.groups().await?;
-        self.forget_others(&all);
+        self.evict_deleted(&all);
         all.retain(|group| !self.barred.contains(&group.name));
         for Group { name, is_shared } in all {
             if is_shared {
-                followed.notes.push(not_shared(&name));
+                result.notes.push(share_group_note(&name));
                 self.barred.insert(name);
                 continue;
             }
             let group = name;
             let offsets = match source.offsets(&group).await {
                 // A group without a coordinator must not block the others.
-                Err(error) if error.passes() => {
-                    let trouble =
-                        format!("{}: could not fetch its offsets: {error}", shown(&group));
-                    followed.troubles.insert(trouble);
+                Err(error) if error.is_retriable() => {
+                    let problem = format!(
+                        "{}: could not fetch its offsets: {error}",
+                        group_label(&group)
+                    );
+                    result.problems.insert(problem);
                     continue;
                 }
                 offsets => offsets?,
@@ -96,64 +98,70 @@ impl Groups {
                 is_known = true;
                 // Do not commit an offset whose records may not be written yet.
                 if !partition.is_late && partition.halted.is_none() {
-                    let here = partition.positions.here_of(one.offset);
-                    moved.extend(self.due(&group, one, here, admin).await?);
+                    let target_offset = partition.positions.target_offset_of(one.offset);
+                    moved.extend(self.due(&group, one, target_offset, admin).await?);
                 }
             }
-            followed.count += usize::from(is_known);
+            result.count += usize::from(is_known);
             if !moved.is_empty() {
                 commits.push((group, moved));
             }
         }
         let stored = commits.into_iter().map(|(group, moved)| async move {
-            let refused = commit(admin, &group, &moved).await;
-            (group, moved, refused)
+            let rejected = commit(admin, &group, &moved).await;
+            (group, moved, rejected)
         });
-        let mut stored = futures::stream::iter(stored).buffer_unordered(AT_ONCE);
-        while let Some((group, moved, refused)) = stored.next().await {
-            let name = shown(&group);
-            let notes = match refused {
-                Ok(refused) => refused.iter().map(|one| of_position(&name, one)).collect(),
+        let mut stored = futures::stream::iter(stored).buffer_unordered(CONCURRENT_COMMITS);
+        while let Some((group, moved, rejected)) = stored.next().await {
+            let name = group_label(&group);
+            let notes = match rejected {
+                Ok(rejected) => rejected
+                    .iter()
+                    .map(|one| rejected_commit_note(&name, one))
+                    .collect(),
                 // The group has already migrated.
                 Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => Vec::new(),
                 Err(error) if error.is_retriable() => {
-                    let trouble = format!("{name}: could not commit its offsets: {error}");
-                    followed.troubles.insert(trouble);
+                    let problem = format!("{name}: could not commit its offsets: {error}");
+                    result.problems.insert(problem);
                     continue;
                 }
                 Err(ClientError::Api(error)) => {
                     if error.reason == Some(Reason::InvalidArgument) {
-                        followed.count -= 1;
+                        result.count -= 1;
                         self.barred.insert(group.clone());
                     }
                     vec![format!("{name} is not copied: {}", error.message)]
                 }
                 Err(error) => return Err(error.into()),
             };
-            let new = notes.into_iter().filter(|note| !self.told.contains(note));
-            followed.notes.extend(new);
-            self.told.extend(followed.notes.iter().cloned());
+            let new = notes
+                .into_iter()
+                .filter(|note| !self.reported.contains(note));
+            result.notes.extend(new);
+            self.reported.extend(result.notes.iter().cloned());
             for one in moved {
-                let place = (group.clone(), one.topic, one.partition);
+                let key = (group.clone(), one.topic, one.partition);
                 let stored = Stored {
                     offset: one.offset,
                     metadata: one.metadata,
                     since: Instant::now(),
                 };
-                self.stored.insert(place, stored);
+                self.stored.insert(key, stored);
             }
         }
-        Ok(followed)
+        Ok(result)
     }
 
     /// Drops the state of groups that no longer exist in the source.
-    fn forget_others(&mut self, there: &[Group]) {
-        let there: BTreeSet<&str> = there.iter().map(|group| &*group.name).collect();
+    fn evict_deleted(&mut self, source_groups: &[Group]) {
+        let source_groups: BTreeSet<&str> =
+            source_groups.iter().map(|group| &*group.name).collect();
         self.stored
-            .retain(|(group, ..), _| there.contains(&**group));
-        self.barred.retain(|group| there.contains(&**group));
-        if self.told.len() > TOLD_MAX {
-            self.told.clear();
+            .retain(|(group, ..), _| source_groups.contains(&**group));
+        self.barred.retain(|group| source_groups.contains(&**group));
+        if self.reported.len() > REPORTED_MAX {
+            self.reported.clear();
         }
     }
 
@@ -162,19 +170,19 @@ impl Groups {
         &self,
         group: &str,
         one: Committed,
-        here: i64,
+        target_offset: i64,
         admin: &Admin,
     ) -> Result<Option<OffsetCommit>, Error> {
         let mut metadata = one.metadata;
         if metadata.len() > METADATA_BYTES_MAX {
             metadata.clear();
         }
-        let commit = OffsetCommit::new(one.topic, one.partition, here).metadata(metadata);
-        let place = (group.to_owned(), Arc::clone(&commit.topic), one.partition);
-        let Some(stored) = self.stored.get(&place) else {
+        let commit = OffsetCommit::new(one.topic, one.partition, target_offset).metadata(metadata);
+        let key = (group.to_owned(), Arc::clone(&commit.topic), one.partition);
+        let Some(stored) = self.stored.get(&key) else {
             return Ok(Some(commit));
         };
-        if here < stored.offset {
+        if target_offset < stored.offset {
             // The group was rewound in the source. Rewind the target too, unless the group has
             // committed there.
             let wanted = TopicSelection {
@@ -188,9 +196,9 @@ impl Groups {
                 false => None,
             });
         }
-        let is_due = stored.offset != here
+        let is_due = stored.offset != target_offset
             || stored.metadata != commit.metadata
-            || stored.since.elapsed() >= STORE_AGAIN;
+            || stored.since.elapsed() >= RECOMMIT_INTERVAL;
         Ok(is_due.then_some(commit))
     }
 }
@@ -198,19 +206,19 @@ impl Groups {
 /// Whether the group holds a mirror's checkpoints.
 pub(crate) fn is_checkpoints(group: &str, offsets: &[Committed]) -> bool {
     let is_one = |one: &Committed| Positions::from_text(&one.metadata).is_some();
-    group.starts_with(OWN) && !offsets.is_empty() && offsets.iter().all(is_one)
+    group.starts_with(CHECKPOINT_GROUP_PREFIX) && !offsets.is_empty() && offsets.iter().all(is_one)
 }
 
 /// Builds the note for a share group, which has no committed offsets to copy.
-pub(crate) fn not_shared(group: &str) -> String {
+pub(crate) fn share_group_note(group: &str) -> String {
     format!(
         "{} is not copied: share groups are not supported",
-        shown(group)
+        group_label(group)
     )
 }
 
 /// Builds the note for a rejected offset commit.
-fn of_position(name: &str, error: &timberline_client::ApiError) -> String {
+fn rejected_commit_note(name: &str, error: &timberline_client::ApiError) -> String {
     match error.reason {
         Some(Reason::CommitBehind) => {
             format!(
@@ -223,7 +231,7 @@ fn of_position(name: &str, error: &timberline_client::ApiError) -> String {
 }
 
 /// Escapes and truncates a group name for messages.
-pub(crate) fn shown(group: &str) -> String {
+pub(crate) fn group_label(group: &str) -> String {
     let name: String = group
         .chars()
         .take(NAME_CHARS_MAX)

@@ -12,7 +12,7 @@ use crate::positions::Positions;
 use crate::{Error, Mirror};
 
 /// Timeout for reading a record from the target.
-const RECORD_WITHIN: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a source partition relates to its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,17 +35,17 @@ impl Mirror {
         &mut self,
         (topic, partition, leader): (&Arc<str>, i32, i32),
         positions: &Positions,
-        here: Range<i64>,
+        target_range: Range<i64>,
     ) -> Result<Comparison, Error> {
-        let there = self.source.range(topic, partition, leader).await?;
+        let source_range = self.source.range(topic, partition, leader).await?;
         let mut is_same = None;
         for (source, copy) in positions.known() {
-            if !there.contains(&source) || !here.contains(&copy) {
+            if !source_range.contains(&source) || !target_range.contains(&copy) {
                 continue;
             }
             let wanted = read(&self.client, topic, partition, copy).await?;
-            let place = (Arc::clone(topic), partition, source);
-            let found = self.source.record(leader, place).await?;
+            let position = (Arc::clone(topic), partition, source);
+            let found = self.source.record(leader, position).await?;
             // Compaction may have removed the record.
             let (Some(found), Some(wanted)) = (found, wanted) else {
                 continue;
@@ -55,7 +55,7 @@ impl Mirror {
                 break;
             }
         }
-        let is_shorter = there.end < positions.source;
+        let is_shorter = source_range.end < positions.source;
         Ok(match (is_same, is_shorter) {
             (Some(false), _) => Comparison::Other,
             (_, true) => Comparison::Shorter,
@@ -74,7 +74,7 @@ async fn read(
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     let from = Position::Offset(offset);
     consumer.assign(topic, partition, from).await?;
-    match timeout(RECORD_WITHIN, consumer.recv_batch()).await {
+    match timeout(READ_TIMEOUT, consumer.recv_batch()).await {
         Err(_) => Ok(None),
         Ok(batch) => {
             let first = batch?.records().next().transpose()?;

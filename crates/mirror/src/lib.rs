@@ -51,15 +51,15 @@ use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};
 use source::{Source, View};
 
 /// How long a pass copies before it stores a checkpoint.
-const ROUND: Duration = Duration::from_secs(5);
+const PASS_DURATION: Duration = Duration::from_secs(5);
 /// Minimum duration of a pass, to avoid spinning when there is nothing to copy.
-const ROUND_MIN: Duration = Duration::from_millis(500);
+const PASS_DURATION_MIN: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed pass.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum consecutive passes that may fail with a retriable error.
 const FAILURES_MAX: u32 = 60;
 /// The producer's delivery timeout.
-const DELIVERY: Duration = Duration::from_secs(3600);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The mirror's progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub struct Progress {
 
 /// An event reported by a running mirror.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News<'a> {
+pub enum MirrorEvent<'a> {
     /// A notice that something is not copied exactly. Each is reported once, if possible before the
     /// topic's first record is written.
     Note(&'a str),
@@ -101,11 +101,11 @@ pub struct Mirror {
     /// Partitions that have not started because no target leader has reported their offsets.
     absent: BTreeSet<(Arc<str>, i32)>,
     /// Partitions that this mirror cannot copy, with the reasons.
-    left: BTreeMap<(Arc<str>, i32), String>,
+    abandoned: BTreeMap<(Arc<str>, i32), String>,
     /// When each topic was first missing from the source.
     missing: BTreeMap<Arc<str>, Instant>,
     /// Record counts of partitions that are no longer mirrored.
-    before: Done,
+    retired_counts: RecordCounts,
     groups: groups::Groups,
     /// The group in which checkpoints are stored.
     store: String,
@@ -117,25 +117,25 @@ pub struct Mirror {
     settings_since: Instant,
     differences: settings::Differences,
     /// Whether the mirror has reported that target offsets differ from source offsets.
-    has_moved: bool,
+    reported_offset_shift: bool,
     is_advised: bool,
     /// Whether new copies preserve offsets, which depends on the target's feature level.
     keeps_offsets: bool,
     notes: Vec<String>,
     /// The problems of the last pass, and those already reported.
-    refused: BTreeSet<String>,
-    told: BTreeSet<String>,
+    problems: BTreeSet<String>,
+    reported: BTreeSet<String>,
 }
 
 /// Counts of copied, missed and skipped records.
 #[derive(Clone, Copy, Default)]
-struct Done {
+struct RecordCounts {
     copied: u64,
     missed: u64,
     left_out: u64,
 }
 
-impl Done {
+impl RecordCounts {
     fn add(&mut self, one: &Partition) {
         self.copied += one.copied;
         self.missed += one.missed;
@@ -157,12 +157,12 @@ impl Mirror {
         let cluster = source.view().await?.cluster;
         let here = client.cluster().await?;
         if here.cluster_id == cluster {
-            return Err(Error::Itself);
+            return Err(Error::SameCluster);
         }
         let producing = ProducerOptions::default()
             .codec(CODEC)
             .buffer_bytes(BUFFER_BYTES)
-            .delivery_timeout(DELIVERY);
+            .delivery_timeout(DELIVERY_TIMEOUT);
         Ok(Mirror {
             source,
             producer: client.producer(producing).await?,
@@ -171,21 +171,21 @@ impl Mirror {
             stop,
             partitions: BTreeMap::new(),
             absent: BTreeSet::new(),
-            left: BTreeMap::new(),
+            abandoned: BTreeMap::new(),
             missing: BTreeMap::new(),
-            before: Done::default(),
+            retired_counts: RecordCounts::default(),
             groups: groups::Groups::default(),
-            store: format!("{}{cluster}", groups::OWN),
+            store: format!("{}{cluster}", groups::CHECKPOINT_GROUP_PREFIX),
             has_begun: false,
             settings: BTreeMap::new(),
             settings_since: Instant::now(),
             differences: settings::Differences::default(),
-            has_moved: false,
+            reported_offset_shift: false,
             is_advised: false,
             keeps_offsets: here.feature_level >= COMPACTION_LEVEL,
             notes: Vec::new(),
-            refused: BTreeSet::new(),
-            told: BTreeSet::new(),
+            problems: BTreeSet::new(),
+            reported: BTreeSet::new(),
         })
     }
 
@@ -195,26 +195,29 @@ impl Mirror {
     /// # Errors
     /// An [`Error`] if the mirror cannot continue; a restart resumes from the checkpoint.
     /// [`Error::Incomplete`] if it finished but some data could not be copied.
-    pub async fn run(&mut self, mut tell: impl FnMut(News<'_>)) -> Result<Progress, Error> {
+    pub async fn run(
+        &mut self,
+        mut report: impl FnMut(MirrorEvent<'_>),
+    ) -> Result<Progress, Error> {
         let mut failures = 0;
         loop {
             // After a stop request, run one more pass without copying records, to pick up the
             // latest group commits.
             let stopped = self.stop.load(Ordering::Relaxed);
-            let next = Instant::now() + ROUND_MIN;
-            let round = self.round(&mut tell).await;
-            match round {
+            let next = Instant::now() + PASS_DURATION_MIN;
+            let pass = self.run_pass(&mut report).await;
+            match pass {
                 Ok(progress) => {
                     failures = 0;
                     let is_done =
                         self.absent.is_empty() && self.partitions.values().all(Partition::is_done);
                     let is_over = stopped || self.options.until_end && is_done;
                     if is_over {
-                        let untold = self.refused.difference(&self.told);
-                        self.notes.extend(untold.cloned());
+                        let unreported = self.problems.difference(&self.reported);
+                        self.notes.extend(unreported.cloned());
                     }
-                    self.tell_notes(&mut tell);
-                    tell(News::Progress(&progress));
+                    self.report_notes(&mut report);
+                    report(MirrorEvent::Progress(&progress));
                     if is_over {
                         return self.end(progress);
                     }
@@ -222,10 +225,10 @@ impl Mirror {
                         tokio::time::sleep_until(next).await;
                     }
                 }
-                Err(error) if error.passes() && failures < FAILURES_MAX && !stopped => {
+                Err(error) if error.is_retriable() && failures < FAILURES_MAX && !stopped => {
                     tracing::warn!(%error, "mirror pass failed; retrying");
                     failures += 1;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -233,37 +236,42 @@ impl Mirror {
     }
 
     fn end(&self, progress: Progress) -> Result<Progress, Error> {
-        let mut troubles: Vec<String> = self.left.values().cloned().collect();
-        troubles.dedup();
+        let mut problems: Vec<String> = self.abandoned.values().cloned().collect();
+        problems.dedup();
         if progress.left_out > 0 {
             let count = progress.left_out;
-            troubles.push(format!("records that could not be copied: {count}"));
+            problems.push(format!("records that could not be copied: {count}"));
         }
-        match troubles.is_empty() {
+        match problems.is_empty() {
             true => Ok(progress),
-            false => Err(Error::Incomplete(troubles)),
+            false => Err(Error::Incomplete(problems)),
         }
     }
 
-    fn tell_notes(&mut self, tell: &mut impl FnMut(News<'_>)) {
+    fn report_notes(&mut self, report: &mut impl FnMut(MirrorEvent<'_>)) {
         let notes = std::mem::take(&mut self.notes);
-        notes.iter().for_each(|note| tell(News::Note(note)));
+        notes
+            .iter()
+            .for_each(|note| report(MirrorEvent::Note(note)));
     }
 
-    async fn round(&mut self, tell: &mut impl FnMut(News<'_>)) -> Result<Progress, Error> {
+    async fn run_pass(
+        &mut self,
+        report: &mut impl FnMut(MirrorEvent<'_>),
+    ) -> Result<Progress, Error> {
         let view = self.source.view().await?;
-        self.follow_topics(&view).await?;
-        self.tell_notes(tell);
+        self.sync_topics(&view).await?;
+        self.report_notes(report);
         let target = Target::new(&self.producer, &self.client, &self.store);
         let mut leaders: BTreeMap<i32, Vec<&mut Partition>> = BTreeMap::new();
         for partition in self.partitions.values_mut() {
             // The known end offset is stale until the leader is reached.
-            partition.refused = Some(Code::LeaderNotAvailable.number());
+            partition.source_error = Some(Code::LeaderNotAvailable.number());
             let led = leaders.entry(view.leader(&partition.topic, partition.number));
             led.or_default().push(partition);
         }
         let mut connections = self.source.connections(leaders.keys().copied()).await;
-        let until = Instant::now() + ROUND;
+        let until = Instant::now() + PASS_DURATION;
         let copying = leaders.into_iter().filter_map(|(leader, partitions)| {
             let connection = connections.remove(&leader)?;
             let until = (until, self.options.until_end);
@@ -273,27 +281,27 @@ impl Mirror {
         let mut failed = None;
         for ended in join_all(copying).await {
             match ended {
-                Ok(connection) => self.source.give_back(connection),
+                Ok(connection) => self.source.return_connection(connection),
                 // Retry this broker's partitions in the next pass. Other brokers are unaffected.
-                Err(error) if error.passes() => {
+                Err(error) if error.is_retriable() => {
                     tracing::warn!(%error, "could not fetch from a source broker")
                 }
                 Err(error) => failed = Some(error),
             }
         }
-        copy::make_sure(&mut self.partitions, &target).await?;
+        copy::checkpoint(&mut self.partitions, &target).await?;
         if let Some(error) = failed {
             return Err(error);
         }
         let admin = self.client.admin();
         let groups = self
             .groups
-            .follow(&mut self.source, &self.partitions, &admin)
+            .sync_offsets(&mut self.source, &self.partitions, &admin)
             .await?;
         self.notes.extend(groups.notes);
         self.note_partitions();
-        self.note_refusals(&view, groups.troubles);
-        let mut done = self.before;
+        self.note_problems(&view, groups.problems);
+        let mut done = self.retired_counts;
         self.partitions.values().for_each(|one| done.add(one));
         let all = self.partitions.values();
         let topics: BTreeSet<_> = self.partitions.keys().map(|(topic, _)| topic).collect();
@@ -301,7 +309,7 @@ impl Mirror {
             topics: topics.len(),
             partitions: self.partitions.len(),
             copied: done.copied,
-            behind: all.filter_map(Partition::behind).sum(),
+            behind: all.filter_map(Partition::lag).sum(),
             missed: done.missed,
             left_out: done.left_out,
             groups: groups.count,
@@ -313,30 +321,30 @@ impl Mirror {
         let mut ended = Vec::new();
         for (key, one) in &mut self.partitions {
             self.notes.extend(one.take_notes());
-            if let Some(Halt::ForGood(why)) = &one.halted {
-                let why = format!("{}/{} is no longer being copied: {why}", key.0, key.1);
-                ended.push((key.clone(), why));
+            if let Some(Halt::Permanent(reason)) = &one.halted {
+                let reason = format!("{}/{} is no longer being copied: {reason}", key.0, key.1);
+                ended.push((key.clone(), reason));
             }
         }
-        for (key, why) in ended {
+        for (key, reason) in ended {
             if let Some(one) = self.partitions.remove(&key) {
-                self.before.add(&one);
+                self.retired_counts.add(&one);
             }
-            self.notes.push(why.clone());
-            self.left.insert(key, why);
+            self.notes.push(reason.clone());
+            self.abandoned.insert(key, reason);
         }
     }
 
     /// Reports each persistent problem once.
-    fn note_refusals(&mut self, view: &View, mut refused: BTreeSet<String>) {
+    fn note_problems(&mut self, view: &View, mut refused: BTreeSet<String>) {
         for one in self.partitions.values() {
-            let why = match (view.leader(&one.topic, one.number), one.refused) {
+            let reason = match (view.leader(&one.topic, one.number), one.source_error) {
                 (..0, _) => "has no leader in the source cluster".to_owned(),
-                (_, Some(code)) => Error::refused("the fetch request", code).to_string(),
+                (_, Some(code)) => Error::rejected("the fetch request", code).to_string(),
                 _ if one.is_late => "has no leader in the target cluster".to_owned(),
                 _ => continue,
             };
-            refused.insert(format!("{}/{} {why}", one.topic, one.number));
+            refused.insert(format!("{}/{} {reason}", one.topic, one.number));
         }
         for (topic, number) in &self.absent {
             refused.insert(format!(
@@ -344,10 +352,10 @@ impl Mirror {
             ));
         }
         // Report only problems that last two passes, to ignore ordinary leader changes.
-        let lasting = refused.intersection(&self.refused);
-        let new = lasting.filter(|note| !self.told.contains(*note));
+        let lasting = refused.intersection(&self.problems);
+        let new = lasting.filter(|note| !self.reported.contains(*note));
         self.notes.extend(new.cloned());
-        self.told = refused.intersection(&self.refused).cloned().collect();
-        self.refused = refused;
+        self.reported = refused.intersection(&self.problems).cloned().collect();
+        self.problems = refused;
     }
 }

@@ -19,14 +19,14 @@ pub struct Options {
 
 impl Options {
     /// Whether a topic is copied.
-    pub(crate) fn takes(&self, name: &str, is_internal: bool) -> bool {
-        let is_one = |patterns: &[String]| patterns.iter().any(|one| fits(one, name));
+    pub(crate) fn includes(&self, name: &str, is_internal: bool) -> bool {
+        let is_one = |patterns: &[String]| patterns.iter().any(|one| matches_pattern(one, name));
         !is_internal && (self.topics.is_empty() || is_one(&self.topics)) && !is_one(&self.exclude)
     }
 }
 
 /// Whether a topic name matches a pattern.
-pub(crate) fn fits(pattern: &str, name: &str) -> bool {
+pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or_default()) else {
         return false;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_fit_names() {
+    fn patterns_match_names() {
         for (pattern, fitting, other) in [
             ("orders", "orders", "orders2"),
             ("orders-*", "orders-", "orders"),
@@ -58,22 +58,24 @@ mod tests {
             ("*a*a", "aa", "a"),
             ("*.a.*", "x.a.y", "x.ay"),
         ] {
-            assert!(fits(pattern, fitting), "{pattern} {fitting}");
-            assert!(!fits(pattern, other), "{pattern} {other}");
+            assert!(matches_pattern(pattern, fitting), "{pattern} {fitting}");
+            assert!(!matches_pattern(pattern, other), "{pattern} {other}");
         }
-        assert!(fits("*", "") && fits("**", "x") && !fits("", "x"));
+        assert!(
+            matches_pattern("*", "") && matches_pattern("**", "x") && !matches_pattern("", "x")
+        );
     }
 
     #[test]
-    fn what_is_excluded_stays() {
+    fn excluded_topics_are_not_copied() {
         let mut options = Options {
             exclude: vec!["tmp-*".to_owned()],
             ..Options::default()
         };
-        assert!(options.takes("__users-own", false) && !options.takes("tmp-1", false));
-        assert!(!options.takes("__consumer_offsets", true));
+        assert!(options.includes("__users-own", false) && !options.includes("tmp-1", false));
+        assert!(!options.includes("__consumer_offsets", true));
         options.topics = vec!["tmp-1".to_owned(), "a*".to_owned()];
-        assert!(options.takes("ab", false) && !options.takes("b", false));
-        assert!(!options.takes("tmp-1", false));
+        assert!(options.includes("ab", false) && !options.includes("b", false));
+        assert!(!options.includes("tmp-1", false));
     }
 }

@@ -25,11 +25,11 @@ use crate::copy::commit;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;
-use crate::written::Written;
+use crate::written::UncheckpointedRecords;
 
 /// How long a pass waits for acknowledgements. A slower partition is assumed to have no target
 /// leader and delays the others only once.
-pub(crate) const ARRIVE_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits on in-flight bytes, per partition and in total. Above them only idle partitions may send,
 /// so leaderless partitions cannot fill the buffer.
 const SENT_BYTES_MAX: usize = 1 << 20;
@@ -38,7 +38,7 @@ const BUFFERED_BYTES_MAX: usize = BUFFER_BYTES / 2;
 pub(crate) const BUFFER_BYTES: usize = 128 << 20;
 /// Interval for recommitting unchanged offsets, because an empty group's offsets expire after a
 /// week.
-pub(crate) const STORE_AGAIN: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const RECOMMIT_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Upper bounds on the encoding overhead of a single-record batch and of a header.
 const BATCH_OVERHEAD: usize = 61 + 32;
 const HEADER_OVERHEAD: usize = 10;
@@ -72,9 +72,9 @@ impl<'a> Target<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Halt {
     /// Copying resumes once all in-flight writes have an outcome.
-    Again(String),
+    Temporary(String),
     /// Copying stays stopped until the mirror restarts.
-    ForGood(String),
+    Permanent(String),
 }
 
 pub(crate) struct Partition {
@@ -87,7 +87,7 @@ pub(crate) struct Partition {
     pub(crate) left_out: u64,
     /// The source's end offset, once known.
     end: Option<i64>,
-    written: Option<Written>,
+    written: Option<UncheckpointedRecords>,
     /// The offset to trim the target to, so that its log start matches the source's.
     log_start_due: Option<i64>,
     /// The topic's `max.message.bytes`.
@@ -99,7 +99,7 @@ pub(crate) struct Partition {
     /// The last stored checkpoint and when it was stored.
     stored: (String, Instant),
     /// The source's error code for this pass, if any.
-    pub(crate) refused: Option<i16>,
+    pub(crate) source_error: Option<i16>,
     pub(crate) halted: Option<Halt>,
     notes: Vec<String>,
     notes_more: usize,
@@ -107,7 +107,7 @@ pub(crate) struct Partition {
 
 struct Sent {
     /// The expected target offset.
-    here: i64,
+    target_offset: i64,
     /// Resolves to the actual offset.
     delivery: Pin<Box<dyn Future<Output = Result<i64, ClientError>> + Send + Sync>>,
     /// The size of the records that this entry covers.
@@ -118,7 +118,7 @@ impl Partition {
     pub(crate) fn new(
         (topic, number): (Arc<str>, i32),
         positions: Positions,
-        written: Option<Written>,
+        written: Option<UncheckpointedRecords>,
         bytes_max: usize,
     ) -> Partition {
         Partition {
@@ -135,7 +135,7 @@ impl Partition {
             sent: VecDeque::new(),
             is_late: false,
             stored: (String::new(), Instant::now()),
-            refused: None,
+            source_error: None,
             halted: None,
             notes: Vec::new(),
             notes_more: 0,
@@ -148,15 +148,15 @@ impl Partition {
     }
 
     /// Returns the number of offsets left to copy, or `None` if the source's end is unknown.
-    pub(crate) fn behind(&self) -> Option<u64> {
+    pub(crate) fn lag(&self) -> Option<u64> {
         let behind = self.end? - self.positions.source;
         Some(behind.max(0) as u64)
     }
 
     /// Whether the copy has caught up with the source.
     pub(crate) fn is_done(&self) -> bool {
-        let is_copied = self.halted.is_none() && !self.is_late && self.behind() == Some(0);
-        is_copied && self.refused.is_none()
+        let is_copied = self.halted.is_none() && !self.is_late && self.lag() == Some(0);
+        is_copied && self.source_error.is_none()
     }
 
     /// Whether no writes are in flight.
@@ -167,7 +167,7 @@ impl Partition {
     /// Whether copying may proceed. It requires a checkpoint, so that the records are recognized
     /// after a crash.
     pub(crate) fn is_ready(&self) -> bool {
-        self.refused.is_none() && self.halted.is_none() && !self.stored.0.is_empty()
+        self.source_error.is_none() && self.halted.is_none() && !self.stored.0.is_empty()
     }
 
     /// Adds a note for the user.
@@ -183,28 +183,28 @@ impl Partition {
     pub(crate) fn take_notes(&mut self) -> Vec<String> {
         let more = std::mem::take(&mut self.notes_more);
         if more > 0 {
-            let place = format!("{}/{}", self.topic, self.number);
+            let label = format!("{}/{}", self.topic, self.number);
             self.notes
-                .push(format!("{place}: {more} more notes omitted"));
+                .push(format!("{label}: {more} more notes omitted"));
         }
         std::mem::take(&mut self.notes)
     }
 
-    fn halt(&mut self, why: Halt) {
+    fn halt(&mut self, reason: Halt) {
         // Keep the first problem, which causes the later ones.
-        self.halted.get_or_insert(why);
+        self.halted.get_or_insert(reason);
     }
 
     /// Stops permanently because another producer writes to the target partition.
-    fn not_a_copy(&mut self) {
-        self.halt(Halt::ForGood(NOT_A_COPY.to_owned()));
+    fn halt_on_foreign_records(&mut self) {
+        self.halt(Halt::Permanent(NOT_A_COPY.to_owned()));
     }
 
     /// Copies the records of a fetch response.
     ///
     /// # Errors
     /// Only errors that affect all partitions.
-    pub(crate) async fn take(
+    pub(crate) async fn copy_fetched(
         &mut self,
         data: PartitionData,
         target: &Target<'_>,
@@ -218,24 +218,24 @@ impl Partition {
                 .as_ref()
                 .is_some_and(|written| (0..written.end()).contains(&data.high_watermark))
             {
-                self.not_a_copy();
+                self.halt_on_foreign_records();
             }
             self.end = end;
-            return self.take_at_offsets(committed(data), target).await;
+            return self.copy_at_offsets(committed(data), target).await;
         }
         for part in committed(data) {
             let next = part.next_offset;
             let records = match part.records {
                 Ok(records) => records,
                 Err(_) if next <= self.positions.source => continue,
-                Err(why) => {
+                Err(reason) => {
                     let from = self.positions.source.max(part.first_offset);
-                    let why = format!(
-                        "offsets {from} to {} cannot be read in the source: {why}",
+                    let reason = format!(
+                        "offsets {from} to {} cannot be read in the source: {reason}",
                         next - 1
                     );
                     if !self
-                        .leave_out(next, (next - from) as u64, &why, target)
+                        .skip_records(next, (next - from) as u64, &reason, target)
                         .await?
                     {
                         return Ok(());
@@ -243,10 +243,10 @@ impl Partition {
                     continue;
                 }
             };
-            if !self.take_records(records, target).await? {
+            if !self.copy_records(records, target).await? {
                 return Ok(());
             }
-            self.positions.passed(next);
+            self.positions.skip_to(next);
             self.check_sent();
         }
         self.end = end;
@@ -254,7 +254,7 @@ impl Partition {
     }
 
     /// Returns whether all records were handled. The rest are fetched again.
-    async fn take_records(
+    async fn copy_records(
         &mut self,
         records: Vec<Record>,
         target: &Target<'_>,
@@ -267,8 +267,8 @@ impl Partition {
             }
             let source = record.offset;
             let known = self.written.as_mut().map(|written| written.take(&record));
-            if let Some(Some(here)) = known {
-                self.positions.here = here;
+            if let Some(Some(target_offset)) = known {
+                self.positions.target = target_offset;
                 self.positions.copied(source);
                 continue;
             }
@@ -285,14 +285,14 @@ impl Partition {
             let size = size_of(&record);
             if size > self.bytes_max {
                 self.push_sent(last.take(), &mut bytes);
-                is_whole = self.take_large(record, size, target).await?;
+                is_whole = self.copy_large_record(record, size, target).await?;
             } else {
                 bytes += size;
                 match target.producer.send(self.record(record)).await {
-                    Ok(delivery) => last = Some((self.positions.here, delivery)),
+                    Ok(delivery) => last = Some((self.positions.target, delivery)),
                     Err(error) => {
                         self.push_sent(last.take(), &mut bytes);
-                        is_whole = self.refuse(source, error, target).await?;
+                        is_whole = self.on_rejected(source, error, target).await?;
                     }
                 }
                 if last.is_some() {
@@ -311,8 +311,8 @@ impl Partition {
 
     fn push_sent(&mut self, last: Option<(i64, Delivery)>, bytes: &mut usize) {
         let bytes = std::mem::take(bytes);
-        self.sent.extend(last.map(|(here, delivery)| Sent {
-            here,
+        self.sent.extend(last.map(|(target_offset, delivery)| Sent {
+            target_offset,
             delivery: Box::pin(delivery.map(|done| done.map(|at| at.offset))),
             bytes,
         }));
@@ -321,39 +321,39 @@ impl Partition {
     /// Finishes matching the records that an earlier mirror wrote.
     fn found_all(&mut self) {
         if let Some(written) = self.written.take() {
-            self.positions.here = written.end();
+            self.positions.target = written.end();
         }
     }
 
     /// Writes a possibly oversized record on its own. Returns false if it must be retried.
-    async fn take_large(
+    async fn copy_large_record(
         &mut self,
         record: Record,
         size: usize,
         target: &Target<'_>,
     ) -> Result<bool, Error> {
-        let (source, until) = (record.offset, Instant::now() + ARRIVE_WITHIN);
-        self.arrive(until).await;
+        let (source, until) = (record.offset, Instant::now() + ACK_TIMEOUT);
+        self.await_acks(until).await;
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(false);
         }
-        if let Some(why) = self.make_room_for(&record, target).await? {
-            let why = format!("the record at source offset {source} is not copied: {why}");
-            return self.leave_out(source + 1, 1, &why, target).await;
+        if let Some(reason) = self.make_room_for(&record, target).await? {
+            let reason = format!("the record at source offset {source} is not copied: {reason}");
+            return self.skip_records(source + 1, 1, &reason, target).await;
         }
         for _ in 0..RESEND_MAX {
             let error = match target.producer.send(self.record(record.clone())).await {
                 Ok(mut delivery) => match timeout_at(until, &mut delivery).await {
                     Ok(Err(error)) => error,
                     done => {
-                        let here = self.positions.here;
+                        let target_offset = self.positions.target;
                         self.copied += 1;
                         self.positions.copied(source);
                         match done {
-                            Ok(done) => self.judge(done.map(|at| at.offset), here),
+                            Ok(done) => self.verify_write(done.map(|at| at.offset), target_offset),
                             Err(_) => {
                                 let mut bytes = size;
-                                self.push_sent(Some((here, delivery)), &mut bytes);
+                                self.push_sent(Some((target_offset, delivery)), &mut bytes);
                                 self.is_late = true;
                             }
                         }
@@ -363,7 +363,7 @@ impl Partition {
                 Err(error) => error,
             };
             if error.reason() != Some(Reason::RecordTooLarge) {
-                return self.refuse(source, error, target).await;
+                return self.on_rejected(source, error, target).await;
             }
             // The new limit may not have reached every broker.
             tokio::time::sleep(RESEND_PAUSE).await;
@@ -379,19 +379,19 @@ impl Partition {
         target: &Target<'_>,
     ) -> Result<Option<String>, Error> {
         // Check first, because a request above the brokers' own limit gets no response.
-        let packed = match packed_len(record) {
+        let packed = match compressed_len(record) {
             Ok(packed) if packed <= self.bytes_max => return Ok(None),
             Ok(packed) => packed,
-            Err(why) => return Ok(Some(why.to_string())),
+            Err(reason) => return Ok(Some(reason.to_string())),
         };
-        let possible = self.raise(record.offset, packed, target).await?;
+        let possible = self.raise_size_limit(record.offset, packed, target).await?;
         Ok((possible < packed).then(|| {
             format!("its size is {packed} bytes, but the target limits {MESSAGE_BYTES} to {possible} (limits.message_bytes_max of the brokers)")
         }))
     }
 
     /// Tries to raise the topic's size limit to `size`, and returns the attainable limit.
-    async fn raise(
+    async fn raise_size_limit(
         &mut self,
         source: i64,
         size: usize,
@@ -419,7 +419,7 @@ impl Partition {
     }
 
     /// Handles a rejected record. Returns false if it must be retried.
-    async fn refuse(
+    async fn on_rejected(
         &mut self,
         source: i64,
         error: ClientError,
@@ -428,11 +428,12 @@ impl Partition {
         match error {
             ClientError::Closed => Err(error.into()),
             ClientError::InvalidRecord { message } => {
-                let why = format!("the record at source offset {source} is not copied: {message}");
-                self.leave_out(source + 1, 1, &why, target).await
+                let reason =
+                    format!("the record at source offset {source} is not copied: {message}");
+                self.skip_records(source + 1, 1, &reason, target).await
             }
             _ => {
-                self.halt(Halt::Again(error.to_string()));
+                self.halt(Halt::Temporary(error.to_string()));
                 Ok(false)
             }
         }
@@ -442,20 +443,20 @@ impl Partition {
     ///
     /// After a crash, target records past the checkpoint are matched one by one against the source,
     /// so the skip is checkpointed before any later record is written.
-    async fn leave_out(
+    async fn skip_records(
         &mut self,
         next: i64,
         count: u64,
-        why: &str,
+        reason: &str,
         target: &Target<'_>,
     ) -> Result<bool, Error> {
-        self.arrive(Instant::now() + ARRIVE_WITHIN).await;
+        self.await_acks(Instant::now() + ACK_TIMEOUT).await;
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(false);
         }
         self.found_all();
         let mut positions = self.positions.clone();
-        positions.passed(next);
+        positions.skip_to(next);
         let text = positions.to_text();
         let checkpoint = self.checkpoint(&positions, &text);
         match commit(&target.admin, target.store, &[checkpoint]).await {
@@ -470,13 +471,13 @@ impl Partition {
         self.stored = (text, Instant::now());
         self.positions = positions;
         self.left_out += count;
-        self.note(why);
+        self.note(reason);
         Ok(true)
     }
 
     fn checkpoint(&self, positions: &Positions, text: &str) -> OffsetCommit {
-        let here = positions.here;
-        OffsetCommit::new(Arc::clone(&self.topic), self.number, here).metadata(text)
+        let target_offset = positions.target;
+        OffsetCommit::new(Arc::clone(&self.topic), self.number, target_offset).metadata(text)
     }
 
     /// Returns the checkpoint to store, if one is due. A partition with overdue deliveries keeps
@@ -484,9 +485,9 @@ impl Partition {
     pub(crate) fn due_checkpoint(&self) -> Option<(OffsetCommit, String)> {
         let text = self.positions.to_text();
         let (stored, since) = &self.stored;
-        let is_due = text != *stored || since.elapsed() >= STORE_AGAIN;
-        let is_sure = self.sent.is_empty() && !self.is_late && self.halted.is_none();
-        (is_due && is_sure).then(|| (self.checkpoint(&self.positions, &text), text))
+        let is_due = text != *stored || since.elapsed() >= RECOMMIT_INTERVAL;
+        let is_confirmed = self.sent.is_empty() && !self.is_late && self.halted.is_none();
+        (is_due && is_confirmed).then(|| (self.checkpoint(&self.positions, &text), text))
     }
 
     pub(crate) fn set_stored(&mut self, text: String) {
@@ -514,29 +515,29 @@ impl Partition {
             let Some(done) = sent.delivery.as_mut().now_or_never() else {
                 break;
             };
-            let here = sent.here;
+            let target_offset = sent.target_offset;
             self.sent.pop_front();
-            self.judge(done, here);
+            self.verify_write(done, target_offset);
         }
     }
 
     /// Checks a write's result against its expected offset.
-    fn judge(&mut self, done: Result<i64, ClientError>, here: i64) {
+    fn verify_write(&mut self, done: Result<i64, ClientError>, target_offset: i64) {
         match done {
-            Ok(at) if at == here => {}
-            Ok(at) if at > here => self.not_a_copy(),
+            Ok(at) if at == target_offset => {}
+            Ok(at) if at > target_offset => self.halt_on_foreign_records(),
             // An earlier record after the last checkpoint was not written.
-            Ok(_) => self.halt(Halt::Again("a record was not written".to_owned())),
+            Ok(_) => self.halt(Halt::Temporary("a record was not written".to_owned())),
             // Resuming the partition determines whether this mirror wrote those records.
             Err(error) if error.reason() == Some(Reason::OffsetMismatch) => {
-                self.halt(Halt::Again(error.to_string()))
+                self.halt(Halt::Temporary(error.to_string()))
             }
             Err(error) if error.reason().is_some_and(|one| !one.is_retriable()) => {
-                self.halt(Halt::ForGood(format!(
+                self.halt(Halt::Permanent(format!(
                     "the target cluster rejects its records: {error}"
                 )));
             }
-            Err(error) => self.halt(Halt::Again(error.to_string())),
+            Err(error) => self.halt(Halt::Temporary(error.to_string())),
         }
     }
 
@@ -548,32 +549,34 @@ impl Partition {
     }
 
     /// Waits for in-flight writes, unless the partition is already late.
-    pub(crate) async fn arrive(&mut self, until: Instant) {
+    pub(crate) async fn await_acks(&mut self, until: Instant) {
         while let Some(sent) = self.sent.front_mut() {
             let until = if self.is_late { Instant::now() } else { until };
             let Ok(done) = timeout_at(until, &mut sent.delivery).await else {
                 self.is_late = true;
                 return;
             };
-            let here = sent.here;
+            let target_offset = sent.target_offset;
             self.sent.pop_front();
-            self.judge(done, here);
+            self.verify_write(done, target_offset);
         }
         self.is_late = false;
     }
 
     /// Handles an out-of-range fetch: the next records were deleted, or the source log does not
     /// start at 0.
-    pub(crate) fn go_on_at(&mut self, log_start: i64) {
+    pub(crate) fn resume_at_log_start(&mut self, log_start: i64) {
         let next = self.positions.source;
         let deleted = log_start - next;
         if deleted <= 0 && self.positions.topic_id == 0 {
             // On resume, comparing records shows whether the topic was recreated.
-            self.halt(Halt::Again("the source offsets have restarted".to_owned()));
+            self.halt(Halt::Temporary(
+                "the source offsets have restarted".to_owned(),
+            ));
             return;
         }
         if deleted <= 0 {
-            self.halt(Halt::ForGood(shorter(next)));
+            self.halt(Halt::Permanent(truncated_message(next)));
             return;
         }
         if self.positions.has_any() {
@@ -583,15 +586,18 @@ impl Partition {
                 "offsets {next} to {last} were deleted in the source before they were copied"
             ));
         } else if self.positions.keeps_offsets {
-            let copied_from = self.written.as_ref().and_then(Written::next_record);
+            let copied_from = self
+                .written
+                .as_ref()
+                .and_then(UncheckpointedRecords::next_record);
             self.log_start_due = Some(copied_from.map_or(log_start, |from| from.min(log_start)));
         }
-        self.positions.passed(log_start);
+        self.positions.skip_to(log_start);
     }
 }
 
 /// Builds the message for a source partition that now ends before `next`.
-pub(crate) fn shorter(next: i64) -> String {
+pub(crate) fn truncated_message(next: i64) -> String {
     format!(
         "the source lost records and ends before offset {next}, up to which it was copied. Delete the target topic to copy it again"
     )
@@ -602,7 +608,7 @@ pub(crate) const NOT_A_COPY: &str =
     "the target has records that this mirror did not copy: the target topic must be new or empty";
 
 /// Returns the compressed size of a batch containing only this record.
-fn packed_len(record: &Record) -> Result<usize, timberline_record::Error> {
+fn compressed_len(record: &Record) -> Result<usize, timberline_record::Error> {
     let mut batch = BatchBuilder::with_options(BatchOptions {
         codec: CODEC,
         limits: Limits::stored(),

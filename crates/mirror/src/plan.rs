@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use timberline_client::Reason;
 
-use crate::groups::{is_checkpoints, not_shared, shown};
+use crate::groups::{group_label, is_checkpoints, share_group_note};
 use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
 use crate::settings;
@@ -43,7 +43,7 @@ impl Mirror {
         self.check_named(&view)?;
         let mut plan = Plan::default();
         for (name, topic) in &view.topics {
-            if !self.options.takes(name, topic.is_internal) {
+            if !self.options.includes(name, topic.is_internal) {
                 continue;
             }
             plan.topics += 1;
@@ -66,16 +66,20 @@ impl Mirror {
     /// Determines how a topic's copy will differ from the source.
     async fn compare_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<(), Error> {
         let admin = self.client.admin();
-        let there = self.source.settings(name).await?;
-        self.note_compaction(name, &there);
+        let source = self.source.settings(name).await?;
+        self.note_compaction(name, &source);
         let count = topic.leaders.len() as i32;
         let found = match admin.describe_topic(name).await {
-            Ok(here) => {
-                let mut found = settings::differences(&there, &here.config);
-                found.extend(other_count(here.topic.partitions.len(), count));
+            Ok(target) => {
+                let mut found = settings::differences(&source, &target.config);
+                found.extend(partition_count_note(target.topic.partitions.len(), count));
                 let wanted = [timberline_client::TopicSelection::all(&**name)];
                 let known = self.checkpoints(&wanted).await?;
-                for state in here.partitions.iter().filter(|one| one.high_watermark > 0) {
+                for state in target
+                    .partitions
+                    .iter()
+                    .filter(|one| one.high_watermark > 0)
+                {
                     let known = known.iter().find(|one| one.partition == state.partition);
                     let known = known.and_then(|one| Positions::from_text(&one.metadata));
                     let number = state.partition;
@@ -92,7 +96,7 @@ impl Mirror {
                 found
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
-                match settings::plan(&admin, name, count, &there).await {
+                match settings::plan(&admin, name, count, &source).await {
                     Ok((_, notes)) => notes,
                     Err(error) if error.is_retriable() => return Err(error.into()),
                     Err(error) => vec![format!(
@@ -117,15 +121,15 @@ impl Mirror {
         let mut count = 0;
         for group in self.source.groups().await? {
             if group.is_shared {
-                differences.push(not_shared(&group.name));
+                differences.push(share_group_note(&group.name));
                 continue;
             }
             let group = group.name;
             let offsets = match self.source.offsets(&group).await {
-                Err(error) if error.passes() => {
+                Err(error) if error.is_retriable() => {
                     differences.push(format!(
                         "{}: could not fetch its offsets: {error}",
-                        shown(&group)
+                        group_label(&group)
                     ));
                     continue;
                 }
@@ -133,15 +137,18 @@ impl Mirror {
             };
             let is_copied = offsets.iter().any(|one| {
                 let topic = view.topics.get(&one.topic);
-                topic.is_some_and(|topic| self.options.takes(&one.topic, topic.is_internal))
+                topic.is_some_and(|topic| self.options.includes(&one.topic, topic.is_internal))
             });
             if !is_copied || is_checkpoints(&group, &offsets) {
                 continue;
             }
             match admin.group_offsets(&group, &[]).await {
                 Err(error) if error.reason() == Some(Reason::InvalidArgument) => {
-                    let why = Error::from(error).cause();
-                    differences.push(format!("{} cannot be copied: {why}", shown(&group)));
+                    let reason = Error::from(error).cause();
+                    differences.push(format!(
+                        "{} cannot be copied: {reason}",
+                        group_label(&group)
+                    ));
                 }
                 _ => count += 1,
             }
@@ -151,8 +158,8 @@ impl Mirror {
 
     /// Reports a topic that only the source compacts. Compaction and offset preservation need the
     /// same feature level.
-    pub(crate) fn note_compaction(&mut self, name: &Arc<str>, there: &[settings::Setting]) {
-        let found = settings::not_compacted(there).filter(|_| !self.keeps_offsets);
+    pub(crate) fn note_compaction(&mut self, name: &Arc<str>, source: &[settings::Setting]) {
+        let found = settings::not_compacted(source).filter(|_| !self.keeps_offsets);
         self.differences.add(name, found.into_iter().collect());
     }
 
@@ -170,7 +177,7 @@ impl Mirror {
             true => format!(", and {} more", moved.len() - NAMED_MAX),
             false => String::new(),
         };
-        self.has_moved = true;
+        self.reported_offset_shift = true;
         let found = format!(
             "offsets differ: {}{more}; target partitions begin with 0",
             named.join(", ")
@@ -181,22 +188,22 @@ impl Mirror {
     /// Returns the advice on differing offsets, at most once.
     pub(crate) fn offsets_advice(&mut self, view: &View) -> Option<String> {
         let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.keeps_offsets;
-        let why = match (self.has_moved, has_gaps) {
+        let reason = match (self.reported_offset_shift, has_gaps) {
             (false, false) => return None,
             (_, true) => "target offsets are lower after transactions and other gaps. ",
             (true, false) => "",
         };
-        (!std::mem::replace(&mut self.is_advised, true)).then(|| format!("{why}{ADVICE}"))
+        (!std::mem::replace(&mut self.is_advised, true)).then(|| format!("{reason}{ADVICE}"))
     }
 }
 
-fn other_count(here: usize, there: i32) -> Option<String> {
-    let there = there as usize;
-    match here.cmp(&there) {
+fn partition_count_note(target: usize, source: i32) -> Option<String> {
+    let source = source as usize;
+    match target.cmp(&source) {
         std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Less => Some(format!("partitions to be added: {}", there - here)),
+        std::cmp::Ordering::Less => Some(format!("partitions to be added: {}", source - target)),
         std::cmp::Ordering::Greater => Some(format!(
-            "the topic has {here} partitions in the target and {there} in the source: new records with the same key may go to a different partition"
+            "the topic has {target} partitions in the target and {source} in the source: new records with the same key may go to a different partition"
         )),
     }
 }

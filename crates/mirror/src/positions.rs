@@ -12,9 +12,9 @@ const KEEPS: &str = "keeps-offsets";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     source: i64,
-    here: i64,
+    target: i64,
     /// False if runs following this one were discarded.
-    is_whole: bool,
+    is_exact: bool,
 }
 
 /// A partition's copy progress and offset mapping.
@@ -23,7 +23,7 @@ pub(crate) struct Positions {
     runs: Vec<Run>,
     /// The next source offset, and the target offset that it will get.
     pub(crate) source: i64,
-    pub(crate) here: i64,
+    pub(crate) target: i64,
     /// The source topic's ID; 0 if absent or unknown.
     pub(crate) topic_id: u128,
     /// Whether each record has the same offset in the source and the target.
@@ -32,11 +32,11 @@ pub(crate) struct Positions {
 
 impl Positions {
     /// Creates an empty mapping whose first record gets the given target offset.
-    pub(crate) fn begin(topic_id: u128, here: i64) -> Positions {
+    pub(crate) fn begin(topic_id: u128, target: i64) -> Positions {
         Positions {
             runs: Vec::new(),
             source: 0,
-            here,
+            target,
             topic_id,
             keeps_offsets: false,
         }
@@ -53,7 +53,9 @@ impl Positions {
     /// Returns the source and target offsets of two copied records, newest first.
     pub(crate) fn known(&self) -> impl Iterator<Item = (i64, i64)> {
         let ends = [self.runs.last(), self.runs.first()];
-        ends.into_iter().flatten().map(|run| (run.source, run.here))
+        ends.into_iter()
+            .flatten()
+            .map(|run| (run.source, run.target))
     }
 
     /// Whether anything was copied.
@@ -66,32 +68,33 @@ impl Positions {
         if self.keeps_offsets {
             // Keep the first and newest records, which are used to detect a recreated topic.
             self.runs.truncate(1);
-            self.here = source;
+            self.target = source;
         }
         let last = self.runs.last();
         if self.keeps_offsets
-            || last.is_none_or(|run| source - run.source != self.here - run.here || !run.is_whole)
+            || last
+                .is_none_or(|run| source - run.source != self.target - run.target || !run.is_exact)
         {
             self.runs.push(Run {
                 source,
-                here: self.here,
-                is_whole: true,
+                target: self.target,
+                is_exact: true,
             });
             if self.runs.len() > RUNS_MAX {
-                self.forget_some();
+                self.thin_old_runs();
             }
         }
         self.source = source + 1;
-        self.here += 1;
+        self.target += 1;
     }
 
     /// Advances past source offsets that have nothing to copy.
-    pub(crate) fn passed(&mut self, source: i64) {
+    pub(crate) fn skip_to(&mut self, source: i64) {
         self.source = self.source.max(source);
     }
 
     /// Discards every second run in the older half.
-    fn forget_some(&mut self) {
+    fn thin_old_runs(&mut self) {
         let half = self.runs.len() / 2;
         let mut at = 0;
         self.runs.retain(|_| {
@@ -101,35 +104,38 @@ impl Positions {
         let thinned = half.div_ceil(2);
         self.runs[..thinned]
             .iter_mut()
-            .for_each(|run| run.is_whole = false);
+            .for_each(|run| run.is_exact = false);
     }
 
     /// Translates a consumer's source offset. The result may repeat records but never skips one.
-    pub(crate) fn here_of(&self, source: i64) -> i64 {
+    pub(crate) fn target_offset_of(&self, source: i64) -> i64 {
         if self.keeps_offsets {
-            return source.min(self.here);
+            return source.min(self.target);
         }
         if source >= self.source {
-            return self.here;
+            return self.target;
         }
-        let behind = self.runs.partition_point(|run| run.source <= source);
-        let Some(run) = behind.checked_sub(1).map(|at| self.runs[at]) else {
-            return self.runs.first().map_or(self.here, |run| run.here);
+        let next_run = self.runs.partition_point(|run| run.source <= source);
+        let Some(run) = next_run.checked_sub(1).map(|at| self.runs[at]) else {
+            return self.runs.first().map_or(self.target, |run| run.target);
         };
-        let end = self.runs.get(behind).map_or(self.here, |next| next.here);
-        match run.is_whole {
-            true => (run.here + source - run.source).min(end),
-            false => run.here,
+        let end = self
+            .runs
+            .get(next_run)
+            .map_or(self.target, |next| next.target);
+        match run.is_exact {
+            true => (run.target + source - run.source).min(end),
+            false => run.target,
         }
     }
 
     /// Serializes the mapping for a checkpoint.
     pub(crate) fn to_text(&self) -> String {
         let run = |run: &Run| {
-            let mark = if run.is_whole { '=' } else { '~' };
-            format!("{}{mark}{}", run.source, run.here)
+            let mark = if run.is_exact { '=' } else { '~' };
+            format!("{}{mark}{}", run.source, run.target)
         };
-        let mut parts = vec![format!("{}={}", self.source, self.here)];
+        let mut parts = vec![format!("{}={}", self.source, self.target)];
         if self.topic_id != 0 {
             parts.push(format!("{ID}{:x}", self.topic_id));
         }
@@ -149,15 +155,15 @@ impl Positions {
             let at = part.find(['=', '~'])?;
             Some(Run {
                 source: part[..at].parse().ok()?,
-                here: part[at + 1..].parse().ok()?,
-                is_whole: part.as_bytes()[at] == b'=',
+                target: part[at + 1..].parse().ok()?,
+                is_exact: part.as_bytes()[at] == b'=',
             })
         });
         let next = runs.next()??;
         Some(Positions {
             runs: runs.collect::<Option<_>>()?,
             source: next.source,
-            here: next.here,
+            target: next.target,
             keeps_offsets,
             topic_id,
         })
@@ -173,7 +179,7 @@ mod tests {
     fn check(offsets: &[i64], exactly_from: i64) {
         let mut positions = Positions::begin(u128::MAX, 0);
         offsets.iter().for_each(|&offset| positions.copied(offset));
-        positions.passed(offsets[offsets.len() - 1] + 3);
+        positions.skip_to(offsets[offsets.len() - 1] + 3);
         assert_eq!(
             Positions::from_text(&positions.to_text()).as_ref(),
             Some(&positions)
@@ -181,7 +187,7 @@ mod tests {
         assert!(positions.to_text().len() <= 4096);
         for source in offsets[0] - 2..offsets[offsets.len() - 1] + 5 {
             let true_one = offsets.partition_point(|&offset| offset < source) as i64;
-            let found = positions.here_of(source);
+            let found = positions.target_offset_of(source);
             match source >= exactly_from {
                 true => assert_eq!(found, true_one, "{source}"),
                 false => assert!((0..=true_one).contains(&found), "{source}"),
@@ -196,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn with_many_gaps_nobody_goes_on_too_late() {
+    fn translation_never_skips_records_despite_many_gaps() {
         // A marker follows every third record.
         let offsets: Vec<i64> = (0..20_000).filter(|offset| offset % 4 != 3).collect();
         check(&offsets, 19_900);
@@ -205,11 +211,11 @@ mod tests {
     #[test]
     fn text_without_an_id_is_read() {
         let positions = Positions::from_text("7=5 0=0 4=3").unwrap();
-        assert_eq!((positions.topic_id, positions.here_of(5)), (0, 4));
+        assert_eq!((positions.topic_id, positions.target_offset_of(5)), (0, 4));
     }
 
     #[test]
-    fn text_that_is_none_is_refused() {
+    fn invalid_text_is_rejected() {
         for text in [
             "",
             "1",

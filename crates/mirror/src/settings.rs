@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use timberline_client::{Admin, ConfigChange, ConfigEntry, Error, NewTopic, Reason};
 
-use crate::error::told;
+use crate::error::bare_message;
 
 /// The key for a topic's maximum batch size.
 pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
 /// With `LogAppendTime`, copied records would lose their original timestamps.
 const TIMESTAMPS: &str = "message.timestamp.type";
-const BROKERS_TIME: &str = "LogAppendTime";
+const LOG_APPEND_TIME: &str = "LogAppendTime";
 const CLEANUP: &str = "cleanup.policy";
 const COMPACT: &str = "compact";
 /// These keys determine what a topic accepts and retains, so even their defaults are copied.
-const DECISIVE: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "retention.ms"];
+const ALWAYS_COPIED: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "retention.ms"];
 /// Kafka 4 and later always report this key as set, by default to 1. Timberline always writes to a
 /// majority.
 const IN_SYNC: &str = "min.insync.replicas";
 /// Every topic accepts records of this size.
 const MESSAGE_BYTES_MIN: usize = 64;
 /// Longer durations count as unlimited.
-const FOR_EVER_MS: i64 = 36_500 * 86_400_000;
+const UNLIMITED_MS: i64 = 36_500 * 86_400_000;
 
 /// Where a value is set in the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) enum Origin {
     /// In the broker configuration.
     Brokers,
     /// Nowhere: the built-in default applies.
-    Nobody,
+    BuiltIn,
 }
 
 /// An effective setting of a source topic.
@@ -45,28 +45,29 @@ pub(crate) struct Setting {
 }
 
 impl Setting {
-    fn counts(&self) -> bool {
+    fn is_relevant(&self) -> bool {
         let asks_nothing = self.key == IN_SYNC && self.value == "1";
-        DECISIVE.contains(&self.key.as_str()) || self.origin != Origin::Nobody && !asks_nothing
+        ALWAYS_COPIED.contains(&self.key.as_str())
+            || self.origin != Origin::BuiltIn && !asks_nothing
     }
 
     /// Whether applying this setting would alter the copied records.
     fn is_harmful(&self) -> bool {
-        self.key == TIMESTAMPS && self.value == BROKERS_TIME
+        self.key == TIMESTAMPS && self.value == LOG_APPEND_TIME
     }
 
-    fn refused(&self, why: &str) -> String {
-        format!("{}={} is not kept: {why}", self.key, self.value)
+    fn not_kept_note(&self, reason: &str) -> String {
+        format!("{}={} is not kept: {reason}", self.key, self.value)
     }
 
     /// Whether the two values are equivalent.
-    fn is_same(&self, here: &str) -> bool {
+    fn is_same(&self, target: &str) -> bool {
         let number = |text: &str| {
             let number: i64 = text.parse().ok()?;
-            let is_endless = self.key.ends_with(".ms") && number > FOR_EVER_MS;
+            let is_endless = self.key.ends_with(".ms") && number > UNLIMITED_MS;
             Some(if is_endless { -1 } else { number })
         };
-        self.value == here || number(here).is_some() && number(&self.value) == number(here)
+        self.value == target || number(target).is_some() && number(&self.value) == number(target)
     }
 }
 
@@ -102,11 +103,14 @@ pub(crate) async fn plan(
     admin: &Admin,
     name: &str,
     partitions: i32,
-    there: &[Setting],
+    source: &[Setting],
 ) -> Result<(NewTopic, Vec<String>), Error> {
-    let counting = there.iter().filter(|one| one.counts());
+    let counting = source.iter().filter(|one| one.is_relevant());
     let (harmful, kept): (Vec<_>, Vec<_>) = counting.partition(|one| one.is_harmful());
-    let mut notes: Vec<String> = harmful.iter().map(|one| one.refused(HARMFUL)).collect();
+    let mut notes: Vec<String> = harmful
+        .iter()
+        .map(|one| one.not_kept_note(HARMFUL))
+        .collect();
 
     let bare = NewTopic::new(name, partitions);
     let add = |topic: NewTopic, one: &&Setting| topic.config(&one.key, &one.value);
@@ -129,11 +133,11 @@ pub(crate) async fn plan(
                 let wanted = one.value.parse().unwrap_or(usize::MAX);
                 let most = largest(wanted, accepts).await?;
                 topic = topic.config(MESSAGE_BYTES, most.to_string());
-                notes.push(one.refused(&format!(
+                notes.push(one.not_kept_note(&format!(
                     "the target brokers accept at most {most} bytes (limits.message_bytes_max); larger records cannot be copied"
                 )));
             }
-            Err(error) => notes.push(one.refused(&told(&error))),
+            Err(error) => notes.push(one.not_kept_note(&bare_message(&error))),
         }
     }
     Ok((topic, notes))
@@ -147,23 +151,23 @@ pub(crate) async fn create(
     admin: &Admin,
     name: &str,
     partitions: i32,
-    there: &[Setting],
+    source: &[Setting],
 ) -> Result<Vec<String>, Error> {
-    let (topic, notes) = plan(admin, name, partitions, there).await?;
+    let (topic, notes) = plan(admin, name, partitions, source).await?;
     let set: Vec<String> = topic.config.keys().cloned().collect();
     admin.create_topic(topic).await?;
     // Remove overrides that equal the target's default, unless the source sets them on the topic
     // too.
-    let here = admin.describe_config(name).await?;
+    let target = admin.describe_config(name).await?;
     let on_topic = |key: &String| {
-        let mut there = there.iter();
-        there.any(|one| one.key == *key && one.origin == Origin::Topic)
+        let mut source = source.iter();
+        source.any(|one| one.key == *key && one.origin == Origin::Topic)
     };
     let is_default = |key: &String| {
-        let entry = here.iter().find(|entry| entry.key == *key);
+        let entry = target.iter().find(|entry| entry.key == *key);
         entry.is_some_and(|one| one.value == one.default_value)
     };
-    let decides = |key: &String| DECISIVE.contains(&key.as_str());
+    let decides = |key: &String| ALWAYS_COPIED.contains(&key.as_str());
     let idle = set
         .iter()
         .filter(|key| decides(key) && !on_topic(key) && is_default(key));
@@ -187,19 +191,19 @@ pub(crate) async fn change(
     let mut notes = Vec::new();
     for one in now {
         let known = before.iter().find(|known| known.key == one.key);
-        let counts = one.counts() || known.is_some_and(Setting::counts);
+        let counts = one.is_relevant() || known.is_some_and(Setting::is_relevant);
         if !counts || known.is_some_and(|known| known.value == one.value) {
             continue;
         }
         if one.is_harmful() {
-            notes.push(one.refused(HARMFUL));
+            notes.push(one.not_kept_note(HARMFUL));
             continue;
         }
         let change = ConfigChange::set(&one.key, &one.value);
         match admin.alter_config(name, &[change], false).await {
             Ok(_) => {}
             Err(error) if error.is_retriable() => return Err(error),
-            Err(error) => notes.push(one.refused(&told(&error))),
+            Err(error) => notes.push(one.not_kept_note(&bare_message(&error))),
         }
     }
     Ok(notes)
@@ -207,8 +211,8 @@ pub(crate) async fn change(
 
 /// Returns the note for a compacted source topic when the target's feature level is too low for
 /// compaction.
-pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
-    let Setting { key, value, .. } = there
+pub(crate) fn not_compacted(source: &[Setting]) -> Option<String> {
+    let Setting { key, value, .. } = source
         .iter()
         .find(|one| one.key == CLEANUP && one.value.contains(COMPACT))?;
     Some(format!(
@@ -217,9 +221,9 @@ pub(crate) fn not_compacted(there: &[Setting]) -> Option<String> {
 }
 
 /// Lists the settings that differ between a source topic and its copy.
-pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String> {
+pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
     let differs = |one: &Setting| {
-        let entry = here.iter().find(|entry| entry.key == one.key);
+        let entry = target.iter().find(|entry| entry.key == one.key);
         let Setting { key, value, .. } = one;
         match entry {
             Some(entry) if one.is_same(&entry.value) => None,
@@ -232,7 +236,7 @@ pub(crate) fn differences(there: &[Setting], here: &[ConfigEntry]) -> Vec<String
             )),
         }
     };
-    let counting = there.iter().filter(|one| one.counts());
+    let counting = source.iter().filter(|one| one.is_relevant());
     counting.filter_map(differs).collect()
 }
 
@@ -261,15 +265,15 @@ async fn largest(
     if accepts(wanted).await? {
         return Ok(wanted);
     }
-    let (mut taken, mut refused) = (MESSAGE_BYTES_MIN, wanted);
-    while refused - taken > 1 {
-        let asked = taken + (refused - taken) / 2;
-        match accepts(asked).await? {
-            true => taken = asked,
-            false => refused = asked,
+    let (mut accepted, mut rejected) = (MESSAGE_BYTES_MIN, wanted);
+    while rejected - accepted > 1 {
+        let candidate = accepted + (rejected - accepted) / 2;
+        match accepts(candidate).await? {
+            true => accepted = candidate,
+            false => rejected = candidate,
         }
     }
-    Ok(taken)
+    Ok(accepted)
 }
 
 /// Whether a configuration was accepted.
@@ -301,24 +305,24 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_and_counts_is_told() {
-        let there = [
+    fn only_relevant_differences_are_reported() {
+        let source = [
             setting("retention.ms", "-1", Origin::Brokers),
-            setting("retention.bytes", "-1", Origin::Nobody),
-            setting("segment.bytes", "1073741824", Origin::Nobody),
+            setting("retention.bytes", "-1", Origin::BuiltIn),
+            setting("segment.bytes", "1073741824", Origin::BuiltIn),
             setting("segment.ms", "5", Origin::Topic),
             setting("min.insync.replicas", "2", Origin::Topic),
         ];
-        let mut here = [
+        let mut target = [
             entry("retention.ms", &i64::MAX.to_string()),
             entry("retention.bytes", "-1"),
             entry("segment.bytes", "7"),
             entry("segment.ms", "5"),
         ];
         let insync = "min.insync.replicas is 2 in the source and not set in the target".to_owned();
-        assert_eq!(differences(&there, &here), std::slice::from_ref(&insync));
-        here[0].value = "604800000".to_owned();
+        assert_eq!(differences(&source, &target), std::slice::from_ref(&insync));
+        target[0].value = "604800000".to_owned();
         let retention = "retention.ms is -1 in the source and 604800000 in the target".to_owned();
-        assert_eq!(differences(&there, &here), [retention, insync]);
+        assert_eq!(differences(&source, &target), [retention, insync]);
     }
 }

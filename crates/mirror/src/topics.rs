@@ -11,101 +11,102 @@ use timberline_client::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::copy::make_sure;
+use crate::copy::checkpoint;
 use crate::identity::Comparison;
-use crate::partition::{Halt, NOT_A_COPY, Partition, Target, shorter};
+use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
 use crate::positions::Positions;
 use crate::settings::{self, MESSAGE_BYTES};
 use crate::source::{Topic, View};
-use crate::written::Written;
+use crate::written::UncheckpointedRecords;
 use crate::{Error, Mirror};
 
 /// Timeout for reading a batch from the target.
-const RECORD_WITHIN: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks of the source's topic settings.
-const SETTINGS_EVERY: Duration = Duration::from_secs(60);
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a topic must be missing to count as deleted. A newly started broker may not know all
 /// topics.
-const GONE_AFTER: Duration = Duration::from_secs(10);
+const DELETED_AFTER: Duration = Duration::from_secs(10);
 /// How long a target's end offset must be unchanged to be trusted, because a crashed mirror's
 /// writes may still arrive.
-const SETTLE: Duration = Duration::from_millis(500);
+const STABLE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum checks for stable end offsets, and the number of topics checked concurrently.
-const SETTLE_MAX: u32 = 60;
-const SETTLE_AT_ONCE: usize = 16;
+const STABLE_CHECKS_MAX: u32 = 60;
+const CONCURRENT_CHECKS: usize = 16;
 /// A topic whose checkpoint is older than this is assumed to have no writes in flight.
-const SETTLED_AFTER: Duration = Duration::from_secs(600);
+const RECENT_CHECKPOINT_AGE: Duration = Duration::from_secs(600);
 
 impl Mirror {
     /// Creates topics that are new in the source and resumes existing copies.
-    pub(crate) async fn follow_topics(&mut self, view: &View) -> Result<(), Error> {
+    pub(crate) async fn sync_topics(&mut self, view: &View) -> Result<(), Error> {
         if !self.has_begun {
             self.check_named(view)?;
-            self.settle(&self.unsettled().await?).await?;
+            self.await_stable_ends(&self.recently_copied().await?)
+                .await?;
             self.has_begun = true;
         }
-        self.let_go(view).await?;
+        self.drop_stale_partitions(view).await?;
         let (mut is_any_new, mut is_away) = (false, false);
         for (name, topic) in &view.topics {
             let keys = (0..topic.leaders.len() as i32).map(|number| (Arc::clone(name), number));
             let keys: Vec<_> = keys.collect();
             let is_known = |key: &(Arc<str>, i32)| {
-                self.partitions.contains_key(key) || self.left.contains_key(key)
+                self.partitions.contains_key(key) || self.abandoned.contains_key(key)
             };
-            if !self.options.takes(name, topic.is_internal) || keys.iter().all(is_known) {
+            if !self.options.includes(name, topic.is_internal) || keys.iter().all(is_known) {
                 continue;
             }
             if !is_away {
                 match self.adopt(name, topic).await {
                     // Topics already being copied are unaffected.
-                    Err(error) if error.passes() => {
+                    Err(error) if error.is_retriable() => {
                         tracing::warn!(%name, %error, "could not start copying a topic; will retry");
                         is_away = true;
                     }
                     Err(error) => {
-                        let why = format!("{name} is not copied: {}", error.cause());
-                        self.notes.push(why.clone());
+                        let reason = format!("{name} is not copied: {}", error.cause());
+                        self.notes.push(reason.clone());
                         let new = keys
                             .iter()
                             .filter(|key| !self.partitions.contains_key(*key));
-                        let left = new.map(|key| (key.clone(), why.clone()));
-                        self.left.extend(left);
+                        let left = new.map(|key| (key.clone(), reason.clone()));
+                        self.abandoned.extend(left);
                     }
                     Ok(is_new) => is_any_new |= is_new,
                 }
             }
             for key in keys {
-                match self.partitions.contains_key(&key) || self.left.contains_key(&key) {
+                match self.partitions.contains_key(&key) || self.abandoned.contains_key(&key) {
                     true => self.absent.remove(&key),
                     false => self.absent.insert(key),
                 };
             }
         }
-        if self.settings_since.elapsed() >= SETTINGS_EVERY {
-            self.follow_settings(view).await?;
+        if self.settings_since.elapsed() >= SETTINGS_INTERVAL {
+            self.sync_settings(view).await?;
             self.settings_since = Instant::now();
         }
         self.notes.extend(self.differences.take());
-        if self.has_moved {
+        if self.reported_offset_shift {
             let advice = self.offsets_advice(view);
             self.notes.extend(advice);
         }
         let target = Target::new(&self.producer, &self.client, &self.store);
         match is_any_new {
-            true => make_sure(&mut self.partitions, &target).await,
+            true => checkpoint(&mut self.partitions, &target).await,
             false => Ok(()),
         }
     }
 
     /// Applies source settings that changed since the last check.
-    async fn follow_settings(&mut self, view: &View) -> Result<(), Error> {
+    async fn sync_settings(&mut self, view: &View) -> Result<(), Error> {
         self.settings
             .retain(|name, _| view.topics.contains_key(name));
         let admin = self.client.admin();
         for (name, known) in &mut self.settings {
             let now = match self.source.settings(name).await {
                 // The topic may have been deleted.
-                Err(Error::Refused { .. }) => continue,
+                Err(Error::Rejected { .. }) => continue,
                 now => now?,
             };
             let notes = settings::change(&admin, name, known, &now).await?;
@@ -119,14 +120,14 @@ impl Mirror {
     pub(crate) fn check_named(&mut self, view: &View) -> Result<(), Error> {
         for pattern in &self.options.exclude {
             let mut names = view.topics.keys();
-            if !names.any(|name| crate::options::fits(pattern, name)) {
+            if !names.any(|name| crate::options::matches_pattern(pattern, name)) {
                 let note = format!("there is no topic {pattern} to exclude");
                 self.notes.push(note);
             }
         }
         for named in &self.options.topics {
             let mut names = view.topics.keys();
-            if !names.any(|name| crate::options::fits(named, name)) {
+            if !names.any(|name| crate::options::matches_pattern(named, name)) {
                 let topic = named.clone();
                 return Err(Error::NoTopic { topic });
             }
@@ -136,85 +137,91 @@ impl Mirror {
 
     /// Drops the state of deleted, recreated and temporarily halted partitions. Those still in the
     /// source are then resumed.
-    async fn let_go(&mut self, view: &View) -> Result<(), Error> {
-        let is_there = |(name, number): &(Arc<str>, i32)| view.has(name, *number);
-        self.absent.retain(is_there);
-        self.left.retain(|key, _| is_there(key));
+    async fn drop_stale_partitions(&mut self, view: &View) -> Result<(), Error> {
+        let is_in_source = |(name, number): &(Arc<str>, i32)| view.has(name, *number);
+        self.absent.retain(is_in_source);
+        self.abandoned.retain(|key, _| is_in_source(key));
         for one in self.partitions.values_mut() {
             let id = view.topics.get(&one.topic).map_or(0, |topic| topic.id);
             if id != 0 && id != one.positions.topic_id {
-                one.halted = Some(Halt::Again("the topic was recreated".to_owned()));
+                one.halted = Some(Halt::Temporary("the topic was recreated".to_owned()));
             }
         }
-        let (mut gone, mut unsure) = (Vec::new(), BTreeSet::new());
+        let (mut gone, mut restarted) = (Vec::new(), BTreeSet::new());
         for (key, one) in &self.partitions {
-            if !is_there(key) {
+            if !is_in_source(key) {
                 let since = self.missing.entry(Arc::clone(&key.0));
-                if since.or_insert_with(Instant::now).elapsed() >= GONE_AFTER {
+                if since.or_insert_with(Instant::now).elapsed() >= DELETED_AFTER {
                     gone.push(key.clone());
-                    let place = format!("{}/{}", key.0, key.1);
+                    let location = format!("{}/{}", key.0, key.1);
                     self.notes.push(format!(
-                        "{place} was deleted in the source; its copy is kept"
+                        "{location} was deleted in the source; its copy is kept"
                     ));
                 }
                 continue;
             }
             self.missing.remove(&key.0);
-            if let (Some(Halt::Again(why)), true) = (&one.halted, one.has_outcome()) {
+            if let (Some(Halt::Temporary(why)), true) = (&one.halted, one.has_outcome()) {
                 tracing::warn!(topic = %key.0, partition = key.1, why, "restarting the copy of a partition");
                 gone.push(key.clone());
-                unsure.insert(key.0.to_string());
+                restarted.insert(key.0.to_string());
             }
         }
         for key in gone {
             if let Some(mut one) = self.partitions.remove(&key) {
                 self.notes.extend(one.take_notes());
-                self.before.add(&one);
+                self.retired_counts.add(&one);
             }
         }
-        self.settle(&unsure).await
+        self.await_stable_ends(&restarted).await
     }
 
     /// Ensures that the target topic exists and starts its available partitions. Returns whether
     /// any started.
     async fn adopt(&mut self, name: &Arc<str>, topic: &Topic) -> Result<bool, Error> {
         let count = topic.leaders.len() as i32;
-        let mut here = self.topic(name, topic).await?;
-        here.partitions.retain(|state| state.partition < count);
-        self.take_up(name, topic, here).await
+        let mut target_topic = self.ensure_topic(name, topic).await?;
+        target_topic
+            .partitions
+            .retain(|state| state.partition < count);
+        self.start_partitions(name, topic, target_topic).await
     }
 
     /// Creates or expands the target topic to match the source, and describes it.
-    async fn topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<TopicDescription, Error> {
+    async fn ensure_topic(
+        &mut self,
+        name: &Arc<str>,
+        topic: &Topic,
+    ) -> Result<TopicDescription, Error> {
         let admin = self.client.admin();
         let count = topic.leaders.len() as i32;
         let is_new = !self.settings.contains_key(name);
         match admin.describe_topic(name).await {
-            Ok(mut here) => {
-                if (here.topic.partitions.len() as i32) < count {
+            Ok(mut target_topic) => {
+                if (target_topic.topic.partitions.len() as i32) < count {
                     admin.add_partitions(name, count, false).await?;
-                    here = admin.describe_topic(name).await?;
+                    target_topic = admin.describe_topic(name).await?;
                 }
                 if is_new {
-                    let there = self.source.settings(name).await?;
-                    let differences = settings::differences(&there, &here.config);
+                    let source_settings = self.source.settings(name).await?;
+                    let differences = settings::differences(&source_settings, &target_topic.config);
                     self.differences.add(name, differences);
-                    self.note_compaction(name, &there);
-                    self.settings.insert(Arc::clone(name), there);
+                    self.note_compaction(name, &source_settings);
+                    self.settings.insert(Arc::clone(name), source_settings);
                 }
-                Ok(here)
+                Ok(target_topic)
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
-                let there = self.source.settings(name).await?;
-                let notes = settings::create(&admin, name, count, &there).await?;
+                let source_settings = self.source.settings(name).await?;
+                let notes = settings::create(&admin, name, count, &source_settings).await?;
                 self.differences.add(name, notes);
                 let ranges = self.source.ranges(name, topic).await.into_iter();
                 let firsts: Vec<_> = ranges
                     .map(|(number, range)| (number, range.start))
                     .collect();
                 self.note_offsets(name, &firsts);
-                self.note_compaction(name, &there);
-                self.settings.insert(Arc::clone(name), there);
+                self.note_compaction(name, &source_settings);
+                self.settings.insert(Arc::clone(name), source_settings);
                 Ok(admin.describe_topic(name).await?)
             }
             Err(error) => Err(error.into()),
@@ -222,26 +229,26 @@ impl Mirror {
     }
 
     /// Starts or resumes the partitions that have a target leader. Returns whether there were any.
-    async fn take_up(
+    async fn start_partitions(
         &mut self,
         name: &Arc<str>,
         topic: &Topic,
-        here: TopicDescription,
+        target_topic: TopicDescription,
     ) -> Result<bool, Error> {
         let topic_id = topic.id;
         let stored = self.checkpoints(&[TopicSelection::all(&**name)]).await?;
         let texts = stored.into_iter().map(|one| (one.partition, one.metadata));
         let stored: HashMap<i32, String> = texts.collect();
         let value = |key: &str| {
-            let entry = here.config.iter().find(|one| one.key == key);
+            let entry = target_topic.config.iter().find(|one| one.key == key);
             entry.map(|one| one.value.as_str())
         };
         let has_times = value("message.timestamp.type") != Some("LogAppendTime");
         let bytes_max = value(MESSAGE_BYTES).and_then(|value| value.parse().ok());
         let mut is_any_new = false;
-        for state in &here.partitions {
+        for state in &target_topic.partitions {
             let key = (Arc::clone(name), state.partition);
-            if self.partitions.contains_key(&key) || self.left.contains_key(&key) {
+            if self.partitions.contains_key(&key) || self.abandoned.contains_key(&key) {
                 continue;
             }
             let known = stored.get(&state.partition);
@@ -252,28 +259,28 @@ impl Mirror {
                 None if end == 0 && self.keeps_offsets => Positions::keeping_offsets(topic_id),
                 None if end == 0 => Positions::begin(topic_id, 0),
                 None => {
-                    let why = format!("{name}/{} is not copied: {NOT_A_COPY}", state.partition);
-                    self.notes.push(why.clone());
-                    self.left.insert(key, why);
+                    let reason = format!("{name}/{} is not copied: {NOT_A_COPY}", state.partition);
+                    self.notes.push(reason.clone());
+                    self.abandoned.insert(key, reason);
                     continue;
                 }
             };
             let mut is_other = ![0, topic_id].contains(&positions.topic_id) && topic_id != 0;
             if topic_id == 0 && positions.has_any() {
                 let leader = topic.leaders[state.partition as usize];
-                let place = (name, state.partition, leader);
+                let location = (name, state.partition, leader);
                 let range = state.log_start_offset..end;
-                match self.identify(place, &positions, range).await? {
+                match self.identify(location, &positions, range).await? {
                     Comparison::Same => {}
                     Comparison::Other => is_other = true,
                     Comparison::Shorter => {
-                        let why = shorter(positions.source);
-                        let why = format!(
-                            "{name}/{} is no longer being copied: {why}",
+                        let reason = truncated_message(positions.source);
+                        let reason = format!(
+                            "{name}/{} is no longer being copied: {reason}",
                             state.partition
                         );
-                        self.notes.push(why.clone());
-                        self.left.insert(key, why);
+                        self.notes.push(reason.clone());
+                        self.abandoned.insert(key, reason);
                         continue;
                     }
                 }
@@ -286,14 +293,14 @@ impl Mirror {
                 positions = Positions::begin(topic_id, end);
             }
             positions.topic_id = topic_id;
-            if positions.keeps_offsets && end < positions.here {
+            if positions.keeps_offsets && end < positions.target {
                 // The target partition was truncated.
-                (positions.source, positions.here) = (end, end);
+                (positions.source, positions.target) = (end, end);
             }
-            let written = match end > positions.here {
+            let written = match end > positions.target {
                 true => {
-                    let written = Written::new(positions.here, end, has_times);
-                    let from = positions.here.max(state.log_start_offset);
+                    let written = UncheckpointedRecords::new(positions.target, end, has_times);
+                    let from = positions.target.max(state.log_start_offset);
                     let read = read(&self.client, name, state.partition, from, written).await?;
                     if read.is_none() {
                         continue;
@@ -323,35 +330,40 @@ impl Mirror {
     }
 
     /// Returns the topics with a recent checkpoint.
-    async fn unsettled(&self) -> Result<BTreeSet<String>, Error> {
+    async fn recently_copied(&self) -> Result<BTreeSet<String>, Error> {
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH);
-        let recent_ms = now_ms.unwrap_or_default().saturating_sub(SETTLED_AFTER);
+        let recent_ms = now_ms
+            .unwrap_or_default()
+            .saturating_sub(RECENT_CHECKPOINT_AGE);
         let recent_ms = recent_ms.as_millis() as i64;
         let mut recent = self.checkpoints(&[]).await?;
         // Skip deleted topics, which have no name, and unselected topics, which may already have
         // their own producers.
         recent.retain(|one| {
-            let takes = !one.topic.is_empty() && self.options.takes(&one.topic, false);
+            let takes = !one.topic.is_empty() && self.options.includes(&one.topic, false);
             takes && one.committed_at_ms >= Some(recent_ms)
         });
         Ok(recent.into_iter().map(|one| one.topic).collect())
     }
 
     /// Waits until these topics do not grow any more.
-    async fn settle(&self, topics: &BTreeSet<String>) -> Result<(), Error> {
+    async fn await_stable_ends(&self, topics: &BTreeSet<String>) -> Result<(), Error> {
         let admin = self.client.admin();
         let mut ends = Vec::new();
-        for _ in 0..SETTLE_MAX {
-            let asked = topics.iter().map(|topic| admin.describe_topic(topic));
-            let told = stream::iter(asked).buffered(SETTLE_AT_ONCE);
-            let told: Vec<_> = told.collect().await;
-            let states = told.into_iter().flatten().flat_map(|one| one.partitions);
+        for _ in 0..STABLE_CHECKS_MAX {
+            let requests = topics.iter().map(|topic| admin.describe_topic(topic));
+            let responses = stream::iter(requests).buffered(CONCURRENT_CHECKS);
+            let responses: Vec<_> = responses.collect().await;
+            let states = responses
+                .into_iter()
+                .flatten()
+                .flat_map(|one| one.partitions);
             let now: Vec<_> = states.map(|one| one.high_watermark).collect();
             if now == ends || self.stop.load(Ordering::Relaxed) {
                 break;
             }
             ends = now;
-            sleep(SETTLE).await;
+            sleep(STABLE_PERIOD).await;
         }
         Ok(())
     }
@@ -364,14 +376,14 @@ async fn read(
     topic: &str,
     partition: i32,
     mut from: i64,
-    mut written: Written,
-) -> Result<Option<Written>, Error> {
+    mut written: UncheckpointedRecords,
+) -> Result<Option<UncheckpointedRecords>, Error> {
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     consumer
         .assign(topic, partition, Position::Offset(from))
         .await?;
     while from < written.end() {
-        let Ok(batch) = timeout(RECORD_WITHIN, consumer.recv_batch()).await else {
+        let Ok(batch) = timeout(READ_TIMEOUT, consumer.recv_batch()).await else {
             return Ok(None);
         };
         let batch = batch?;

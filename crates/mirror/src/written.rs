@@ -8,7 +8,7 @@ use timberline_record::Record;
 
 /// Target records after the last checkpoint of a crashed mirror. Matching source records are not
 /// copied again.
-pub(crate) struct Written {
+pub(crate) struct UncheckpointedRecords {
     /// The target offset of the next unmatched record.
     next: i64,
     /// The target's end offset.
@@ -19,10 +19,10 @@ pub(crate) struct Written {
     with_times: bool,
 }
 
-impl Written {
+impl UncheckpointedRecords {
     /// Covers the range from the checkpoint `next` to the target's `end`.
-    pub(crate) fn new(next: i64, end: i64, with_times: bool) -> Written {
-        Written {
+    pub(crate) fn new(next: i64, end: i64, with_times: bool) -> UncheckpointedRecords {
+        UncheckpointedRecords {
             next,
             end,
             records: VecDeque::new(),
@@ -103,8 +103,8 @@ mod tests {
         }
     }
 
-    fn written(log_start: i64, values: &[&str]) -> Written {
-        let mut written = Written::new(10, 14, true);
+    fn written(log_start: i64, values: &[&str]) -> UncheckpointedRecords {
+        let mut written = UncheckpointedRecords::new(10, 14, true);
         for (offset, value) in (log_start.max(10)..).zip(values) {
             let value = Bytes::copy_from_slice(value.as_bytes());
             written.add(offset, None, Some(&value), 5);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_here_is_not_copied_again() {
+    fn records_deleted_in_the_target_are_not_copied_again() {
         let mut written = written(12, &["c", "d"]);
         assert_eq!((written.next_record(), written.end()), (Some(12), 14));
         let taken = ["a", "b", "c", "d", "e"].map(|value| written.take(&record(value, 5)));

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_comes_back_whole_or_not_at_all() {
+    fn entries_round_trip_and_truncation_is_detected() {
         let long = vec![7; 20_000];
         for (key, value) in [
             (&b""[..], None),

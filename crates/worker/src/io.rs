@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 
 /// A command from the worker to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum TaskCommand {
     Run,
     /// Take a checkpoint and exit, keeping the local store for the next start.
     Stop,
@@ -20,17 +20,17 @@ pub(crate) enum Order {
 #[derive(Clone)]
 pub(crate) struct Io {
     pub(crate) runtime: Handle,
-    pub(crate) orders: watch::Receiver<Order>,
+    pub(crate) commands: watch::Receiver<TaskCommand>,
 }
 
 impl Io {
     /// Blocks until the future is ready.
     pub(crate) fn wait<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let mut orders = self.orders.clone();
+        let mut commands = self.commands.clone();
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                _ = orders.wait_for(|_| false) => Err(Error::Stopped),
+                _ = commands.wait_for(|_| false) => Err(Error::Stopped),
                 output = future => Ok(output),
             }
         })
@@ -38,20 +38,20 @@ impl Io {
 
     /// Like [`wait`](Self::wait), but also ends on a stop request.
     pub(crate) fn wait_running<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        let mut orders = self.orders.clone();
+        let mut commands = self.commands.clone();
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                _ = orders.wait_for(|order| *order != Order::Run) => Err(Error::Stopped),
+                _ = commands.wait_for(|command| *command != TaskCommand::Run) => Err(Error::Stopped),
                 output = future => Ok(output),
             }
         })
     }
 
-    pub(crate) fn order(&self) -> Order {
-        match self.orders.has_changed() {
-            Ok(_) => *self.orders.borrow(),
-            Err(_) => Order::Stop,
+    pub(crate) fn command(&self) -> TaskCommand {
+        match self.commands.has_changed() {
+            Ok(_) => *self.commands.borrow(),
+            Err(_) => TaskCommand::Stop,
         }
     }
 }

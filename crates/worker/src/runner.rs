@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use timberline_client::{Consumer, ConsumerOptions, Isolation, Position, RecordBatch, TopicId};
 
 use crate::error::{Error, Result};
-use crate::io::{Io, Order};
+use crate::io::{Io, TaskCommand};
 use crate::metrics::Recorder;
 use crate::output::{Member, Output};
 use crate::task::{Setup, Task};
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// Interval between advances of an idle partition's watermark. Each queries the leader.
 const IDLE_STEP: Duration = Duration::from_millis(500);
 /// Records and timers processed between checks of the clock and the worker's commands.
-const STEPS: u32 = 16;
+const STEPS_PER_CHECK: u32 = 16;
 const PREFETCH_BYTES: usize = 4 << 20;
 const CACHE_BYTES_MIN: usize = 64 << 10;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -81,8 +81,8 @@ struct Runner<'a, O> {
     records: u64,
     /// Idle time, and the part not yet applied to the watermark. Counted in ticks, so that a
     /// process pause adds nothing.
-    quiet: Duration,
-    quiet_unused: Duration,
+    idle_time: Duration,
+    unapplied_idle_time: Duration,
     /// Whether a checkpoint has committed progress or found no records left to read.
     has_progressed: bool,
 }
@@ -128,8 +128,8 @@ impl<'a, O> Runner<'a, O> {
             checkpoint_due: Instant::now() + options.checkpoint_interval,
             steps: 0,
             records: 0,
-            quiet: Duration::ZERO,
-            quiet_unused: Duration::ZERO,
+            idle_time: Duration::ZERO,
+            unapplied_idle_time: Duration::ZERO,
             has_progressed: false,
         })
     }
@@ -144,7 +144,7 @@ impl<'a, O> Runner<'a, O> {
         // start another.
         self.io.wait(async {})?;
         self.checkpoint()?;
-        if self.io.order() == Order::Release {
+        if self.io.command() == TaskCommand::Release {
             self.task.release();
         }
         Ok(())
@@ -163,7 +163,7 @@ impl<'a, O> Runner<'a, O> {
                 Ok(batch) => self.process(&batch?)?,
                 Err(_) => self.idle(wait)?,
             }
-            self.look_up()?;
+            self.periodic_check()?;
         }
     }
 
@@ -172,7 +172,7 @@ impl<'a, O> Runner<'a, O> {
         for record in batch.records() {
             self.task.record(&record?, now_ms)?;
             self.records += 1;
-            (self.quiet, self.quiet_unused) = (Duration::ZERO, Duration::ZERO);
+            (self.idle_time, self.unapplied_idle_time) = (Duration::ZERO, Duration::ZERO);
             self.step()?;
             self.fire_timers()?;
         }
@@ -193,15 +193,15 @@ impl<'a, O> Runner<'a, O> {
         };
         // While the partition has no leader, producers hold their records back.
         if self.consumer.outages().borrow().is_some() || !self.task.has_timers()? {
-            (self.quiet, self.quiet_unused) = (Duration::ZERO, Duration::ZERO);
+            (self.idle_time, self.unapplied_idle_time) = (Duration::ZERO, Duration::ZERO);
             return Ok(());
         }
-        self.quiet += waited;
-        self.quiet_unused += waited;
-        if self.quiet < idle_after || self.quiet_unused < IDLE_STEP {
+        self.idle_time += waited;
+        self.unapplied_idle_time += waited;
+        if self.idle_time < idle_after || self.unapplied_idle_time < IDLE_STEP {
             return Ok(());
         }
-        let passed = std::mem::take(&mut self.quiet_unused);
+        let passed = std::mem::take(&mut self.unapplied_idle_time);
         // Advancing past unread records, including those of open transactions, would make them
         // late.
         let end = offset_of(
@@ -211,7 +211,7 @@ impl<'a, O> Runner<'a, O> {
             self.io,
         )?;
         if end <= self.task.offset() {
-            self.task.pass(passed, now_ms());
+            self.task.advance_idle(passed, now_ms());
             self.fire_timers()?;
         }
         Ok(())
@@ -223,17 +223,17 @@ impl<'a, O> Runner<'a, O> {
             self.checkpoint()?;
         }
         self.steps += 1;
-        match self.steps >= STEPS {
-            true => self.look_up(),
+        match self.steps >= STEPS_PER_CHECK {
+            true => self.periodic_check(),
             false => Ok(()),
         }
     }
 
-    fn look_up(&mut self) -> Result<()> {
+    fn periodic_check(&mut self) -> Result<()> {
         self.steps = 0;
         self.cache_bytes = cache_share(self.shared);
         self.report();
-        if self.io.order() != Order::Run {
+        if self.io.command() != TaskCommand::Run {
             return Err(Error::Stopped);
         }
         match Instant::now() >= self.checkpoint_due {

@@ -185,8 +185,8 @@ impl<O> Task<O> {
     }
 
     /// Advances the watermark by idle time.
-    pub(crate) fn pass(&mut self, idle: Duration, now_ms: i64) {
-        self.scope.watermark.pass(idle, now_ms);
+    pub(crate) fn advance_idle(&mut self, idle: Duration, now_ms: i64) {
+        self.scope.watermark.advance_idle(idle, now_ms);
     }
 
     /// Whether memory use requires a checkpoint.

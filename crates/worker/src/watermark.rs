@@ -43,7 +43,7 @@ impl Watermark {
     }
 
     /// Advances event time in an idle partition.
-    pub(crate) fn pass(&mut self, idle: Duration, now_ms: i64) {
+    pub(crate) fn advance_idle(&mut self, idle: Duration, now_ms: i64) {
         self.raise(self.ms.saturating_add(millis(idle)), now_ms);
     }
 
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_ahead_does_not_take_it_along() {
+    fn far_future_events_do_not_advance_the_watermark() {
         let mut watermark = watermark();
         watermark.observe(50, 1_000);
         assert!(!watermark.observe(1_101, 1_000));
@@ -104,9 +104,9 @@ mod tests {
     fn idle_time_passes_up_to_the_clock() {
         let mut watermark = watermark();
         watermark.observe(50, 1_000);
-        watermark.pass(Duration::from_millis(500), 1_000);
+        watermark.advance_idle(Duration::from_millis(500), 1_000);
         assert_eq!(watermark.ms, 540);
-        watermark.pass(Duration::MAX, 1_000);
+        watermark.advance_idle(Duration::MAX, 1_000);
         assert_eq!(watermark.ms, 990);
     }
 }

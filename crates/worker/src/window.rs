@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_out_of_range_are_refused() {
+    fn sizes_out_of_range_are_rejected() {
         for (size, slide) in [(0, 0), (5, 10), (1_001, 1), (u64::MAX, u64::MAX)] {
             assert!(sliding(size, slide).check().is_err(), "{size} {slide}");
         }

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::{Error, Result};
-use crate::io::{Io, Order};
+use crate::io::{Io, TaskCommand};
 use crate::job::Job;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -164,7 +164,7 @@ struct Supervisor<O> {
     consumer: GroupConsumer,
     /// The running threads. Dropping a sender makes its thread exit as soon as possible, without a
     /// checkpoint.
-    threads: BTreeMap<i32, Option<watch::Sender<Order>>>,
+    threads: BTreeMap<i32, Option<watch::Sender<TaskCommand>>>,
     is_stopping: bool,
     /// The first error.
     failure: Option<Error>,
@@ -192,7 +192,7 @@ impl<O: 'static> Supervisor<O> {
                 polled = self.consumer.recv_batch(), if is_member => {
                     if let Err(error) = polled && ends_membership(&error) {
                         is_member = false;
-                        self.threads.values_mut().for_each(|orders| *orders = None);
+                        self.threads.values_mut().for_each(|commands| *commands = None);
                         self.fail(error.into());
                     }
                 }
@@ -225,14 +225,14 @@ impl<O: 'static> Supervisor<O> {
         let held = assigned.into_iter().chain(self.consumer.starting());
         let held: BTreeSet<i32> = held.map(|one| one.partition).collect();
         self.shared.partitions.store(held.len(), Ordering::Relaxed);
-        for (partition, orders) in &self.threads {
-            let order = match (held.contains(partition), self.is_stopping) {
-                (false, _) => Order::Release,
-                (true, true) => Order::Stop,
+        for (partition, commands) in &self.threads {
+            let command = match (held.contains(partition), self.is_stopping) {
+                (false, _) => TaskCommand::Release,
+                (true, true) => TaskCommand::Stop,
                 (true, false) => continue,
             };
-            if let Some(orders) = orders {
-                orders.send_replace(order);
+            if let Some(commands) = commands {
+                commands.send_replace(command);
             }
         }
         for partition in held {
@@ -261,10 +261,10 @@ impl<O: 'static> Supervisor<O> {
     }
 
     fn start(&mut self, partition: i32, ending: mpsc::UnboundedSender<Ended>) -> Result<()> {
-        let (sender, orders) = watch::channel(Order::Run);
+        let (sender, commands) = watch::channel(TaskCommand::Run);
         let io = Io {
             runtime: Handle::current(),
-            orders,
+            commands,
         };
         let (shared, metrics) = (Arc::clone(&self.shared), self.metrics.clone());
         let work = move || {

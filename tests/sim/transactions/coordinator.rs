@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use timberline_state::machine::{Now, Runner};
-use timberline_state::transactions::Transactions as Rules;
+use timberline_state::transactions::Transactions as CoreConfig;
 use timberline_state::transactions::api::{Call, Effect, EndOfTransaction, Input, Settings};
 use timberline_state::transactions::bugs::Bug;
 use timberline_storage::Marker;
@@ -24,7 +24,7 @@ const FIRST_ID: i64 = 1 << 40;
 pub(super) struct Coordinator {
     settings: Arc<Settings>,
     life: u64,
-    runner: Option<Runner<Rules>>,
+    runner: Option<Runner<CoreConfig>>,
     /// Records.
     log: Vec<Vec<u8>>,
     flying: Option<Vec<Vec<u8>>>,
@@ -75,7 +75,7 @@ impl World {
     pub(super) fn rise(&mut self) {
         let now = self.now_of_coordinator();
         let coordinator = &mut self.transactions.coordinator;
-        let mut rules = Rules::new(Arc::clone(&coordinator.settings));
+        let mut rules = CoreConfig::new(Arc::clone(&coordinator.settings));
         for record in &coordinator.log {
             // An injected bug may leave inconsistent records.
             let _ = rules.replay(record);

@@ -7,23 +7,23 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use timberline_proto::error::Reason;
 
-use super::{ANSWER_WITHIN, Client, leader_hint, timed_out};
+use super::{Client, QUICK_CALL_TIMEOUT, leader_hint, timed_out};
 use crate::backoff::Backoff;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 
 /// How long brokers must report a previously seen topic as unknown before it counts as deleted.
-const DENIED_FOR: Duration = Duration::from_secs(5);
+const NOT_FOUND_PERIOD: Duration = Duration::from_secs(5);
 /// How many such reports are needed. Each retry goes to another broker if possible, because any
 /// broker may be lagging.
-const DENIALS_MIN: u32 = 3;
+const NOT_FOUND_COUNT_MIN: u32 = 3;
 
 /// A call's name and retry policy.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
     name: &'static str,
     /// Whether the call is cheap and fails over after a short timeout.
-    is_soon: bool,
+    is_quick: bool,
     topic: Option<&'a str>,
 }
 
@@ -32,22 +32,22 @@ impl<'a> Call<'a> {
     pub(crate) fn long(name: &'static str) -> Call<'a> {
         Call {
             name,
-            is_soon: false,
+            is_quick: false,
             topic: None,
         }
     }
 
     /// A cheap call with a short initial timeout.
-    pub(crate) fn soon(name: &'static str) -> Call<'a> {
+    pub(crate) fn quick(name: &'static str) -> Call<'a> {
         Call {
-            is_soon: true,
+            is_quick: true,
             ..Call::long(name)
         }
     }
 
     /// Sets the call's topic. If the client has seen the topic, a single `UNKNOWN_TOPIC` error is
     /// not trusted.
-    pub(crate) fn about(self, topic: &'a str) -> Call<'a> {
+    pub(crate) fn for_topic(self, topic: &'a str) -> Call<'a> {
         Call {
             topic: Some(topic),
             ..self
@@ -56,22 +56,22 @@ impl<'a> Call<'a> {
 }
 
 /// The result of one attempt. The caller stores the response.
-type Asked = std::result::Result<(), tonic::Status>;
-type Ask<'a> = dyn Fn(Connection) -> BoxFuture<'a, Asked> + Sync + 'a;
+type AttemptResult = std::result::Result<(), tonic::Status>;
+type Attempt<'a> = dyn Fn(Connection) -> BoxFuture<'a, AttemptResult> + Sync + 'a;
 
 /// Tracks how often and for how long brokers have reported a topic as unknown.
 #[derive(Debug, Default)]
-struct Denials {
+struct NotFoundReports {
     count: u32,
     since: Option<Instant>,
 }
 
-impl Denials {
+impl NotFoundReports {
     /// Records a report. Returns true once the topic counts as deleted.
     fn add(&mut self) -> bool {
         self.count += 1;
         let since = *self.since.get_or_insert_with(Instant::now);
-        self.count >= DENIALS_MIN && since.elapsed() >= DENIED_FOR
+        self.count >= NOT_FOUND_COUNT_MIN && since.elapsed() >= NOT_FOUND_PERIOD
     }
 }
 
@@ -91,7 +91,7 @@ impl Client {
     }
 
     /// Like [`call`](Self::call), for cheap requests: fails over after a short timeout.
-    pub(crate) async fn call_soon<T, F>(
+    pub(crate) async fn quick_call<T, F>(
         &self,
         what: &'static str,
         make: impl Fn(Connection) -> F + Sync,
@@ -100,7 +100,7 @@ impl Client {
         T: Send,
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        self.make_call(Call::soon(what), make).await
+        self.make_call(Call::quick(what), make).await
     }
 
     /// Makes a call with the given retry policy.
@@ -113,31 +113,31 @@ impl Client {
         T: Send,
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let answer = Mutex::new(None);
-        let ask = |connection: Connection| -> BoxFuture<'_, Asked> {
-            let asked = make(connection);
+        let response = Mutex::new(None);
+        let attempt = |connection: Connection| -> BoxFuture<'_, AttemptResult> {
+            let used = make(connection);
             Box::pin(async {
-                let answered = asked.await?;
-                *answer.lock() = Some(answered.into_inner());
+                let received = used.await?;
+                *response.lock() = Some(received.into_inner());
                 Ok(())
             })
         };
-        self.repeat(call, &ask).await?;
-        answer.into_inner().ok_or_else(|| Error::Protocol {
+        self.retry(call, &attempt).await?;
+        response.into_inner().ok_or_else(|| Error::Protocol {
             message: format!("{} returned no response", call.name),
         })
     }
 
     /// The non-generic retry loop shared by all calls.
-    fn repeat<'a>(&'a self, call: Call<'a>, ask: &'a Ask<'a>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.repeat_unboxed(call, ask))
+    fn retry<'a>(&'a self, call: Call<'a>, attempt: &'a Attempt<'a>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.retry_unboxed(call, attempt))
     }
 
-    async fn repeat_unboxed(&self, call: Call<'_>, ask: &Ask<'_>) -> Result<()> {
+    async fn retry_unboxed(&self, call: Call<'_>, attempt: &Attempt<'_>) -> Result<()> {
         let options = self.options();
         let deadline = Instant::now() + options.request_timeout;
-        let mut patience = match call.is_soon {
-            true => ANSWER_WITHIN,
+        let mut timeout = match call.is_quick {
+            true => QUICK_CALL_TIMEOUT,
             false => options.request_timeout,
         };
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
@@ -145,9 +145,9 @@ impl Client {
         let mut others = self.addresses().len() - 1;
         // The broker named by the last leader hint.
         let mut named: Option<String> = None;
-        let mut denials = Denials::default();
+        let mut denials = NotFoundReports::default();
         // The last broker error, which is more informative than a timeout.
-        let mut refused: Option<String> = None;
+        let mut last_rejection: Option<String> = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let connection = async {
@@ -156,39 +156,41 @@ impl Client {
                     None => self.control().await,
                 }
             };
-            let (error, asked) = match tokio::time::timeout(left.min(patience), connection).await {
+            let (error, used) = match tokio::time::timeout(left.min(timeout), connection).await {
                 Ok(Ok(connection)) => {
                     let left = deadline.saturating_duration_since(Instant::now());
-                    let answer = ask(connection.clone());
-                    let error = match tokio::time::timeout(left.min(patience), answer).await {
+                    let response = attempt(connection.clone());
+                    let error = match tokio::time::timeout(left.min(timeout), response).await {
                         Ok(Ok(())) => return Ok(()),
                         Ok(Err(status)) => Error::from_status(connection.address(), &status),
-                        Err(_) => timed_out(call.name, left.min(patience)),
+                        Err(_) => timed_out(call.name, left.min(timeout)),
                     };
                     (error, Some(connection))
                 }
                 Ok(Err(error)) => (error, None),
-                Err(_) => (timed_out(call.name, left.min(patience)), None),
+                Err(_) => (timed_out(call.name, left.min(timeout)), None),
             };
-            let goes_on = error.is_retriable() || self.doubts(call, &error, &mut denials);
+            let should_retry =
+                error.is_retriable() || self.needs_confirmation(call, &error, &mut denials);
             // Another broker may be reachable or have newer metadata.
-            if let Some(connection) = asked.filter(|_| goes_on) {
-                self.give_up(&connection).await;
+            if let Some(connection) = used.filter(|_| should_retry) {
+                self.discard_connection(&connection).await;
             }
             if Instant::now() >= deadline {
                 return Err(match error {
                     Error::Timeout { .. } => {
-                        let why = refused.map_or_else(String::new, |why| format!(" ({why})"));
-                        timed_out(&format!("{}{why}", call.name), options.request_timeout)
+                        let cause =
+                            last_rejection.map_or_else(String::new, |cause| format!(" ({cause})"));
+                        timed_out(&format!("{}{cause}", call.name), options.request_timeout)
                     }
                     error => error,
                 });
             }
             if let Error::Api(api) = &error {
-                refused = Some(api.message.clone());
+                last_rejection = Some(api.message.clone());
             }
             if matches!(error, Error::Timeout { .. }) {
-                patience = patience.saturating_mul(2);
+                timeout = timeout.saturating_mul(2);
             }
             let (hint, at_least) = match &error {
                 Error::Api(api) => (leader_hint(api), api.retry_after.unwrap_or_default()),
@@ -202,7 +204,7 @@ impl Client {
                 false => at_least.max(backoff.next_pause()),
             };
             named = hint.map(|hint| hint.address);
-            if !goes_on || Instant::now() + wait >= deadline {
+            if !should_retry || Instant::now() + wait >= deadline {
                 return Err(error);
             }
             tokio::time::sleep(wait).await;
@@ -211,7 +213,12 @@ impl Client {
 
     /// Whether an unknown-topic or unknown-partition error may come from a lagging broker and
     /// should be confirmed with others.
-    fn doubts(&self, call: Call<'_>, error: &Error, denials: &mut Denials) -> bool {
+    fn needs_confirmation(
+        &self,
+        call: Call<'_>,
+        error: &Error,
+        denials: &mut NotFoundReports,
+    ) -> bool {
         let Some(topic) = call.topic else {
             return false;
         };
@@ -227,7 +234,7 @@ impl Client {
         if cache.has_seen(topic) && !denials.add() {
             return true;
         }
-        cache.forget(topic);
+        cache.evict(topic);
         false
     }
 }

@@ -9,37 +9,37 @@ use futures::future::join_all;
 use timberline_proto::error::Reason;
 use timberline_proto::v1;
 
-use super::{ANSWER_WITHIN, Client, is_misdirected, leader_hint, timed_out};
+use super::{Client, QUICK_CALL_TIMEOUT, is_misdirected, leader_hint, timed_out};
 use crate::admin::{offset_info, offsets_item};
 use crate::backoff::Backoff;
 use crate::consumer::Position;
-use crate::error::{Error, Result, is_denial};
+use crate::error::{Error, Result, is_not_found};
 use crate::metadata::TopicView;
 use crate::types::OffsetInfo;
 
 /// Minimum attempts: one for the cached leader and one for its successor.
-const ROUNDS_MIN: usize = 2;
+const ATTEMPTS_MIN: usize = 2;
 
 /// An offset lookup in progress for one topic.
-pub(crate) struct Finding<'a> {
+pub(crate) struct OffsetLookup<'a> {
     client: &'a Client,
     topic: &'a str,
     /// Identifies the topic in requests, by name or ID.
-    by: v1::TopicRef,
+    topic_ref: v1::TopicRef,
     items: &'a [(i32, Position)],
     view: Arc<TopicView>,
     /// Indexes of unresolved items, each with its last error.
-    open: BTreeMap<usize, Option<Error>>,
+    pending: BTreeMap<usize, Option<Error>>,
     /// Leader hints by partition.
     hints: HashMap<i32, String>,
     /// Timeout for each request to a leader.
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// An item's index and its result.
 pub(crate) type LocatedOffset = (usize, Result<OffsetInfo>);
 
-impl<'a> Finding<'a> {
+impl<'a> OffsetLookup<'a> {
     /// Starts a lookup. `topic` is used to find the leaders, and `by` identifies the topic in
     /// requests.
     ///
@@ -50,28 +50,28 @@ impl<'a> Finding<'a> {
         topic: &'a str,
         by: v1::TopicRef,
         items: &'a [(i32, Position)],
-    ) -> Result<Finding<'a>> {
-        Ok(Finding {
+    ) -> Result<OffsetLookup<'a>> {
+        Ok(OffsetLookup {
             view: client.topic(topic).await?,
             client,
             topic,
-            by,
+            topic_ref: by,
             items,
-            open: (0..items.len()).map(|at| (at, None)).collect(),
+            pending: (0..items.len()).map(|at| (at, None)).collect(),
             hints: HashMap::new(),
-            patience: ANSWER_WITHIN.min(client.options().request_timeout),
+            timeout: QUICK_CALL_TIMEOUT.min(client.options().request_timeout),
         })
     }
 
     /// Whether any item is unresolved.
-    pub(crate) fn is_open(&self) -> bool {
-        !self.open.is_empty()
+    pub(crate) fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Requests all unresolved items and returns the final results.
-    pub(crate) async fn round(&mut self) -> Vec<LocatedOffset> {
+    pub(crate) async fn attempt(&mut self) -> Vec<LocatedOffset> {
         let mut by_leader: BTreeMap<Option<String>, Vec<usize>> = BTreeMap::new();
-        for &at in self.open.keys() {
+        for &at in self.pending.keys() {
             let partition = self.items[at].0;
             let known = usize::try_from(partition).ok();
             let known = known.and_then(|number| self.view.leaders.get(number)?.as_deref());
@@ -82,21 +82,21 @@ impl<'a> Finding<'a> {
         }
         self.hints.clear();
         let this = &*self;
-        let asked = by_leader.into_iter().map(|(leader, places)| async move {
-            let answer = this.ask(leader.as_deref(), &places).await;
-            (places, answer)
+        let requested = by_leader.into_iter().map(|(leader, indexes)| async move {
+            let response = this.request(leader.as_deref(), &indexes).await;
+            (indexes, response)
         });
-        let answers = join_all(asked).await;
+        let responses = join_all(requested).await;
         let mut found = Vec::new();
         let mut known = None;
-        for (places, answer) in answers {
-            let results = match answer {
+        for (indexes, response) in responses {
+            let results = match response {
                 Ok(results) => results,
-                Err(error) => vec![Err(error); places.len()],
+                Err(error) => vec![Err(error); indexes.len()],
             };
-            for (at, result) in places.into_iter().zip(results) {
-                if let Some(last) = self.judge(at, result, &mut known).await {
-                    self.open.remove(&at);
+            for (at, result) in indexes.into_iter().zip(results) {
+                if let Some(last) = self.final_result(at, result, &mut known).await {
+                    self.pending.remove(&at);
                     found.push((at, last));
                 }
             }
@@ -104,8 +104,8 @@ impl<'a> Finding<'a> {
         found
     }
 
-    /// Returns the result if it is final. For `known`, see [`Finding::is_denied`].
-    async fn judge(
+    /// Returns the result if it is final. For `known`, see [`OffsetLookup::is_confirmed_missing`].
+    async fn final_result(
         &mut self,
         at: usize,
         result: Result<OffsetInfo>,
@@ -117,7 +117,9 @@ impl<'a> Finding<'a> {
         };
         let partition = self.items[at].0;
         let is_last = match &error {
-            Error::Api(api) if is_denial(api) => self.is_denied(partition, known).await,
+            Error::Api(api) if is_not_found(api) => {
+                self.is_confirmed_missing(partition, known).await
+            }
             Error::Api(api) => {
                 let hint = leader_hint(api);
                 self.hints
@@ -129,23 +131,23 @@ impl<'a> Finding<'a> {
         if is_last {
             return Some(Err(error));
         }
-        self.open.insert(at, Some(error));
+        self.pending.insert(at, Some(error));
         None
     }
 
     /// Checks the metadata to confirm that a partition does not exist, because the queried broker
     /// may be lagging. `known` caches the partition count for this attempt (0 if the topic is
     /// missing).
-    async fn is_denied(&self, partition: i32, known: &mut Option<usize>) -> bool {
+    async fn is_confirmed_missing(&self, partition: i32, known: &mut Option<usize>) -> bool {
         let number = usize::try_from(partition).unwrap_or(usize::MAX);
         match *known {
             Some(0) => return true,
             Some(count) if number < count => return false,
-            _ => self.client.doubt_topic(self.topic),
+            _ => self.client.invalidate_topic(self.topic),
         }
         match self.client.topic_with(self.topic, partition).await {
             Ok(view) => {
-                let is_other = matches!(&self.by.r#ref, Some(v1::topic_ref::Ref::Id(id)) if view.info.topic_id.0[..] != id[..]);
+                let is_other = matches!(&self.topic_ref.r#ref, Some(v1::topic_ref::Ref::Id(id)) if view.info.topic_id.0[..] != id[..]);
                 *known = Some(if is_other { 0 } else { view.leaders.len() });
                 is_other
             }
@@ -159,19 +161,19 @@ impl<'a> Finding<'a> {
     }
 
     /// Marks an item as unresolved again, despite a final error.
-    pub(crate) fn ask_again(&mut self, at: usize, answer: Error) {
-        self.open.insert(at, Some(answer));
+    pub(crate) fn retry_item(&mut self, at: usize, response: Error) {
+        self.pending.insert(at, Some(response));
     }
 
     /// Refreshes the leaders for the next attempt.
     ///
     /// # Errors
     /// Fetching metadata fails.
-    pub(crate) async fn look_again(&mut self) -> Result<()> {
+    pub(crate) async fn refresh_leaders(&mut self) -> Result<()> {
         let is_slow = |error: &Option<Error>| matches!(error, Some(Error::Timeout { .. }));
-        if self.open.values().any(is_slow) {
+        if self.pending.values().any(is_slow) {
             let longest = self.client.options().request_timeout;
-            self.patience = self.patience.saturating_mul(2).min(longest);
+            self.timeout = self.timeout.saturating_mul(2).min(longest);
         }
         if self.hints.is_empty() {
             self.view = self.client.fetch_topic(self.topic).await?;
@@ -181,7 +183,7 @@ impl<'a> Finding<'a> {
 
     /// Drains the unresolved items with their last errors.
     pub(crate) fn problems(&mut self) -> impl Iterator<Item = (usize, Error)> {
-        let open = std::mem::take(&mut self.open).into_iter();
+        let open = std::mem::take(&mut self.pending).into_iter();
         open.map(|(at, error)| {
             let nothing = || timed_out("ListOffsets", Duration::ZERO);
             (at, error.unwrap_or_else(nothing))
@@ -189,52 +191,57 @@ impl<'a> Finding<'a> {
     }
 
     /// Requests these items from `leader`, or from any broker if `None`.
-    async fn ask(&self, leader: Option<&str>, places: &[usize]) -> Result<Vec<Result<OffsetInfo>>> {
+    async fn request(
+        &self,
+        leader: Option<&str>,
+        indexes: &[usize],
+    ) -> Result<Vec<Result<OffsetInfo>>> {
         let client = self.client;
-        let items = places.iter().map(|&at| self.items[at]);
-        let questions = items.map(|(partition, at)| offsets_item(self.by.clone(), partition, at));
+        let items = indexes.iter().map(|&at| self.items[at]);
+        let queries =
+            items.map(|(partition, at)| offsets_item(self.topic_ref.clone(), partition, at));
         let request = v1::ListOffsetsRequest {
-            items: questions.collect(),
+            items: queries.collect(),
         };
-        let ask = async {
+        let call = async {
             let connection = match leader {
                 Some(address) => client.leader(address).await?,
                 None => client.control().await?,
             };
             match connection.consumer().list_offsets(request).await {
-                Ok(answer) => Ok((answer.into_inner(), connection)),
+                Ok(response) => Ok((response.into_inner(), connection)),
                 Err(status) => {
                     let error = Error::from_status(connection.address(), &status);
                     if error.is_retriable() {
-                        client.give_up(&connection).await;
+                        client.discard_connection(&connection).await;
                     }
                     Err(error)
                 }
             }
         };
-        let Ok(answer) = tokio::time::timeout(self.patience, ask).await else {
+        let Ok(response) = tokio::time::timeout(self.timeout, call).await else {
             if let Some(address) = leader {
-                client.shun(address);
+                client.mark_failed(address);
                 client.inner.leaders.lock().await.remove(address);
             }
             let at = leader.map(|address| format!(" at {address}"));
             let what = format!("ListOffsets{}", at.unwrap_or_default());
-            return Err(timed_out(&what, self.patience));
+            return Err(timed_out(&what, self.timeout));
         };
-        let (v1::ListOffsetsResponse { results, .. }, connection) = answer?;
-        if results.len() != places.len() {
-            let (told, asked) = (results.len(), places.len());
+        let (v1::ListOffsetsResponse { results, .. }, connection) = response?;
+        if results.len() != indexes.len() {
+            let (received, requested) = (results.len(), indexes.len());
             return Err(Error::Protocol {
-                message: format!("received {told} results for {asked} offset lookups"),
+                message: format!("received {received} results for {requested} offset lookups"),
             });
         }
         let of = |(result, &at): (_, &usize)| offset_info(result, self.items[at].1);
-        let found: Vec<_> = results.into_iter().zip(places).map(of).collect();
+        let found: Vec<_> = results.into_iter().zip(indexes).map(of).collect();
         let address = connection.address();
         let is_wrong =
             |one: &_| matches!(one, Err(Error::Api(api)) if is_misdirected(api, address));
         if found.iter().any(is_wrong) {
-            client.give_up(&connection).await;
+            client.discard_connection(&connection).await;
         }
         Ok(found)
     }
@@ -252,10 +259,10 @@ impl Client {
         by: v1::TopicRef,
         partition: i32,
         at: Position,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<i64> {
         let items = [(partition, at)];
-        let found = self.offsets_of(topic, by, &items, patience).await?;
+        let found = self.offsets_of(topic, by, &items, timeout).await?;
         let first = found.first().map(|info| info.offset);
         first.ok_or_else(|| Error::Protocol {
             message: "the offset lookup returned no result".to_owned(),
@@ -271,9 +278,9 @@ impl Client {
         topic: &str,
         by: v1::TopicRef,
         items: &[(i32, Position)],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<OffsetInfo>> {
-        let outcomes = self.find_offsets(topic, by, items, patience, true);
+        let outcomes = self.find_offsets(topic, by, items, timeout, true);
         outcomes.await?.into_iter().collect()
     }
 
@@ -286,9 +293,9 @@ impl Client {
         topic: &str,
         by: v1::TopicRef,
         items: &[(i32, Position)],
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Result<OffsetInfo>>> {
-        self.find_offsets(topic, by, items, patience, false).await
+        self.find_offsets(topic, by, items, timeout, false).await
     }
 
     /// Runs a lookup. If `all` is set, stops at the first permanent error and returns only that.
@@ -297,34 +304,34 @@ impl Client {
         topic: &str,
         by: v1::TopicRef,
         items: &[(i32, Position)],
-        patience: Duration,
+        timeout: Duration,
         all: bool,
     ) -> Result<Vec<Result<OffsetInfo>>> {
         let options = self.options();
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
         let mut outcomes = vec![Ok(OffsetInfo::default()); items.len()];
-        let mut finding = Finding::begin(self, topic, by, items).await?;
-        let mut rounds = 0;
+        let mut lookup = OffsetLookup::begin(self, topic, by, items).await?;
+        let mut attempts = 0;
         loop {
-            for (at, found) in finding.round().await {
+            for (at, found) in lookup.attempt().await {
                 if all && found.is_err() {
                     return Ok(vec![found]);
                 }
                 outcomes[at] = found;
             }
-            rounds += 1;
+            attempts += 1;
             let pause = backoff.next_pause();
-            if rounds >= ROUNDS_MIN && Instant::now() + pause >= deadline {
-                for (at, error) in finding.problems() {
+            if attempts >= ATTEMPTS_MIN && Instant::now() + pause >= deadline {
+                for (at, error) in lookup.problems() {
                     outcomes[at] = Err(error);
                 }
             }
-            if !finding.is_open() {
+            if !lookup.is_pending() {
                 return Ok(outcomes);
             }
             tokio::time::sleep(pause).await;
-            finding.look_again().await?;
+            lookup.refresh_leaders().await?;
         }
     }
 }

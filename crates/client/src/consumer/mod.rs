@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use crate::client::{Client, by_id};
 use crate::error::{Error, Result};
 use crate::options::ConsumerOptions;
-use driver::Gone;
-use reader::{Begin, Reader, Slot};
+use driver::UnknownTopicPolicy;
+use reader::{PartitionStart, Reader, Slot};
 pub use shared::Outage;
 
 /// Where to read from.
@@ -39,9 +39,9 @@ pub enum Position {
 
 /// How long [`Consumer::assign`] waits for a leader; longer than an election. Consecutive calls
 /// share one deadline.
-const LEADER_WITHIN: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time, an expired deadline is assumed to belong to an earlier election.
-const FORGET_AFTER: Duration = Duration::from_secs(10);
+const LEADER_DEADLINE_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Reads manually assigned partitions. Dropping the consumer closes its streams.
 pub struct Consumer {
@@ -54,7 +54,7 @@ pub struct Consumer {
 impl Consumer {
     pub(crate) fn start(client: Client, options: ConsumerOptions) -> Consumer {
         Consumer {
-            reader: Reader::start(client.clone(), options, Gone::Fails),
+            reader: Reader::start(client.clone(), options, UnknownTopicPolicy::Fail),
             client,
             waited_until: None,
         }
@@ -83,7 +83,7 @@ impl Consumer {
     ) -> Result<()> {
         let from = self.find(&topic, topic_id, partition, from).await?;
         // There is no await after this point, so the change is atomic.
-        self.reader.begin([Begin {
+        self.reader.begin([PartitionStart {
             topic,
             topic_id,
             partition,
@@ -107,12 +107,12 @@ impl Consumer {
         let now = Instant::now();
         let waited = self
             .waited_until
-            .filter(|until| now < *until + FORGET_AFTER);
-        let until = waited.unwrap_or(now + LEADER_WITHIN);
+            .filter(|until| now < *until + LEADER_DEADLINE_EXPIRY);
+        let until = waited.unwrap_or(now + LEADER_TIMEOUT);
         let (by, items) = (by_id(topic_id), [(partition, from)]);
-        let patience = until.saturating_duration_since(now);
-        let asked = self.client.offsets_each(topic, by, &items, patience);
-        match asked.await?.pop() {
+        let timeout = until.saturating_duration_since(now);
+        let lookup = self.client.offsets_each(topic, by, &items, timeout);
+        match lookup.await?.pop() {
             Some(Ok(found)) => Ok(Position::Offset(found.offset)),
             Some(Err(error)) if !error.is_retriable() => Err(error),
             _ => {

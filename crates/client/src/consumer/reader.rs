@@ -13,14 +13,14 @@ use tokio::sync::{mpsc, watch};
 use crate::client::Client;
 use crate::consumer::Position;
 use crate::consumer::batch::{ConsumedRecord, RecordBatch};
-use crate::consumer::driver::{Driver, Gone};
-use crate::consumer::shared::{Item, Outage, Progress, Shared, Wanted};
+use crate::consumer::driver::{Driver, UnknownTopicPolicy};
+use crate::consumer::shared::{Item, Outage, Progress, RequestedPartition, Shared};
 use crate::error::{Error, Result};
 use crate::options::ConsumerOptions;
 
 /// A partition and its start position.
 #[derive(Clone, Debug)]
-pub(crate) struct Begin {
+pub(crate) struct PartitionStart {
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: [u8; 16],
     pub(crate) partition: i32,
@@ -63,7 +63,7 @@ pub(crate) struct Reader {
     /// The batch that is being consumed.
     current: Option<Current>,
     /// The slot whose records the application is processing.
-    in_hand: Option<usize>,
+    processing: Option<usize>,
 }
 
 impl Drop for Reader {
@@ -73,7 +73,11 @@ impl Drop for Reader {
 }
 
 impl Reader {
-    pub(crate) fn start(client: Client, options: ConsumerOptions, gone: Gone) -> Reader {
+    pub(crate) fn start(
+        client: Client,
+        options: ConsumerOptions,
+        gone: UnknownTopicPolicy,
+    ) -> Reader {
         let options = Arc::new(options);
         let shared = Arc::new(Shared::default());
         let (sender, items) = mpsc::unbounded_channel();
@@ -88,7 +92,7 @@ impl Reader {
             by_topic: HashMap::new(),
             next_id: 1,
             current: None,
-            in_hand: None,
+            processing: None,
         }
     }
 
@@ -115,7 +119,7 @@ impl Reader {
     // Assignment.
 
     /// Atomically starts reading these partitions, repositioning any that are already assigned.
-    pub(crate) fn begin(&mut self, all: impl IntoIterator<Item = Begin>) {
+    pub(crate) fn begin(&mut self, all: impl IntoIterator<Item = PartitionStart>) {
         let (mut removed, mut added) = (Vec::new(), Vec::new());
         for begin in all {
             let at = match self.find(&begin.topic, begin.partition) {
@@ -148,14 +152,14 @@ impl Reader {
                 Position::Offset(offset) => (offset, None),
                 position => (-1, Some(position)),
             };
-            slot.settle();
+            slot.mark_processed();
             added.push(self.fetch(at));
         }
         self.shared.change(&removed, added);
     }
 
     /// Adds a partition that stays paused until a seek.
-    pub(crate) fn begin_paused(&mut self, begin: Begin) {
+    pub(crate) fn begin_paused(&mut self, begin: PartitionStart) {
         let (topic, partition) = (begin.topic.clone(), begin.partition);
         self.begin([begin]);
         self.pause(&topic, partition);
@@ -171,7 +175,7 @@ impl Reader {
             removed.extend(self.stop(at));
             self.slots.swap_remove(at);
             let last = self.slots.len();
-            self.in_hand = match self.in_hand {
+            self.processing = match self.processing {
                 Some(held) if held == at => None,
                 Some(held) if held == last => Some(at),
                 held => held,
@@ -242,13 +246,13 @@ impl Reader {
     }
 
     /// Makes a new assignment for a slot that has none.
-    fn fetch(&mut self, at: usize) -> (u64, Wanted) {
+    fn fetch(&mut self, at: usize) -> (u64, RequestedPartition) {
         let id = self.next_id;
         self.next_id += 1;
         self.by_id.insert(id, at);
         let slot = &mut self.slots[at];
         slot.id = Some(id);
-        let wanted = Wanted {
+        let wanted = RequestedPartition {
             topic: slot.topic.clone(),
             topic_id: slot.topic_id,
             partition: slot.partition,
@@ -261,9 +265,9 @@ impl Reader {
     // Receiving.
 
     /// Marks the previously returned records as processed.
-    pub(crate) fn settle(&mut self) {
-        if let Some(at) = self.in_hand.take() {
-            self.slots[at].settle();
+    pub(crate) fn mark_processed(&mut self) {
+        if let Some(at) = self.processing.take() {
+            self.slots[at].mark_processed();
         }
     }
 
@@ -276,7 +280,7 @@ impl Reader {
                 Some(Ok(record)) if record.offset < current.batch.from => {}
                 Some(Ok(record)) => {
                     slot.position = record.offset + 1;
-                    self.in_hand = Some(current.at);
+                    self.processing = Some(current.at);
                     let record =
                         ConsumedRecord::new(&slot.topic, slot.topic_id, slot.partition, record);
                     return Some(Ok(record));
@@ -289,7 +293,7 @@ impl Reader {
                 }
                 None => {
                     slot.position = slot.position.max(current.batch.next_offset());
-                    slot.settle();
+                    slot.mark_processed();
                     self.current = None;
                     return None;
                 }
@@ -307,7 +311,7 @@ impl Reader {
             return None;
         }
         slot.position = rest.next_offset();
-        self.in_hand = Some(current.at);
+        self.processing = Some(current.at);
         Some(rest)
     }
 
@@ -321,7 +325,7 @@ impl Reader {
             }
             let slot = &mut self.slots[next.0];
             slot.position = next.1.next_offset();
-            slot.settle();
+            slot.mark_processed();
         };
         match batch.open() {
             Ok(records) => {
@@ -345,7 +349,7 @@ impl Reader {
     pub(crate) async fn take_next(&mut self) -> Result<RecordBatch> {
         let (at, batch) = self.next_batch().await?;
         self.slots[at].position = batch.next_offset();
-        self.in_hand = Some(at);
+        self.processing = Some(at);
         Ok(batch)
     }
 
@@ -361,14 +365,14 @@ impl Reader {
                 } => {
                     let threshold = self.options.prefetch_bytes / 4;
                     self.shared
-                        .give_back(&credit, batch.bytes().len(), threshold);
+                        .return_credit(&credit, batch.bytes().len(), threshold);
                     let Some(&at) = self.by_id.get(&assignment) else {
                         continue;
                     };
                     let slot = &mut self.slots[at];
                     let header = batch.header();
                     if header.next_offset() <= slot.position {
-                        slot.settle();
+                        slot.mark_processed();
                         continue;
                     }
                     let batch = RecordBatch {
@@ -387,7 +391,7 @@ impl Reader {
                     if let Some(&at) = self.by_id.get(&assignment) {
                         let slot = &mut self.slots[at];
                         (slot.position, slot.from) = (offset, None);
-                        slot.settle();
+                        slot.mark_processed();
                     }
                 }
                 Item::Failed { assignment, error } => {
@@ -403,7 +407,7 @@ impl Reader {
 
 impl Slot {
     /// Marks all records before the position as processed.
-    fn settle(&self) {
+    fn mark_processed(&self) {
         self.progress.done.store(self.position, Ordering::Release);
     }
 

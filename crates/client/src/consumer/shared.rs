@@ -15,7 +15,7 @@ use crate::error::Error;
 /// A partition and start position requested by the application. Each seek creates a new assignment
 /// ID.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct RequestedPartition {
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: [u8; 16],
     pub(crate) partition: i32,
@@ -81,7 +81,7 @@ pub struct Outage {
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// The requested assignments by ID, at most one per partition.
-    pub(crate) wanted: Mutex<BTreeMap<u64, Wanted>>,
+    pub(crate) wanted: Mutex<BTreeMap<u64, RequestedPartition>>,
     pub(crate) wanted_changed: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Wakes the driver.
@@ -89,11 +89,11 @@ pub(crate) struct Shared {
     /// The longest current outage.
     pub(crate) outage: watch::Sender<Option<Outage>>,
     /// Bytes of credit returned since the driver was last woken for credit.
-    unsaid: AtomicUsize,
+    unsignaled_bytes: AtomicUsize,
 }
 
 impl Shared {
-    pub(crate) fn change(&self, remove: &[u64], add: Vec<(u64, Wanted)>) {
+    pub(crate) fn change(&self, remove: &[u64], add: Vec<(u64, RequestedPartition)>) {
         let mut wanted = self.wanted.lock();
         for id in remove {
             wanted.remove(id);
@@ -106,11 +106,11 @@ impl Shared {
 
     /// Returns the credit for a batch that the application has dequeued. Wakes the driver every
     /// `threshold` bytes.
-    pub(crate) fn give_back(&self, credit: &Credit, bytes: usize, threshold: usize) {
+    pub(crate) fn return_credit(&self, credit: &Credit, bytes: usize, threshold: usize) {
         credit.queued.fetch_sub(bytes, Ordering::Relaxed);
         credit.returned.fetch_add(bytes, Ordering::Relaxed);
-        if self.unsaid.fetch_add(bytes, Ordering::Relaxed) + bytes >= threshold {
-            self.unsaid.store(0, Ordering::Relaxed);
+        if self.unsignaled_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= threshold {
+            self.unsignaled_bytes.store(0, Ordering::Relaxed);
             self.wake.notify_one();
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use timberline_proto::v1;
 use timberline_proto::v1::fetch_request::Kind as Up;
-use timberline_proto::v1::fetch_response::Kind as Down;
+use timberline_proto::v1::fetch_response::Kind as CoordinatorMessage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
@@ -23,11 +23,11 @@ pub(crate) struct StreamId {
 }
 
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum StreamEvent {
     /// The stream accepts assignments. The channel is unbounded, but holds at most a few
     /// assignments per partition and one grant per quarter of the prefetch limit.
     Ready(mpsc::UnboundedSender<v1::FetchRequest>),
-    Said(Down),
+    Message(CoordinatorMessage),
     /// The stream has ended. This is its last event.
     Ended(Error),
 }
@@ -39,10 +39,10 @@ pub(crate) async fn run(
     address: Arc<str>,
     id: StreamId,
     pause: Duration,
-    events: mpsc::Sender<(StreamId, News)>,
+    events: mpsc::Sender<(StreamId, StreamEvent)>,
 ) {
     tokio::time::sleep(pause).await;
-    let ended = match talk(&client, &options, &address, id, &events).await {
+    let ended = match run_stream(&client, &options, &address, id, &events).await {
         Ok(()) => Error::Transport {
             address: address.to_string(),
             message: "the broker ended the stream".to_owned(),
@@ -50,18 +50,18 @@ pub(crate) async fn run(
         Err(error) => error,
     };
     // The driver may already have stopped.
-    let _ = events.send((id, News::Ended(ended))).await;
+    let _ = events.send((id, StreamEvent::Ended(ended))).await;
 }
 
-async fn talk(
+async fn run_stream(
     client: &Client,
     options: &ConsumerOptions,
     address: &str,
     id: StreamId,
-    events: &mpsc::Sender<(StreamId, News)>,
+    events: &mpsc::Sender<(StreamId, StreamEvent)>,
 ) -> Result<()> {
     let failed = |status: tonic::Status| Error::from_status(address, &status);
-    let patience = client.options().request_timeout;
+    let timeout = client.options().request_timeout;
     let connection = Connection::open(address, client.options()).await?;
     let (requests, outgoing) = mpsc::unbounded_channel();
     let isolation = match options.isolation {
@@ -77,7 +77,7 @@ async fn talk(
     };
     // Cannot fail: the receiver is still in scope.
     let _ = requests.send(greeting);
-    let shake_hands = async {
+    let handshake = async {
         let outgoing = UnboundedReceiverStream::new(outgoing);
         let mut incoming = connection.fetch(outgoing).await.map_err(failed)?;
         match incoming
@@ -86,8 +86,8 @@ async fn talk(
             .map_err(failed)?
             .and_then(|message| message.kind)
         {
-            Some(Down::Hello(_)) => Ok(incoming),
-            Some(Down::GoAway(reason)) => Err(Error::Transport {
+            Some(CoordinatorMessage::Hello(_)) => Ok(incoming),
+            Some(CoordinatorMessage::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
                 message: format!("the broker is not accepting consumers: {}", reason.reason),
             }),
@@ -96,17 +96,21 @@ async fn talk(
             }),
         }
     };
-    let shaken = tokio::time::timeout(patience, shake_hands).await;
-    let mut incoming = shaken.map_err(|_| Error::Timeout {
+    let result = tokio::time::timeout(timeout, handshake).await;
+    let mut incoming = result.map_err(|_| Error::Timeout {
         what: "opening a fetch stream".to_owned(),
-        after: patience,
+        after: timeout,
     })??;
-    if events.send((id, News::Ready(requests))).await.is_err() {
+    if events
+        .send((id, StreamEvent::Ready(requests)))
+        .await
+        .is_err()
+    {
         return Ok(());
     }
     while let Some(message) = incoming.message().await.map_err(failed)? {
-        let Some(said) = message.kind else { continue };
-        if events.send((id, News::Said(said))).await.is_err() {
+        let Some(kind) = message.kind else { continue };
+        if events.send((id, StreamEvent::Message(kind))).await.is_err() {
             break;
         }
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use timberline_proto::error::{ApiError, Reason};
 
 use super::committer::Reply;
-use super::core::Tp;
+use super::core::TopicIdPartition;
 use crate::backoff::Backoff;
 use crate::error::Error;
 
@@ -36,12 +36,12 @@ struct Call {
 }
 
 pub(crate) struct Commits {
-    queued: BTreeMap<Tp, Item>,
-    under_way: Option<BTreeMap<Tp, Item>>,
+    queued: BTreeMap<TopicIdPartition, Item>,
+    in_flight: Option<BTreeMap<TopicIdPartition, Item>>,
     calls: HashMap<u64, Call>,
     next_call: u64,
     /// The last known committed offsets.
-    committed: HashMap<Tp, i64>,
+    committed: HashMap<TopicIdPartition, i64>,
     backoff: Backoff,
     not_before: Option<Instant>,
 }
@@ -50,7 +50,7 @@ impl Commits {
     pub(crate) fn new(backoff: Backoff) -> Commits {
         Commits {
             queued: BTreeMap::new(),
-            under_way: None,
+            in_flight: None,
             calls: HashMap::new(),
             next_call: 0,
             committed: HashMap::new(),
@@ -60,12 +60,12 @@ impl Commits {
     }
 
     /// Returns the last known committed offset.
-    pub(crate) fn committed(&self, tp: &Tp) -> Option<i64> {
+    pub(crate) fn committed(&self, tp: &TopicIdPartition) -> Option<i64> {
         self.committed.get(tp).copied()
     }
 
     /// Records a committed offset learned elsewhere. `None` clears it.
-    pub(crate) fn know(&mut self, tp: Tp, offset: Option<i64>) {
+    pub(crate) fn set_committed(&mut self, tp: TopicIdPartition, offset: Option<i64>) {
         match offset {
             Some(offset) => self.committed.insert(tp, offset),
             None => self.committed.remove(&tp),
@@ -73,15 +73,20 @@ impl Commits {
     }
 
     /// Queues commits that no caller waits for.
-    pub(crate) fn add(&mut self, entries: impl IntoIterator<Item = (Tp, Entry)>) {
+    pub(crate) fn add(&mut self, entries: impl IntoIterator<Item = (TopicIdPartition, Entry)>) {
         for (tp, entry) in entries {
             self.queue(tp, entry, None);
         }
     }
 
     /// Queues commits and replies to the caller by the deadline.
-    pub(crate) fn call(&mut self, mut entries: Vec<(Tp, Entry)>, reply: Reply, deadline: Instant) {
-        entries.retain(|(tp, entry)| !self.is_known(tp, entry));
+    pub(crate) fn call(
+        &mut self,
+        mut entries: Vec<(TopicIdPartition, Entry)>,
+        reply: Reply,
+        deadline: Instant,
+    ) {
+        entries.retain(|(tp, entry)| !self.is_redundant(tp, entry));
         if entries.is_empty() {
             return reply.send(Ok(()));
         }
@@ -100,12 +105,12 @@ impl Commits {
     }
 
     /// Whether this offset is already committed and no other commit is pending.
-    fn is_known(&self, tp: &Tp, entry: &Entry) -> bool {
+    fn is_redundant(&self, tp: &TopicIdPartition, entry: &Entry) -> bool {
         let same = self.committed(tp) == Some(entry.offset);
         same && entry.metadata.is_empty() && self.is_clear(std::iter::once(tp))
     }
 
-    fn queue(&mut self, tp: Tp, entry: Entry, call: Option<u64>) {
+    fn queue(&mut self, tp: TopicIdPartition, entry: Entry, call: Option<u64>) {
         match self.queued.get_mut(&tp) {
             Some(item) => {
                 // Keep the rewind flag: the newer offset may still be below the committed one.
@@ -121,40 +126,43 @@ impl Commits {
     }
 
     /// Whether none of these partitions has a queued or in-flight commit.
-    pub(crate) fn is_clear<'a>(&self, mut parts: impl Iterator<Item = &'a Tp>) -> bool {
-        let under_way = self.under_way.as_ref();
-        parts.all(|tp| {
-            !self.queued.contains_key(tp) && under_way.is_none_or(|one| !one.contains_key(tp))
+    pub(crate) fn is_clear<'a>(
+        &self,
+        mut partitions: impl Iterator<Item = &'a TopicIdPartition>,
+    ) -> bool {
+        let in_flight = self.in_flight.as_ref();
+        partitions.all(|tp| {
+            !self.queued.contains_key(tp) && in_flight.is_none_or(|one| !one.contains_key(tp))
         })
     }
 
     /// Returns the next call deadline or, if `can_send`, retry time.
     pub(crate) fn next_wake(&self, can_send: bool) -> Option<Instant> {
         let deadline = self.calls.values().map(|call| call.deadline).min();
-        let waits = can_send && self.under_way.is_none() && !self.queued.is_empty();
+        let waits = can_send && self.in_flight.is_none() && !self.queued.is_empty();
         let retry = self.not_before.filter(|_| waits);
         deadline.into_iter().chain(retry).min()
     }
 
-    /// Returns the next request, if any. Report its result with [`answered`](Self::answered) or
-    /// [`failed`](Self::failed).
-    pub(crate) fn next_request(&mut self, now: Instant) -> Option<Vec<(Tp, Entry)>> {
+    /// Returns the next request, if any. Report its result with [`on_response`](Self::on_response)
+    /// or [`on_failure`](Self::on_failure).
+    pub(crate) fn next_request(&mut self, now: Instant) -> Option<Vec<(TopicIdPartition, Entry)>> {
         let waits = self.not_before.is_some_and(|at| at > now);
-        if waits || self.under_way.is_some() || self.queued.is_empty() {
+        if waits || self.in_flight.is_some() || self.queued.is_empty() {
             return None;
         }
         let items = std::mem::take(&mut self.queued);
         let request = items.iter().map(|(tp, item)| (*tp, item.entry.clone()));
         let request = request.collect();
-        self.under_way = Some(items);
+        self.in_flight = Some(items);
         Some(request)
     }
 
     /// Handles the per-partition results of the in-flight request.
-    pub(crate) fn answered(&mut self, results: Vec<(Tp, Option<ApiError>)>) {
+    pub(crate) fn on_response(&mut self, results: Vec<(TopicIdPartition, Option<ApiError>)>) {
         self.backoff.reset();
         self.not_before = None;
-        let mut items = self.under_way.take().unwrap_or_default();
+        let mut items = self.in_flight.take().unwrap_or_default();
         for (tp, error) in results {
             let Some(item) = items.remove(&tp) else {
                 continue;
@@ -162,30 +170,30 @@ impl Commits {
             match error {
                 None => {
                     self.committed.insert(tp, item.entry.offset);
-                    self.settle(item, None);
+                    self.complete(item, None);
                 }
                 Some(error) => {
                     if error.reason == Some(Reason::CommitBehind) {
                         let known = error.metadata.get("committed_offset");
                         let known = known.and_then(|offset| offset.parse().ok());
-                        self.know(tp, known);
+                        self.set_committed(tp, known);
                     }
-                    self.settle(item, Some(error.into()));
+                    self.complete(item, Some(error.into()));
                 }
             }
         }
         for (_, item) in items {
             let message = "the commit response is incomplete".to_owned();
-            self.settle(item, Some(Error::Protocol { message }));
+            self.complete(item, Some(Error::Protocol { message }));
         }
     }
 
     /// Handles the failure of a whole commit request.
-    pub(crate) fn failed(&mut self, now: Instant, error: &Error) {
-        let items = self.under_way.take().unwrap_or_default();
+    pub(crate) fn on_failure(&mut self, now: Instant, error: &Error) {
+        let items = self.in_flight.take().unwrap_or_default();
         if !error.is_retriable() {
             for (_, item) in items {
-                self.settle(item, Some(error.clone()));
+                self.complete(item, Some(error.clone()));
             }
             return;
         }
@@ -204,18 +212,22 @@ impl Commits {
     }
 
     /// Fails the pending commits of partitions that the member no longer owns.
-    pub(crate) fn forget<'a>(&mut self, parts: impl IntoIterator<Item = &'a Tp>, why: &Error) {
-        for tp in parts {
+    pub(crate) fn remove_partitions<'a>(
+        &mut self,
+        partitions: impl IntoIterator<Item = &'a TopicIdPartition>,
+        error: &Error,
+    ) {
+        for tp in partitions {
             self.committed.remove(tp);
-            let under_way = self.under_way.as_mut().and_then(|items| items.remove(tp));
+            let in_flight = self.in_flight.as_mut().and_then(|items| items.remove(tp));
             let queued = self.queued.remove(tp);
-            for item in under_way.into_iter().chain(queued) {
-                self.settle(item, Some(why.clone()));
+            for item in in_flight.into_iter().chain(queued) {
+                self.complete(item, Some(error.clone()));
             }
         }
     }
 
-    fn settle(&mut self, item: Item, error: Option<Error>) {
+    fn complete(&mut self, item: Item, error: Option<Error>) {
         for id in item.calls {
             let Some(call) = self.calls.get_mut(&id) else {
                 continue;
@@ -255,8 +267,8 @@ mod tests {
     use crate::error::Result;
     use crate::types::TopicId;
 
-    fn tp(partition: i32) -> Tp {
-        Tp {
+    fn tp(partition: i32) -> TopicIdPartition {
+        TopicIdPartition {
             topic: TopicId([1; 16]),
             partition,
         }
@@ -285,22 +297,22 @@ mod tests {
         }
 
         fn call(&mut self, entries: &[(i32, i64)]) -> oneshot::Receiver<Result<()>> {
-            let (reply, answer) = Reply::new(Arc::new(AtomicUsize::new(1)));
+            let (reply, result) = Reply::new(Arc::new(AtomicUsize::new(1)));
             let entries = entries.iter().map(|(at, offset)| (tp(*at), entry(*offset)));
             let deadline = self.now + Duration::from_secs(5);
             self.commits.call(entries.collect(), reply, deadline);
-            answer
+            result
         }
 
         fn request(&mut self) -> Vec<(i32, i64)> {
             let request = self.commits.next_request(self.now).unwrap_or_default();
-            let pair = |(tp, entry): (Tp, Entry)| (tp.partition, entry.offset);
+            let pair = |(tp, entry): (TopicIdPartition, Entry)| (tp.partition, entry.offset);
             request.into_iter().map(pair).collect()
         }
     }
 
     #[test]
-    fn one_is_under_way_and_the_newest_of_the_others_follows() {
+    fn commits_coalesce_while_one_is_in_flight() {
         let mut test = Test::new();
         let mut first = test.call(&[(0, 5), (1, 7)]);
         assert_eq!(test.request(), [(0, 5), (1, 7)]);
@@ -311,7 +323,7 @@ mod tests {
         assert!(test.commits.is_clear([tp(2)].iter()));
         let refused = ApiError::new(Reason::NotAssigned, "gone");
         test.commits
-            .answered(vec![(tp(0), None), (tp(1), Some(refused))]);
+            .on_response(vec![(tp(0), None), (tp(1), Some(refused))]);
         assert_eq!(
             first.try_recv().unwrap().unwrap_err().reason(),
             Some(Reason::NotAssigned)
@@ -319,14 +331,14 @@ mod tests {
         assert_eq!(test.commits.committed(&tp(0)), Some(5));
         assert!(second.try_recv().is_err());
         assert_eq!(test.request(), [(0, 9)]);
-        test.commits.answered(vec![(tp(0), None)]);
+        test.commits.on_response(vec![(tp(0), None)]);
         assert_eq!(second.try_recv().unwrap(), Ok(()));
         assert_eq!(third.try_recv().unwrap(), Ok(()));
         assert!(test.commits.is_clear([tp(0), tp(1)].iter()));
     }
 
     #[test]
-    fn what_may_be_tried_again_is_and_newer_positions_replace_it() {
+    fn retried_commits_are_replaced_by_newer_offsets() {
         let mut test = Test::new();
         let mut first = test.call(&[(0, 5), (1, 7)]);
         assert_eq!(test.request().len(), 2);
@@ -335,17 +347,17 @@ mod tests {
             address: "here".to_owned(),
             message: "gone".to_owned(),
         };
-        test.commits.failed(test.now, &lost);
+        test.commits.on_failure(test.now, &lost);
         assert!(test.request().is_empty());
         test.now = test.commits.next_wake(true).unwrap();
         assert_eq!(test.request(), [(0, 6), (1, 7)]);
-        test.commits.answered(vec![(tp(0), None), (tp(1), None)]);
+        test.commits.on_response(vec![(tp(0), None), (tp(1), None)]);
         assert_eq!(first.try_recv().unwrap(), Ok(()));
         assert_eq!(second.try_recv().unwrap(), Ok(()));
         let fenced: Error = ApiError::new(Reason::MemberFenced, "out").into();
         let mut third = test.call(&[(0, 8)]);
         assert_eq!(test.request().len(), 1);
-        test.commits.failed(test.now, &fenced);
+        test.commits.on_failure(test.now, &fenced);
         assert_eq!(third.try_recv().unwrap(), Err(fenced));
         // An offset that is already committed is not sent.
         assert_eq!(test.call(&[(0, 6)]).try_recv().unwrap(), Ok(()));
@@ -354,17 +366,17 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_told_when_the_partition_goes_or_the_time_is_over() {
+    fn callers_fail_on_partition_loss_or_timeout() {
         let mut test = Test::new();
         let mut first = test.call(&[(0, 5)]);
         assert_eq!(test.request().len(), 1);
         let mut second = test.call(&[(0, 6), (1, 2)]);
-        let why: Error = ApiError::new(Reason::MemberFenced, "out").into();
-        test.commits.forget(&[tp(0)], &why);
-        assert_eq!(first.try_recv().unwrap(), Err(why.clone()));
+        let error: Error = ApiError::new(Reason::MemberFenced, "out").into();
+        test.commits.remove_partitions(&[tp(0)], &error);
+        assert_eq!(first.try_recv().unwrap(), Err(error.clone()));
         assert!(test.commits.is_clear([tp(0)].iter()));
         // A late response is ignored.
-        test.commits.answered(vec![(tp(0), None)]);
+        test.commits.on_response(vec![(tp(0), None)]);
         assert_eq!(test.commits.committed(&tp(0)), None);
         assert!(second.try_recv().is_err());
         let late = Error::Timeout {
@@ -378,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_on_purpose_stays_one_until_it_is_taken() {
+    fn rewind_flag_persists_until_committed() {
         let mut test = Test::new();
         let back = Entry {
             rewind: true,
@@ -389,7 +401,7 @@ mod tests {
         let request = test.commits.next_request(test.now).unwrap();
         assert!(request[0].1.rewind && request[0].1.offset == 4);
         let behind = ApiError::new(Reason::CommitBehind, "behind").with("committed_offset", 9);
-        test.commits.answered(vec![(tp(0), Some(behind))]);
+        test.commits.on_response(vec![(tp(0), Some(behind))]);
         assert_eq!(test.commits.committed(&tp(0)), Some(9));
     }
 }

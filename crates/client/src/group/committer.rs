@@ -54,12 +54,12 @@ impl Committer {
                 state: CommitState::Failed(Error::TooManyCommits { limit: PENDING_MAX }),
             };
         }
-        let (reply, answer) = Reply::new(self.pending.clone());
+        let (reply, result) = Reply::new(self.pending.clone());
         let items = offsets.into_iter().collect();
         let command = Command::Commit { items, reply };
         match self.commands.send(command) {
             Ok(()) => PendingCommit {
-                state: CommitState::Waiting(answer),
+                state: CommitState::Waiting(result),
             },
             Err(_) => PendingCommit {
                 state: CommitState::Failed(Error::Closed),
@@ -86,9 +86,9 @@ impl Future for PendingCommit {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
         match &mut self.state {
-            CommitState::Waiting(answer) => {
-                let answer = ready!(Pin::new(answer).poll(cx));
-                Poll::Ready(answer.unwrap_or(Err(Error::Closed)))
+            CommitState::Waiting(result) => {
+                let result = ready!(Pin::new(result).poll(cx));
+                Poll::Ready(result.unwrap_or(Err(Error::Closed)))
             }
             CommitState::Failed(error) => Poll::Ready(Err(error.clone())),
         }
@@ -105,15 +105,15 @@ pub(crate) struct Reply {
 impl Reply {
     /// The caller must already have incremented `pending`.
     pub(crate) fn new(pending: Arc<AtomicUsize>) -> (Reply, oneshot::Receiver<Result<()>>) {
-        let (sender, answer) = oneshot::channel();
+        let (sender, result) = oneshot::channel();
         let sender = Some(sender);
-        (Reply { sender, pending }, answer)
+        (Reply { sender, pending }, result)
     }
 
-    pub(crate) fn send(mut self, answer: Result<()>) {
+    pub(crate) fn send(mut self, result: Result<()>) {
         if let Some(sender) = self.sender.take() {
             // The caller may have dropped the receiver.
-            let _ = sender.send(answer);
+            let _ = sender.send(result);
         }
     }
 }

@@ -34,7 +34,7 @@ use crate::types::TopicId;
 
 /// A partition identified by topic ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Tp {
+pub(crate) struct TopicIdPartition {
     pub(crate) topic: TopicId,
     pub(crate) partition: i32,
 }
@@ -50,15 +50,15 @@ pub(crate) enum Committed {
 
 /// The member state sent in the join handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Greeting {
+pub(crate) struct JoinInfo {
     /// The ID and epoch of a reconnecting member.
     pub(crate) member: Option<(String, i64)>,
-    pub(crate) owned: Vec<Tp>,
+    pub(crate) owned: Vec<TopicIdPartition>,
 }
 
 /// A message from the member to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Up {
+pub(crate) enum MemberMessage {
     Heartbeat {
         applied: Option<i64>,
     },
@@ -80,13 +80,13 @@ pub(crate) struct Welcome {
 
 /// A message from the coordinator to the member.
 #[derive(Clone, Debug)]
-pub(crate) enum Down {
+pub(crate) enum CoordinatorMessage {
     Welcome(Welcome),
-    Beat,
+    HeartbeatAck,
     Assignment {
         epoch: i64,
-        partitions: BTreeSet<Tp>,
-        starts: BTreeMap<Tp, Option<i64>>,
+        partitions: BTreeSet<TopicIdPartition>,
+        starts: BTreeMap<TopicIdPartition, Option<i64>>,
     },
     Failure(ApiError),
     GoAway,
@@ -100,19 +100,25 @@ pub(crate) enum Action {
     /// Open a stream to this address, replacing any existing stream.
     Connect {
         address: Arc<str>,
-        greeting: Greeting,
+        join_info: JoinInfo,
     },
     /// Send this message.
-    Say(Up),
+    Send(MemberMessage),
     /// Drop the stream.
-    HangUp,
+    Disconnect,
     /// Stop reading these partitions, commit, and call [`Core::released`]. `until` is the
     /// application's deadline.
-    Release { parts: Vec<Tp>, until: Instant },
+    Release {
+        parts: Vec<TopicIdPartition>,
+        until: Instant,
+    },
     /// Start reading these partitions.
-    Start(Vec<(Tp, Committed)>),
+    Start(Vec<(TopicIdPartition, Committed)>),
     /// Other members may own these partitions: stop immediately without committing.
-    Lost { parts: Vec<Tp>, why: Error },
+    Lost {
+        parts: Vec<TopicIdPartition>,
+        error: Error,
+    },
     /// The membership has ended, and no partitions are assigned.
     Ended(Error),
     /// The member has left the group, and no partitions are assigned.
@@ -133,29 +139,29 @@ enum Phase {
 /// An assignment that is not applied yet.
 struct Pending {
     epoch: i64,
-    partitions: BTreeSet<Tp>,
-    starts: BTreeMap<Tp, Option<i64>>,
+    partitions: BTreeSet<TopicIdPartition>,
+    starts: BTreeMap<TopicIdPartition, Option<i64>>,
 }
 
 struct Leaving {
     until: Instant,
     will_return: bool,
-    said: bool,
+    sent: bool,
 }
 
 /// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rules {
+pub(crate) struct CoreConfig {
     pub(crate) backoff: Backoff,
 }
 
 /// Number of unacknowledged heartbeats at which the coordinator counts as unresponsive.
-const UNANSWERED_MAX: usize = 256;
+const PENDING_HEARTBEATS_MAX: usize = 256;
 /// Minimum handshake timeout. The response waits for a commit to the group's log.
-const WELCOME_WITHIN: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// How long a previously joined member retries `UNKNOWN_TOPIC`.
-const DENIED_FOR: Duration = Duration::from_secs(5);
+const UNKNOWN_TOPIC_GRACE: Duration = Duration::from_secs(5);
 
 /// The state of one member.
 pub(crate) struct Core {
@@ -168,9 +174,9 @@ pub(crate) struct Core {
     epoch: i64,
     /// The highest known coordinator epoch. Hints with a lower epoch are stale.
     coordinator_epoch: i64,
-    held: BTreeSet<Tp>,
+    held: BTreeSet<TopicIdPartition>,
     /// The held partitions that are being released.
-    releasing: BTreeSet<Tp>,
+    releasing: BTreeSet<TopicIdPartition>,
     pending: Option<Pending>,
     /// The last epoch applied on the current stream.
     applied: Option<i64>,
@@ -180,20 +186,20 @@ pub(crate) struct Core {
     /// When the session was last renewed.
     confirmed_at: Option<Instant>,
     /// Send times of unacknowledged heartbeats.
-    unanswered: VecDeque<Instant>,
-    next_beat: Instant,
+    pending_heartbeats: VecDeque<Instant>,
+    next_heartbeat: Instant,
     /// When coordinators started returning `UNKNOWN_TOPIC`.
-    denied_since: Option<Instant>,
+    unknown_topic_since: Option<Instant>,
     leaving: Option<Leaving>,
     actions: VecDeque<Action>,
 }
 
 impl Core {
     /// A member that is about to join.
-    pub(crate) fn new(now: Instant, rules: Rules) -> Core {
+    pub(crate) fn new(now: Instant, config: CoreConfig) -> Core {
         Core {
             phase: Phase::Locating,
-            backoff: rules.backoff,
+            backoff: config.backoff,
             failures: 0,
             member: None,
             epoch: 0,
@@ -206,9 +212,9 @@ impl Core {
             session: Duration::from_secs(10),
             rebalance: Duration::from_secs(60),
             confirmed_at: None,
-            unanswered: VecDeque::new(),
-            next_beat: now,
-            denied_since: None,
+            pending_heartbeats: VecDeque::new(),
+            next_heartbeat: now,
+            unknown_topic_since: None,
             leaving: None,
             actions: VecDeque::from([Action::Locate {
                 pause: Duration::ZERO,
@@ -225,7 +231,7 @@ impl Core {
         Some((self.member.as_deref()?, self.epoch))
     }
 
-    pub(crate) fn holds(&self, tp: &Tp) -> bool {
+    pub(crate) fn holds(&self, tp: &TopicIdPartition) -> bool {
         self.held.contains(tp)
     }
 
@@ -235,12 +241,17 @@ impl Core {
 
     /// Returns the time at which [`tick`](Self::tick) must next be called.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let beat = (self.phase == Phase::Joined).then_some(self.next_beat);
+        let heartbeat = (self.phase == Phase::Joined).then_some(self.next_heartbeat);
         let leave = self.leaving.as_ref().map(|leaving| leaving.until);
-        [beat, leave, self.silent_until(), self.confirmed_until()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            heartbeat,
+            leave,
+            self.response_deadline(),
+            self.confirmed_until(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// When exclusive ownership of the held partitions expires. `None` if none is held.
@@ -250,11 +261,11 @@ impl Core {
     }
 
     /// The deadline for the coordinator's next response.
-    fn silent_until(&self) -> Option<Instant> {
-        let patience = self.session / 3;
+    fn response_deadline(&self) -> Option<Instant> {
+        let timeout = self.session / 3;
         match self.phase {
-            Phase::Connecting(since) => Some(since + patience.max(WELCOME_WITHIN)),
-            Phase::Joined => self.unanswered.front().map(|&sent| sent + patience),
+            Phase::Connecting(since) => Some(since + timeout.max(JOIN_TIMEOUT_MIN)),
+            Phase::Joined => self.pending_heartbeats.front().map(|&sent| sent + timeout),
             Phase::Ended | Phase::Locating => None,
         }
     }
@@ -267,33 +278,33 @@ impl Core {
             return self.left();
         }
         if due(self.confirmed_until()) {
-            let why = ApiError::new(
+            let error = ApiError::new(
                 Reason::MemberFenced,
                 "the group's coordinator did not respond within the session timeout",
             );
-            self.lose(why.into());
+            self.lose(error.into());
             if matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {
                 // Messages in flight on this stream still refer to the lost partitions.
-                return self.look_elsewhere();
+                return self.rediscover_coordinator();
             }
         }
-        if due(self.silent_until()) {
-            return self.look_elsewhere();
+        if due(self.response_deadline()) {
+            return self.rediscover_coordinator();
         }
-        if self.phase == Phase::Joined && self.next_beat <= now {
-            self.beat(now);
+        if self.phase == Phase::Joined && self.next_heartbeat <= now {
+            self.send_heartbeat(now);
         }
     }
 
-    fn beat(&mut self, now: Instant) {
-        if self.unanswered.len() >= UNANSWERED_MAX {
-            return self.look_elsewhere();
+    fn send_heartbeat(&mut self, now: Instant) {
+        if self.pending_heartbeats.len() >= PENDING_HEARTBEATS_MAX {
+            return self.rediscover_coordinator();
         }
-        self.unanswered.push_back(now);
-        self.next_beat = now + self.heartbeat;
+        self.pending_heartbeats.push_back(now);
+        self.next_heartbeat = now + self.heartbeat;
         let applied = self.applied;
         self.actions
-            .push_back(Action::Say(Up::Heartbeat { applied }));
+            .push_back(Action::Send(MemberMessage::Heartbeat { applied }));
     }
 
     // Coordinator discovery.
@@ -328,50 +339,52 @@ impl Core {
 
     fn connect(&mut self, now: Instant, address: Arc<str>) {
         self.phase = Phase::Connecting(now);
-        self.forget_stream();
+        self.reset_stream_state();
         let member = self.member.clone().map(|member| (member, self.epoch));
         let owned = self.held.iter().copied().collect();
         self.actions.push_back(Action::Connect {
             address,
-            greeting: Greeting { member, owned },
+            join_info: JoinInfo { member, owned },
         });
     }
 
     /// Clears the per-stream state.
-    fn forget_stream(&mut self) {
-        self.unanswered.clear();
+    fn reset_stream_state(&mut self) {
+        self.pending_heartbeats.clear();
         self.pending = None;
         self.applied = None;
         if let Some(leaving) = &mut self.leaving {
-            leaving.said = false;
+            leaving.sent = false;
         }
     }
 
-    fn look_elsewhere(&mut self) {
-        self.actions.push_back(Action::HangUp);
-        self.forget_stream();
+    fn rediscover_coordinator(&mut self) {
+        self.actions.push_back(Action::Disconnect);
+        self.reset_stream_state();
         self.locate(Duration::ZERO);
     }
 
     /// Handles the end of the stream, whether graceful or not.
-    pub(crate) fn broken(&mut self, in_order: bool) {
+    pub(crate) fn on_stream_end(&mut self, graceful: bool) {
         if !matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {
             return;
         }
-        if in_order && self.leaving.as_ref().is_some_and(|leaving| leaving.said) {
+        if graceful && self.leaving.as_ref().is_some_and(|leaving| leaving.sent) {
             return self.left();
         }
-        self.forget_stream();
+        self.reset_stream_state();
         self.locate(Duration::ZERO);
     }
 
     // Coordinator messages.
 
-    pub(crate) fn heard(&mut self, now: Instant, said: Down) {
-        match (self.phase, said) {
-            (Phase::Connecting(since), Down::Welcome(welcome)) => self.welcome(now, since, welcome),
-            (Phase::Joined, Down::Beat) => {
-                if let Some(sent) = self.unanswered.pop_front() {
+    pub(crate) fn on_message(&mut self, now: Instant, message: CoordinatorMessage) {
+        match (self.phase, message) {
+            (Phase::Connecting(since), CoordinatorMessage::Welcome(welcome)) => {
+                self.welcome(now, since, welcome)
+            }
+            (Phase::Joined, CoordinatorMessage::HeartbeatAck) => {
+                if let Some(sent) = self.pending_heartbeats.pop_front() {
                     self.confirmed_at = self.confirmed_at.max(Some(sent));
                 }
                 self.failures = 0;
@@ -379,7 +392,7 @@ impl Core {
             }
             (
                 Phase::Joined,
-                Down::Assignment {
+                CoordinatorMessage::Assignment {
                     epoch,
                     partitions,
                     starts,
@@ -392,25 +405,29 @@ impl Core {
                 };
                 self.assign(now, pending);
             }
-            (Phase::Connecting(_) | Phase::Joined, Down::Failure(error)) => self.fail(now, error),
-            (Phase::Connecting(_) | Phase::Joined, Down::GoAway) => self.look_elsewhere(),
+            (Phase::Connecting(_) | Phase::Joined, CoordinatorMessage::Failure(error)) => {
+                self.fail(now, error)
+            }
+            (Phase::Connecting(_) | Phase::Joined, CoordinatorMessage::GoAway) => {
+                self.rediscover_coordinator()
+            }
             _ => {}
         }
     }
 
-    fn welcome(&mut self, now: Instant, since: Instant, said: Welcome) {
-        self.member = Some(said.member);
-        self.heartbeat = said.heartbeat;
-        self.session = said.session;
-        self.rebalance = said.rebalance;
+    fn welcome(&mut self, now: Instant, since: Instant, message: Welcome) {
+        self.member = Some(message.member);
+        self.heartbeat = message.heartbeat;
+        self.session = message.session;
+        self.rebalance = message.rebalance;
         self.confirmed_at = self.confirmed_at.max(Some(since));
         self.phase = Phase::Joined;
-        self.next_beat = now + self.heartbeat;
-        self.say_leave();
+        self.next_heartbeat = now + self.heartbeat;
+        self.send_leave();
     }
 
     fn assign(&mut self, now: Instant, mut pending: Pending) {
-        self.denied_since = None;
+        self.unknown_topic_since = None;
         if self.leaving.is_some() {
             return;
         }
@@ -419,14 +436,14 @@ impl Core {
         pending.starts.retain(|tp, _| !self.held.contains(tp));
         let revoked = self.held.difference(&pending.partitions);
         let revoked = revoked.filter(|tp| !self.releasing.contains(tp));
-        let revoked: Vec<Tp> = revoked.copied().collect();
+        let revoked: Vec<TopicIdPartition> = revoked.copied().collect();
         self.pending = Some(pending);
         // Reserve a quarter of the timeout for the final commit.
         self.release(revoked, now + self.rebalance * 3 / 4);
         self.apply(now);
     }
 
-    fn release(&mut self, parts: Vec<Tp>, until: Instant) {
+    fn release(&mut self, parts: Vec<TopicIdPartition>, until: Instant) {
         if !parts.is_empty() {
             self.releasing.extend(parts.iter().copied());
             self.actions.push_back(Action::Release { parts, until });
@@ -434,14 +451,14 @@ impl Core {
     }
 
     /// Reports that these partitions are stopped and their offsets committed.
-    pub(crate) fn released(&mut self, now: Instant, parts: &[Tp]) {
+    pub(crate) fn released(&mut self, now: Instant, parts: &[TopicIdPartition]) {
         for tp in parts {
             if self.releasing.remove(tp) {
                 self.held.remove(tp);
             }
         }
         self.apply(now);
-        self.say_leave();
+        self.send_leave();
     }
 
     /// Applies the pending assignment once all revoked partitions are released.
@@ -453,7 +470,7 @@ impl Core {
             return;
         };
         let new = pending.partitions.difference(&self.held);
-        let start = |tp: &Tp| match pending.starts.get(tp) {
+        let start = |tp: &TopicIdPartition| match pending.starts.get(tp) {
             Some(Some(offset)) => (*tp, Committed::At(*offset)),
             Some(None) => (*tp, Committed::Nothing),
             // The partition was reassigned to this member before the coordinator learned of its
@@ -467,12 +484,12 @@ impl Core {
         if !new.is_empty() {
             self.actions.push_back(Action::Start(new));
         }
-        self.beat(now);
+        self.send_heartbeat(now);
     }
 
     fn fail(&mut self, now: Instant, error: ApiError) {
-        self.actions.push_back(Action::HangUp);
-        self.forget_stream();
+        self.actions.push_back(Action::Disconnect);
+        self.reset_stream_state();
         match error.reason {
             Some(Reason::MemberFenced) => {
                 self.lose(error.into());
@@ -491,23 +508,25 @@ impl Core {
                 }
                 _ => self.locate(error.retry_after.unwrap_or_default()),
             },
-            Some(Reason::UnknownTopic) if self.is_in_doubt(now) => self.locate(Duration::ZERO),
+            Some(Reason::UnknownTopic) if self.should_retry_unknown_topic(now) => {
+                self.locate(Duration::ZERO)
+            }
             _ => self.end(error.into()),
         }
     }
 
-    fn is_in_doubt(&mut self, now: Instant) -> bool {
-        let since = *self.denied_since.get_or_insert(now);
-        self.confirmed_at.is_some() && now.saturating_duration_since(since) < DENIED_FOR
+    fn should_retry_unknown_topic(&mut self, now: Instant) -> bool {
+        let since = *self.unknown_topic_since.get_or_insert(now);
+        self.confirmed_at.is_some() && now.saturating_duration_since(since) < UNKNOWN_TOPIC_GRACE
     }
 
     /// Marks all held partitions as lost.
-    fn lose(&mut self, why: Error) {
-        let parts: Vec<Tp> = std::mem::take(&mut self.held).into_iter().collect();
+    fn lose(&mut self, error: Error) {
+        let parts: Vec<TopicIdPartition> = std::mem::take(&mut self.held).into_iter().collect();
         self.releasing.clear();
         self.pending = None;
         if !parts.is_empty() {
-            self.actions.push_back(Action::Lost { parts, why });
+            self.actions.push_back(Action::Lost { parts, error });
         }
     }
 
@@ -536,7 +555,8 @@ impl Core {
     /// Sends the changed subscription if joined. Otherwise the next handshake includes it.
     pub(crate) fn subscribed(&mut self) {
         if self.phase == Phase::Joined {
-            self.actions.push_back(Action::Say(Up::Subscription));
+            self.actions
+                .push_back(Action::Send(MemberMessage::Subscription));
         }
     }
 
@@ -549,14 +569,14 @@ impl Core {
         self.leaving = Some(Leaving {
             until,
             will_return,
-            said: false,
+            sent: false,
         });
         let rest = self.held.difference(&self.releasing).copied().collect();
         self.release(rest, until);
-        self.say_leave();
+        self.send_leave();
     }
 
-    fn say_leave(&mut self) {
+    fn send_leave(&mut self) {
         let Some(leaving) = &mut self.leaving else {
             return;
         };
@@ -564,10 +584,10 @@ impl Core {
             return;
         }
         if self.phase == Phase::Joined {
-            if !std::mem::replace(&mut leaving.said, true) {
+            if !std::mem::replace(&mut leaving.sent, true) {
                 let will_return = leaving.will_return;
                 self.actions
-                    .push_back(Action::Say(Up::Leave { will_return }));
+                    .push_back(Action::Send(MemberMessage::Leave { will_return }));
             }
         } else if self.member.is_none() && self.phase == Phase::Locating {
             // The member has not joined, so there is no coordinator to notify.
@@ -576,10 +596,10 @@ impl Core {
     }
 
     fn left(&mut self) {
-        let why = Error::Closed;
-        self.lose(why);
+        let error = Error::Closed;
+        self.lose(error);
         if matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {
-            self.actions.push_back(Action::HangUp);
+            self.actions.push_back(Action::Disconnect);
         }
         self.phase = Phase::Ended;
         self.leaving = None;

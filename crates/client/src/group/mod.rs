@@ -10,7 +10,7 @@ mod commits;
 mod committer;
 pub(crate) mod core;
 mod driver;
-mod listen;
+mod listener;
 mod options;
 mod shared;
 #[cfg(test)]
@@ -35,12 +35,12 @@ pub use types::{
 };
 
 use crate::client::{Client, by_id};
-use crate::consumer::driver::Gone;
-use crate::consumer::reader::{Begin, Reader, Slot};
+use crate::consumer::driver::UnknownTopicPolicy;
+use crate::consumer::reader::{PartitionStart, Reader, Slot};
 use crate::consumer::{ConsumedRecord, Outage, Position, RecordBatch, not_assigned};
 use crate::error::{Error, Result};
-use core::Tp;
-use listen::Listening;
+use core::TopicIdPartition;
+use listener::ListenerHandle;
 use options::check_subscription;
 use shared::{Command, Commands, Mailbox, Start};
 
@@ -93,13 +93,13 @@ pub struct GroupConsumer {
     client: Client,
     group: String,
     /// Whether auto-commit is enabled.
-    commits: bool,
+    auto_commit: bool,
     reader: Option<Reader>,
     mailbox: Arc<Mailbox>,
     committer: Committer,
     state: watch::Receiver<MemberState>,
     /// Assigned partitions whose start position is not resolved yet.
-    starting: BTreeMap<Tp, TopicPartition>,
+    starting: BTreeMap<TopicIdPartition, TopicPartition>,
     /// Per-partition errors not yet returned to the application.
     failures: VecDeque<Error>,
     ended: Option<Ended>,
@@ -107,7 +107,7 @@ pub struct GroupConsumer {
 
 struct Ended {
     error: Error,
-    told: bool,
+    reported: bool,
 }
 
 impl Drop for GroupConsumer {
@@ -127,24 +127,28 @@ impl GroupConsumer {
         let mut fetch = options.fetch.clone();
         fetch.offset_reset = options.offset_reset;
         let mailbox = Arc::new(Mailbox::default());
-        let (commands, asked): (Commands, _) = driver::commands();
+        let (commands, pending): (Commands, _) = driver::commands();
         let committer = Committer::new(commands);
-        let (told, state) = watch::channel(MemberState::default());
+        let (state_sender, state) = watch::channel(MemberState::default());
         let driver = driver::Driver::new(
             client.clone(),
             options,
             mailbox.clone(),
             committer.clone(),
-            asked,
-            listener.map(Listening::start),
-            told,
+            pending,
+            listener.map(ListenerHandle::start),
+            state_sender,
         );
         tokio::spawn(driver.run());
         GroupConsumer {
-            reader: Some(Reader::start(client.clone(), fetch, Gone::Waits)),
+            reader: Some(Reader::start(
+                client.clone(),
+                fetch,
+                UnknownTopicPolicy::Retry,
+            )),
             client,
             group,
-            commits,
+            auto_commit: commits,
             mailbox,
             committer,
             state,
@@ -177,9 +181,9 @@ impl GroupConsumer {
     ///   `UNKNOWN_TOPIC` and other membership errors are fatal: every later call returns the same
     ///   error.
     pub async fn recv(&mut self) -> Result<ConsumedRecord> {
-        self.come_back()?;
+        self.begin_poll()?;
         loop {
-            self.follow()?;
+            self.apply_changes()?;
             if let Some(next) = self.reader()?.next_record() {
                 return next;
             }
@@ -196,9 +200,9 @@ impl GroupConsumer {
     /// # Errors
     /// The same as for [`recv`](Self::recv).
     pub async fn recv_batch(&mut self) -> Result<RecordBatch> {
-        self.come_back()?;
+        self.begin_poll()?;
         loop {
-            self.follow()?;
+            self.apply_changes()?;
             if let Some(rest) = self.reader()?.rest_of_batch() {
                 return Ok(rest);
             }
@@ -227,14 +231,14 @@ impl GroupConsumer {
     }
 
     /// Records a poll and marks previously returned records as processed.
-    fn come_back(&mut self) -> Result<()> {
+    fn begin_poll(&mut self) -> Result<()> {
         self.mailbox.polls.begin();
-        self.reader()?.settle();
+        self.reader()?.mark_processed();
         let Some(ended) = &mut self.ended else {
             return Ok(());
         };
         let again = ended.error.reason() == Some(Reason::PollTimeout);
-        if again && ended.told {
+        if again && ended.reported {
             self.ended = None;
             let _ = self.committer.commands().send(Command::JoinAgain);
         }
@@ -242,12 +246,12 @@ impl GroupConsumer {
     }
 
     /// Applies the driver's assignment changes and returns any pending error.
-    fn follow(&mut self) -> Result<()> {
+    fn apply_changes(&mut self) -> Result<()> {
         if let Some(mail) = self.mailbox.take() {
             let reader = self.reader.as_mut().ok_or(Error::Closed)?;
             let stops = mail.changes.values().filter_map(|one| one.stop.as_ref());
             reader.remove(stops.map(|one| (&*one.topic, one.partition)));
-            let mut begins: Vec<Begin> = Vec::new();
+            let mut begins: Vec<PartitionStart> = Vec::new();
             for (tp, change) in mail.changes {
                 self.starting.remove(&tp);
                 match change.start {
@@ -267,7 +271,10 @@ impl GroupConsumer {
                 let _ = self.committer.commands().send(Command::Stopped(ticket));
             }
             if let Some(error) = mail.ended {
-                self.ended = Some(Ended { error, told: false });
+                self.ended = Some(Ended {
+                    error,
+                    reported: false,
+                });
             }
         }
         if let Some(error) = self.failures.pop_front() {
@@ -275,7 +282,7 @@ impl GroupConsumer {
         }
         match &mut self.ended {
             Some(ended) => {
-                ended.told = true;
+                ended.reported = true;
                 Err(ended.error.clone())
             }
             None => Ok(()),
@@ -351,7 +358,7 @@ impl GroupConsumer {
         &self,
         offsets: Option<Vec<OffsetCommit>>,
     ) -> Result<v1::CommitRequest> {
-        if self.commits {
+        if self.auto_commit {
             return Err(Error::InvalidOption {
                 option: "auto_commit",
                 message: "must be None for a consumer whose offsets are committed in transactions"
@@ -441,14 +448,14 @@ impl GroupConsumer {
         let from = match to {
             Position::Offset(_) => to,
             _ => {
-                let patience = self.client.options().request_timeout;
+                let timeout = self.client.options().request_timeout;
                 let by = by_id(topic_id);
-                let asked = self.client.offset_of(&topic, by, partition, to, patience);
-                Position::Offset(asked.await?)
+                let pending = self.client.offset_of(&topic, by, partition, to, timeout);
+                Position::Offset(pending.await?)
             }
         };
         progress.rewound.store(true, Ordering::Release);
-        self.reader()?.begin([Begin {
+        self.reader()?.begin([PartitionStart {
             topic,
             topic_id,
             partition,
@@ -488,19 +495,23 @@ impl GroupConsumer {
             topics: topics.into_iter().map(topic).collect(),
             settled: true,
         };
-        let asked = self.client.call("FetchOffsets", |connection| {
+        let pending = self.client.call("FetchOffsets", |connection| {
             let request = request.clone();
             async move { connection.group().fetch_offsets(request).await }
         });
-        let answer = match asked.await {
+        let response = match pending.await {
             // The group has never committed.
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => Default::default(),
-            answer => answer?,
+            response => response?,
         };
         for (id, topic, partition) in read {
             let is_it =
                 |one: &&v1::CommittedOffset| one.topic_id == id[..] && one.partition == partition;
-            let committed = answer.offsets.iter().find(is_it).and_then(|one| one.offset);
+            let committed = response
+                .offsets
+                .iter()
+                .find(is_it)
+                .and_then(|one| one.offset);
             let to = committed.map_or(Position::Earliest, Position::Offset);
             self.seek(&topic, partition, to).await?;
         }
@@ -583,7 +594,7 @@ impl GroupConsumer {
     /// Currently none. If the coordinator is unreachable, the session timeout removes the member.
     pub async fn close(mut self) -> Result<()> {
         if let Some(mut reader) = self.reader.take() {
-            reader.settle();
+            reader.mark_processed();
         }
         let (reply, left) = oneshot::channel();
         let _ = self.committer.commands().send(Command::Close { reply });

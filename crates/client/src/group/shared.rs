@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::committer::Reply;
-use super::core::Tp;
+use super::core::TopicIdPartition;
 use super::types::{OffsetCommit, TopicPartition};
-use crate::consumer::reader::Begin;
+use crate::consumer::reader::PartitionStart;
 use crate::error::{Error, Result};
 
 /// A request from the consumer to the driver.
@@ -49,15 +49,15 @@ pub(crate) struct Change {
 pub(crate) enum Start {
     /// The position is still being resolved.
     Awaited(TopicPartition),
-    At(Begin),
+    At(PartitionStart),
     /// The position could not be resolved. The partition stays paused until a seek.
-    Undecided(Begin, Error),
+    Undecided(PartitionStart, Error),
 }
 
 /// Pending changes, bounded by the number of partitions assigned to the member.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
-    pub(crate) changes: BTreeMap<Tp, Change>,
+    pub(crate) changes: BTreeMap<TopicIdPartition, Change>,
     /// Tickets to acknowledge once the changes are applied.
     pub(crate) tickets: Vec<u64>,
     /// The error that ended the membership, if any.

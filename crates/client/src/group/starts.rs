@@ -13,29 +13,33 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use super::core::{Committed, Tp};
-use super::listen::{LISTEN_WITHIN, Listening};
+use super::core::{Committed, TopicIdPartition};
+use super::listener::{LISTENER_TIMEOUT, ListenerHandle};
 use super::types::{AssignedPartition, TopicPartition};
 use crate::backoff::Backoff;
-use crate::client::{Client, Finding, by_id};
+use crate::client::{Client, OffsetLookup, by_id};
 use crate::consumer::Position;
-use crate::error::{Error, Result, is_denial};
+use crate::error::{Error, Result, is_not_found};
 use crate::options::OffsetReset;
 use crate::types::TopicId;
 
 /// Delay between attempts once the client's own retries are exhausted.
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How long to retry an unknown topic or partition.
-const UNKNOWN_FOR: Duration = Duration::from_secs(10);
+const NOT_FOUND_GRACE: Duration = Duration::from_secs(10);
 
 /// The partition count of each topic when the member joined.
-pub(crate) type Known = HashMap<TopicId, i32>;
+pub(crate) type PartitionCounts = HashMap<TopicId, i32>;
 
 /// Fetches the partition counts of the subscribed topics, or of all topics for a pattern
 /// subscription.
-pub(crate) async fn known(client: &Client, topics: &[String], all: bool) -> Result<Known> {
-    let mut known = Known::new();
+pub(crate) async fn partition_counts(
+    client: &Client,
+    topics: &[String],
+    all: bool,
+) -> Result<PartitionCounts> {
+    let mut known = PartitionCounts::new();
     let mut add = |info: &crate::types::TopicInfo| {
         known.insert(info.topic_id, info.partitions.len() as i32);
     };
@@ -57,8 +61,8 @@ pub(crate) async fn known(client: &Client, topics: &[String], all: bool) -> Resu
 
 /// A partition's start offset, or the error from resolving it.
 #[derive(Debug)]
-pub(crate) struct Beginning {
-    pub(crate) tp: Tp,
+pub(crate) struct ResolvedStart {
+    pub(crate) tp: TopicIdPartition,
     pub(crate) topic: Arc<str>,
     pub(crate) committed: Option<i64>,
     pub(crate) offset: Result<i64>,
@@ -71,56 +75,56 @@ pub(crate) struct Resolver {
     pub(crate) client: Client,
     pub(crate) group: String,
     pub(crate) policy: OffsetReset,
-    pub(crate) known: Arc<Known>,
-    pub(crate) listening: Option<Listening>,
+    pub(crate) known: Arc<PartitionCounts>,
+    pub(crate) listening: Option<ListenerHandle>,
 }
 
 impl Resolver {
     /// Resolves start offsets without a deadline, and sends each as soon as it is known.
     pub(crate) async fn resolve(
         &self,
-        parts: Vec<(Tp, Arc<str>, Committed)>,
-        tell: mpsc::Sender<Vec<Beginning>>,
+        parts: Vec<(TopicIdPartition, Arc<str>, Committed)>,
+        sender: mpsc::Sender<Vec<ResolvedStart>>,
     ) {
         let mut parts = parts;
-        if let Err(error) = self.ask_for_unknown(&mut parts).await {
+        if let Err(error) = self.fetch_missing_offsets(&mut parts).await {
             // The reset policy might skip or repeat records, so let the application decide.
-            let _ = tell.send(undecided(parts, &error)).await;
+            let _ = sender.send(undecided(parts, &error)).await;
             return;
         }
-        let asked = parts.iter().map(|(tp, topic, at)| AssignedPartition {
+        let requested = parts.iter().map(|(tp, topic, at)| AssignedPartition {
             partition: TopicPartition::new(topic.clone(), tp.partition),
             committed: committed(*at),
             start: None,
         });
-        let mut asked: Vec<AssignedPartition> = asked.collect();
+        let mut requested: Vec<AssignedPartition> = requested.collect();
         if let Some(listening) = &self.listening {
-            let (reply, told) = oneshot::channel();
-            listening.assigned(asked.clone(), reply);
-            match told.await {
-                Ok(told) => asked = told,
+            let (reply, received) = oneshot::channel();
+            listening.assigned(requested.clone(), reply);
+            match received.await {
+                Ok(received) => requested = received,
                 // Ignoring the listener's start position could cause duplicates, so let the
                 // application decide.
                 Err(_) => {
                     let late = Error::Timeout {
                         what: "the listener's `assigned`".to_owned(),
-                        after: LISTEN_WITHIN,
+                        after: LISTENER_TIMEOUT,
                     };
-                    let _ = tell.send(undecided(parts, &late)).await;
+                    let _ = sender.send(undecided(parts, &late)).await;
                     return;
                 }
             }
         }
         let mut found = Vec::with_capacity(parts.len());
-        let mut open: BTreeMap<TopicId, (Arc<str>, Vec<Open>)> = BTreeMap::new();
-        for ((tp, topic, at), wanted) in parts.into_iter().zip(asked) {
+        let mut open: BTreeMap<TopicId, (Arc<str>, Vec<PendingStart>)> = BTreeMap::new();
+        for ((tp, topic, at), wanted) in parts.into_iter().zip(requested) {
             let committed = committed(at);
             let (from, chosen) = match (wanted.start, committed) {
                 (Some(start), _) => (Some(start), false),
                 (None, Some(offset)) => (Some(Position::Offset(offset)), false),
                 (None, None) => (self.by_policy(&tp), true),
             };
-            let beginning = |offset| Beginning {
+            let beginning = |offset| ResolvedStart {
                 tp,
                 topic: topic.clone(),
                 committed,
@@ -142,15 +146,15 @@ impl Resolver {
                 }))),
             }
         }
-        let _ = tell.send(found).await;
+        let _ = sender.send(found).await;
         let open = open.into_iter();
-        let asked = open.map(|(id, (topic, open))| self.look_up(id, topic, open, &tell));
-        join_all(asked).await;
+        let requested = open.map(|(id, (topic, open))| self.look_up(id, topic, open, &sender));
+        join_all(requested).await;
     }
 
     /// Returns the start position for a partition without a commit, or `None` if the application
     /// must decide.
-    fn by_policy(&self, tp: &Tp) -> Option<Position> {
+    fn by_policy(&self, tp: &TopicIdPartition) -> Option<Position> {
         let was_there = self
             .known
             .get(&tp.topic)
@@ -167,49 +171,52 @@ impl Resolver {
         &self,
         id: TopicId,
         topic: Arc<str>,
-        open: Vec<Open>,
-        tell: &mpsc::Sender<Vec<Beginning>>,
+        open: Vec<PendingStart>,
+        sender: &mpsc::Sender<Vec<ResolvedStart>>,
     ) {
         let items: Vec<_> = open
             .iter()
             .map(|(at, one)| (one.tp.partition, *at))
             .collect();
-        let mut open: Vec<Option<Beginning>> = open.into_iter().map(|(_, one)| Some(one)).collect();
+        let mut open: Vec<Option<ResolvedStart>> =
+            open.into_iter().map(|(_, one)| Some(one)).collect();
         let options = self.client.options();
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
-        let mut doubt = Doubt::default();
-        let mut finding = Finding::begin(&self.client, &topic, by_id(id.0), &items).await;
+        let mut not_found = NotFoundTimer::default();
+        let mut lookup = OffsetLookup::begin(&self.client, &topic, by_id(id.0), &items).await;
         loop {
             let mut found = Vec::new();
-            let mut begins = |at: usize, answer: Result<i64>| {
-                found.extend(open[at].take().map(|one| Beginning {
-                    chosen: one.chosen && answer.is_ok(),
-                    offset: answer,
+            let mut begins = |at: usize, result: Result<i64>| {
+                found.extend(open[at].take().map(|one| ResolvedStart {
+                    chosen: one.chosen && result.is_ok(),
+                    offset: result,
                     ..one
                 }));
             };
-            match &mut finding {
-                Ok(finding) => {
-                    for (at, answer) in finding.round().await {
-                        match answer {
-                            Err(error) if doubt.goes_on(&error) => finding.ask_again(at, error),
-                            answer => begins(at, answer.map(|info| info.offset)),
+            match &mut lookup {
+                Ok(lookup) => {
+                    for (at, result) in lookup.attempt().await {
+                        match result {
+                            Err(error) if not_found.should_retry(&error) => {
+                                lookup.retry_item(at, error)
+                            }
+                            result => begins(at, result.map(|info| info.offset)),
                         }
                     }
                 }
-                Err(error) if doubt.goes_on(error) => {}
+                Err(error) if not_found.should_retry(error) => {}
                 Err(error) => (0..items.len()).for_each(|at| begins(at, Err(error.clone()))),
             }
             if !found.is_empty() {
-                let _ = tell.send(found).await;
+                let _ = sender.send(found).await;
             }
             if open.iter().all(Option::is_none) {
                 return;
             }
             tokio::time::sleep(backoff.next_pause()).await;
-            finding = match finding {
-                Ok(mut known) => known.look_again().await.map(|()| known),
-                Err(_) => Finding::begin(&self.client, &topic, by_id(id.0), &items).await,
+            lookup = match lookup {
+                Ok(mut known) => known.refresh_leaders().await.map(|()| known),
+                Err(_) => OffsetLookup::begin(&self.client, &topic, by_id(id.0), &items).await,
             };
         }
     }
@@ -218,7 +225,10 @@ impl Resolver {
     ///
     /// # Errors
     /// The coordinator returns a non-retriable error.
-    async fn ask_for_unknown(&self, parts: &mut [(Tp, Arc<str>, Committed)]) -> Result<()> {
+    async fn fetch_missing_offsets(
+        &self,
+        parts: &mut [(TopicIdPartition, Arc<str>, Committed)],
+    ) -> Result<()> {
         let is_open = |at: &Committed| *at == Committed::Unknown;
         let open = parts.iter().filter(|(_, _, at)| is_open(at));
         let topics: Vec<_> = super::stream::by_topic(&open.map(|(tp, ..)| *tp).collect::<Vec<_>>())
@@ -236,30 +246,30 @@ impl Resolver {
             topics,
             settled: true,
         };
-        let mut doubt = Doubt::default();
-        let answer = loop {
-            let asked = self.client.call("FetchOffsets", |connection| {
+        let mut not_found = NotFoundTimer::default();
+        let result = loop {
+            let requested = self.client.call("FetchOffsets", |connection| {
                 let request = request.clone();
                 async move { connection.group().fetch_offsets(request).await }
             });
-            match asked.await {
-                Err(error) if doubt.goes_on(&error) => {}
-                answer => break answer?,
+            match requested.await {
+                Err(error) if not_found.should_retry(&error) => {}
+                result => break result?,
             }
-            tokio::time::sleep(TRY_AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         };
-        let mut told = HashMap::new();
-        for one in answer.offsets {
+        let mut received = HashMap::new();
+        for one in result.offsets {
             if let Some(error) = &one.error {
                 tracing::debug!(error = %ApiError::from_item(error), "no committed offset");
             }
             if let Some(topic) = TopicId::from_wire(&one.topic_id) {
                 let partition = one.partition;
-                told.insert(Tp { topic, partition }, one.offset);
+                received.insert(TopicIdPartition { topic, partition }, one.offset);
             }
         }
         for (tp, _, at) in parts.iter_mut().filter(|(_, _, at)| is_open(at)) {
-            *at = match told.get(tp) {
+            *at = match received.get(tp) {
                 Some(Some(offset)) => Committed::At(*offset),
                 _ => Committed::Nothing,
             };
@@ -276,12 +286,15 @@ fn committed(at: Committed) -> Option<i64> {
 }
 
 /// Marks all these partitions as unresolvable.
-fn undecided(parts: Vec<(Tp, Arc<str>, Committed)>, why: &Error) -> Vec<Beginning> {
-    let beginning = |(tp, topic, at)| Beginning {
+fn undecided(
+    parts: Vec<(TopicIdPartition, Arc<str>, Committed)>,
+    error: &Error,
+) -> Vec<ResolvedStart> {
+    let beginning = |(tp, topic, at)| ResolvedStart {
         tp,
         topic,
         committed: committed(at),
-        offset: Err(why.clone()),
+        offset: Err(error.clone()),
         chosen: false,
     };
     parts.into_iter().map(beginning).collect()
@@ -290,16 +303,16 @@ fn undecided(parts: Vec<(Tp, Arc<str>, Committed)>, why: &Error) -> Vec<Beginnin
 /// When a topic or partition was first reported as unknown. The coordinator may assign it before
 /// other brokers learn of it.
 #[derive(Default)]
-struct Doubt(Option<Instant>);
+struct NotFoundTimer(Option<Instant>);
 
-impl Doubt {
+impl NotFoundTimer {
     /// Whether the request may still succeed.
-    fn goes_on(&mut self, error: &Error) -> bool {
-        let is_denied = matches!(error, Error::Api(error) if is_denial(error));
-        let since = |doubt: &mut Doubt| *doubt.0.get_or_insert_with(Instant::now);
-        error.is_retriable() || is_denied && since(self).elapsed() < UNKNOWN_FOR
+    fn should_retry(&mut self, error: &Error) -> bool {
+        let is_denied = matches!(error, Error::Api(error) if is_not_found(error));
+        let since = |not_found: &mut NotFoundTimer| *not_found.0.get_or_insert_with(Instant::now);
+        error.is_retriable() || is_denied && since(self).elapsed() < NOT_FOUND_GRACE
     }
 }
 
 /// A start position that needs an offset lookup.
-type Open = (Position, Beginning);
+type PendingStart = (Position, ResolvedStart);

@@ -10,18 +10,18 @@ use timberline_proto::v1::join_response::Kind;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::core::{Down, Tp, Welcome};
+use super::core::{CoordinatorMessage, TopicIdPartition, Welcome};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::types::TopicId;
 
 /// Capacity of the outgoing queue. It mostly holds heartbeats, of which few are outstanding.
-pub(crate) const UP_MAX: usize = 64;
+pub(crate) const OUTGOING_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(crate) enum News {
-    Said(Down),
+pub(crate) enum StreamEvent {
+    Message(CoordinatorMessage),
     /// The names of the topics in the next message.
     Names(Vec<(TopicId, Arc<str>)>),
     /// The last event. True if the stream ended gracefully.
@@ -34,26 +34,28 @@ pub(crate) async fn run(
     address: Arc<str>,
     requests: mpsc::Receiver<v1::JoinRequest>,
     generation: u64,
-    events: mpsc::Sender<(u64, News)>,
+    events: mpsc::Sender<(u64, StreamEvent)>,
 ) {
-    let in_order = match talk(&client, &address, requests, generation, &events).await {
+    let graceful = match run_stream(&client, &address, requests, generation, &events).await {
         Ok(()) => true,
         Err(error) => {
             tracing::debug!(%error, %address, "the stream to the group's coordinator ended");
-            client.leave(&address);
+            client.avoid_broker(&address);
             false
         }
     };
     // The driver may already have stopped.
-    let _ = events.send((generation, News::Ended(in_order))).await;
+    let _ = events
+        .send((generation, StreamEvent::Ended(graceful)))
+        .await;
 }
 
-async fn talk(
+async fn run_stream(
     client: &Client,
     address: &str,
     requests: mpsc::Receiver<v1::JoinRequest>,
     generation: u64,
-    events: &mpsc::Sender<(u64, News)>,
+    events: &mpsc::Sender<(u64, StreamEvent)>,
 ) -> Result<()> {
     let failed = |status: tonic::Status| Error::from_status(address, &status);
     let connection = Connection::open(address, client.options()).await?;
@@ -62,11 +64,20 @@ async fn talk(
     let mut incoming = joined.map_err(failed)?.into_inner();
     while let Some(message) = incoming.message().await.map_err(failed)? {
         let Some(kind) = message.kind else { continue };
-        let (names, said) = read(kind);
-        if !names.is_empty() && events.send((generation, News::Names(names))).await.is_err() {
+        let (names, decoded) = read(kind);
+        if !names.is_empty()
+            && events
+                .send((generation, StreamEvent::Names(names)))
+                .await
+                .is_err()
+        {
             return Ok(());
         }
-        if events.send((generation, News::Said(said))).await.is_err() {
+        if events
+            .send((generation, StreamEvent::Message(decoded)))
+            .await
+            .is_err()
+        {
             return Ok(());
         }
     }
@@ -78,25 +89,27 @@ fn millis(ms: i64) -> Duration {
     Duration::from_millis(ms.clamp(10, 86_400_000) as u64)
 }
 
-fn read(kind: Kind) -> (Vec<(TopicId, Arc<str>)>, Down) {
-    let said = match kind {
-        Kind::Hello(hello) => Down::Welcome(Welcome {
+fn read(kind: Kind) -> (Vec<(TopicId, Arc<str>)>, CoordinatorMessage) {
+    let decoded = match kind {
+        Kind::Hello(hello) => CoordinatorMessage::Welcome(Welcome {
             member: hello.member_id,
             heartbeat: millis(hello.heartbeat_interval_ms),
             session: millis(hello.session_timeout_ms),
             rebalance: millis(hello.rebalance_timeout_ms),
         }),
-        Kind::Beat(_) => Down::Beat,
+        Kind::Beat(_) => CoordinatorMessage::HeartbeatAck,
         Kind::Assignment(assignment) => return read_assignment(assignment),
         Kind::Failure(failure) => {
-            Down::Failure(ApiError::from_item(&failure.error.unwrap_or_default()))
+            CoordinatorMessage::Failure(ApiError::from_item(&failure.error.unwrap_or_default()))
         }
-        Kind::GoAway(_) => Down::GoAway,
+        Kind::GoAway(_) => CoordinatorMessage::GoAway,
     };
-    (Vec::new(), said)
+    (Vec::new(), decoded)
 }
 
-fn read_assignment(assignment: v1::JoinAssignment) -> (Vec<(TopicId, Arc<str>)>, Down) {
+fn read_assignment(
+    assignment: v1::JoinAssignment,
+) -> (Vec<(TopicId, Arc<str>)>, CoordinatorMessage) {
     let mut names = Vec::new();
     let mut partitions = BTreeSet::new();
     for of_topic in assignment.partitions {
@@ -105,24 +118,24 @@ fn read_assignment(assignment: v1::JoinAssignment) -> (Vec<(TopicId, Arc<str>)>,
         };
         names.push((topic, of_topic.topic.into()));
         let parts = of_topic.partitions.into_iter();
-        partitions.extend(parts.map(|partition| Tp { topic, partition }));
+        partitions.extend(parts.map(|partition| TopicIdPartition { topic, partition }));
     }
     let start = |start: v1::StartPosition| {
         let topic = TopicId::from_wire(&start.topic_id)?;
         let partition = start.partition;
-        Some((Tp { topic, partition }, start.offset))
+        Some((TopicIdPartition { topic, partition }, start.offset))
     };
     let starts: BTreeMap<_, _> = assignment.starts.into_iter().filter_map(start).collect();
-    let said = Down::Assignment {
+    let decoded = CoordinatorMessage::Assignment {
         epoch: assignment.member_epoch,
         partitions,
         starts,
     };
-    (names, said)
+    (names, decoded)
 }
 
 /// Groups partitions by topic for the protocol.
-pub(crate) fn by_topic(parts: &[Tp]) -> Vec<v1::TopicPartitions> {
+pub(crate) fn by_topic(parts: &[TopicIdPartition]) -> Vec<v1::TopicPartitions> {
     let mut topics: BTreeMap<TopicId, Vec<i32>> = BTreeMap::new();
     for tp in parts {
         topics.entry(tp.topic).or_default().push(tp.partition);

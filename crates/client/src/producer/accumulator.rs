@@ -22,7 +22,7 @@ use crate::producer::partitioner;
 pub(crate) const MAX_BATCH_BYTES: usize = 32 << 20;
 
 /// Initial capacity of a partition's first batch.
-const FIRST_BYTES: usize = 4 << 10;
+const INITIAL_CAPACITY: usize = 4 << 10;
 
 /// A topic's partitions as the producer knows them.
 #[derive(Debug)]
@@ -34,9 +34,9 @@ pub(crate) struct Topic {
     /// The current sticky partition for keyless records.
     sticky: AtomicUsize,
     /// Bytes sent to the current sticky partition.
-    stuck_bytes: AtomicUsize,
+    sticky_bytes: AtomicUsize,
     /// Whether keyless records skipped a partition with an unreachable leader.
-    passed_by: AtomicBool,
+    skipped_partition: AtomicBool,
 }
 
 /// One partition.
@@ -51,7 +51,7 @@ pub(crate) struct Partition {
     /// Set when the driver closes the open batch, which lets the sticky partition change.
     unstuck: AtomicBool,
     /// Whether the leader is known and has not been found unreachable.
-    reached: AtomicBool,
+    reachable: AtomicBool,
     /// The batch size adapted to the leader's latency and throughput.
     grown_bytes: AtomicUsize,
     /// The topic's batch size limit, learned from a rejection.
@@ -95,11 +95,11 @@ pub(crate) struct Encodable<'a> {
 /// The result of an append. The `bool` is true if the driver must be notified.
 pub(crate) enum Appended {
     /// The record was added to the open batch.
-    Taken(Delivery, bool),
+    Accepted(Delivery, bool),
     /// The open batch was full and has been closed. Choose another partition.
     Full(bool),
     /// The record cannot be encoded. The previous batch may still have been closed.
-    Refused(Error, bool),
+    Rejected(Error, bool),
 }
 
 /// The batches that the driver collects from a partition.
@@ -117,8 +117,8 @@ impl Topic {
             partitions: RwLock::new(Vec::new()),
             // Start at a random partition, because many processes send only one record.
             sticky: AtomicUsize::new(rand::random::<u32>() as usize),
-            stuck_bytes: AtomicUsize::new(0),
-            passed_by: AtomicBool::new(false),
+            sticky_bytes: AtomicUsize::new(0),
+            skipped_partition: AtomicBool::new(false),
         }
     }
 
@@ -132,42 +132,42 @@ impl Topic {
         batch_bytes: usize,
     ) -> usize {
         let current = self.sticky.load(Ordering::Relaxed) % partitions.len();
-        let stuck = self.stuck_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let stuck = self.sticky_bytes.fetch_add(bytes, Ordering::Relaxed);
         let partition = &partitions[current];
-        let is_answered = partition.waiting_bytes.load(Ordering::Relaxed) == 0;
+        let is_idle = partition.waiting_bytes.load(Ordering::Relaxed) == 0;
         let is_due = partition.unstuck.load(Ordering::Relaxed);
         let is_avoided =
-            || !partition.is_reached() && partitions.iter().any(|one| one.is_reached());
-        if is_avoided() || is_due && (is_answered || stuck >= batch_bytes) {
-            return self.move_on(current, partitions);
+            || !partition.is_reachable() && partitions.iter().any(|one| one.is_reachable());
+        if is_avoided() || is_due && (is_idle || stuck >= batch_bytes) {
+            return self.advance_sticky(current, partitions);
         }
         current
     }
 
     /// Switches the sticky partition, preferring one with a reachable leader.
-    pub(crate) fn move_on(&self, current: usize, partitions: &[Arc<Partition>]) -> usize {
+    pub(crate) fn advance_sticky(&self, current: usize, partitions: &[Arc<Partition>]) -> usize {
         let cost = |at: usize| {
             let partition = &partitions[at];
             let waiting = partition.waiting_bytes.load(Ordering::Relaxed);
-            (!partition.is_reached(), waiting)
+            (!partition.is_reachable(), waiting)
         };
         let mut next = partitioner::next_sticky(current, partitions.len(), cost);
-        if partitions[current].is_reached() && !partitions[next].is_reached() {
+        if partitions[current].is_reachable() && !partitions[next].is_reachable() {
             next = current;
         }
-        if !partitions.iter().all(|partition| partition.is_reached()) {
-            self.passed_by.store(true, Ordering::Relaxed);
+        if !partitions.iter().all(|partition| partition.is_reachable()) {
+            self.skipped_partition.store(true, Ordering::Relaxed);
         }
         partitions[current].unstuck.store(false, Ordering::Relaxed);
         partitions[next].unstuck.store(false, Ordering::Relaxed);
         self.sticky.store(next, Ordering::Relaxed);
-        self.stuck_bytes.store(0, Ordering::Relaxed);
+        self.sticky_bytes.store(0, Ordering::Relaxed);
         next
     }
 
     /// Whether keyless records have skipped a partition since the last call.
-    pub(crate) fn take_passed_by(&self) -> bool {
-        self.passed_by.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_skipped(&self) -> bool {
+        self.skipped_partition.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -180,7 +180,7 @@ impl Partition {
             slot,
             waiting_bytes: AtomicUsize::new(0),
             unstuck: AtomicBool::new(false),
-            reached: AtomicBool::new(true),
+            reachable: AtomicBool::new(true),
             grown_bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
             accumulator: Mutex::new(Accumulator::default()),
@@ -188,13 +188,13 @@ impl Partition {
     }
 
     /// Whether records without a key may be sent to this partition.
-    fn is_reached(&self) -> bool {
-        self.reached.load(Ordering::Relaxed)
+    fn is_reachable(&self) -> bool {
+        self.reachable.load(Ordering::Relaxed)
     }
 
     /// Records whether the leader is known and reachable.
-    pub(crate) fn set_reached(&self, reached: bool) {
-        self.reached.store(reached, Ordering::Relaxed);
+    pub(crate) fn set_reachable(&self, reached: bool) {
+        self.reachable.store(reached, Ordering::Relaxed);
     }
 
     /// Encodes a record into the open batch. If `may_move` is set and the batch is full, closes the
@@ -237,7 +237,7 @@ impl Partition {
         }
         let first = accumulator.open.is_none();
         let capacity = (accumulator.last_bytes + accumulator.last_bytes / 8)
-            .clamp(FIRST_BYTES, batch_bytes.max(FIRST_BYTES));
+            .clamp(INITIAL_CAPACITY, batch_bytes.max(INITIAL_CAPACITY));
         let open = accumulator.open.get_or_insert_with(|| OpenBatch {
             builder: new_builder(options.codec, options.transactional_id.is_some(), capacity),
             completion: Completion::new(self.partition),
@@ -253,13 +253,13 @@ impl Partition {
             let error = Error::InvalidRecord {
                 message: error.to_string(),
             };
-            return Ok(Appended::Refused(error, announce));
+            return Ok(Appended::Rejected(error, announce));
         }
         open.reserved += reserved;
         let delivery = Delivery::new(open.completion.clone(), index, timestamp_ms);
         self.waiting_bytes.fetch_add(reserved, Ordering::Relaxed);
         announce |= first && accumulator.announce();
-        Ok(Appended::Taken(delivery, announce))
+        Ok(Appended::Accepted(delivery, announce))
     }
 
     /// Takes the full batches and re-enables driver notifications.
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn records_without_a_key_pass_partitions_by_that_are_not_reached() {
+    fn keyless_records_skip_unreachable_partitions() {
         let topic = Topic::new("t", [1; 16]);
         let partitions: Vec<_> = (0..4)
             .map(|number| Arc::new(Partition::new(&topic, number, number as SlotId)))
@@ -372,52 +372,55 @@ mod tests {
         let chosen = || topic.sticky(&partitions, 1, BATCH_BYTES);
         let first = chosen();
         assert_eq!(chosen(), first);
-        assert!(!topic.take_passed_by());
-        partitions[first].set_reached(false);
+        assert!(!topic.take_skipped());
+        partitions[first].set_reachable(false);
         let second = chosen();
         assert_ne!(second, first);
-        assert!(topic.take_passed_by() && !topic.take_passed_by());
+        assert!(topic.take_skipped() && !topic.take_skipped());
         // After a full batch, skip the unreachable partition, and stay if there is no alternative.
         for _ in 0..8 {
-            assert_ne!(topic.move_on(chosen(), &partitions), first);
+            assert_ne!(topic.advance_sticky(chosen(), &partitions), first);
         }
         let last = chosen();
         for (number, partition) in partitions.iter().enumerate() {
-            partition.set_reached(number == last);
+            partition.set_reachable(number == last);
         }
-        assert_eq!((topic.move_on(last, &partitions), chosen()), (last, last));
+        assert_eq!(
+            (topic.advance_sticky(last, &partitions), chosen()),
+            (last, last)
+        );
         // If no partition is reachable, batches fill as usual.
-        partitions[last].set_reached(false);
+        partitions[last].set_reachable(false);
         assert_eq!((chosen(), chosen()), (last, last));
-        partitions[first].set_reached(true);
+        partitions[first].set_reachable(true);
         assert_eq!((chosen(), chosen()), (first, first));
     }
 
     #[test]
-    fn a_batch_closed_by_a_record_that_is_refused_is_announced() {
+    fn driver_is_notified_when_a_rejected_record_closes_a_batch() {
         let topic = Topic::new("t", [1; 16]);
         let partition = Arc::new(Partition::new(&topic, 0, 0));
         assert!(matches!(
             append(&partition, b"small"),
-            Appended::Taken(_, true)
+            Appended::Accepted(_, true)
         ));
         // The driver sees an open batch and will return after the linger.
         assert!(partition.collect().open.is_some());
         let too_large = vec![0; MAX_BATCH_BYTES + 1];
         assert!(matches!(
             append(&partition, &too_large),
-            Appended::Refused(Error::InvalidRecord { .. }, true)
+            Appended::Rejected(Error::InvalidRecord { .. }, true)
         ));
         let found = partition.collect();
         assert_eq!((found.full.len(), found.open), (1, None));
         // No batch was closed, so no notification is needed.
         assert!(matches!(
             append(&partition, &too_large),
-            Appended::Refused(_, false)
+            Appended::Rejected(_, false)
         ));
         assert!(matches!(
             append(&partition, b"small"),
-            Appended::Taken(_, true)
+            Appended::Accepted(_, true)
         ));
     }
 }

@@ -192,7 +192,7 @@ impl Payload for ClosedBatch {
 fn halves(batch: &Batch, count: usize) -> timberline_record::Result<(Batch, Batch)> {
     let header = batch.header();
     let stamp = header.producer();
-    let behind = stamp.map(|stamp| ProducerStamp {
+    let second_stamp = stamp.map(|stamp| ProducerStamp {
         base_sequence: sequence_after(stamp.base_sequence, count as u32),
         ..stamp
     });
@@ -206,5 +206,5 @@ fn halves(batch: &Batch, count: usize) -> timberline_record::Result<(Batch, Batc
         }
         builder.build(stamp)
     };
-    Ok((build(first, stamp)?, build(second, behind)?))
+    Ok((build(first, stamp)?, build(second, second_stamp)?))
 }

@@ -49,7 +49,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_record::ProducerStamp;
 
 use crate::backoff::Backoff;
-use crate::error::{Error, Result, is_denial, is_retriable};
+use crate::error::{Error, Result, is_not_found, is_retriable};
 use crate::producer::delivery::BatchAck;
 
 /// Index of a partition.
@@ -59,7 +59,7 @@ pub(crate) type RouteId = u32;
 
 /// With this many batches in flight on a route, partial batches wait for their slot's responses, to
 /// limit broker load.
-const FEW_BATCHES: usize = 16;
+const PARTIAL_BATCH_THRESHOLD: usize = 16;
 
 /// The producer ID and epoch that scope sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub(crate) enum Action<B: Payload> {
 
 /// Configuration of the state machine.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rules {
+pub(crate) struct CoreConfig {
     pub(crate) max_in_flight: usize,
     pub(crate) idempotent: bool,
     pub(crate) transactional: bool,
@@ -132,9 +132,9 @@ enum BatchState {
 struct InFlight<B> {
     queued: Queued<B>,
     correlation_id: u64,
-    place: BatchState,
+    state: BatchState,
     /// An earlier attempt got no response, or an error that leaves its outcome unknown.
-    doubtful: bool,
+    possibly_written: bool,
 }
 
 struct Slot<B> {
@@ -144,7 +144,7 @@ struct Slot<B> {
     next_sequence: i32,
     broken: bool,
     /// Whether metadata confirmed that the topic was deleted.
-    gone: bool,
+    topic_deleted: bool,
     route: Option<RouteId>,
     retry_at: Option<Instant>,
     backoff: Backoff,
@@ -154,12 +154,12 @@ struct Slot<B> {
 
 /// Totals of a route's batches that await a response.
 #[derive(Default)]
-struct Unanswered {
+struct Outstanding {
     batches: usize,
     bytes: usize,
 }
 
-impl Unanswered {
+impl Outstanding {
     fn add(&mut self, batch: &impl Payload) {
         self.batches += 1;
         self.bytes += batch.bytes();
@@ -173,7 +173,7 @@ impl Unanswered {
 
 struct Route {
     up: bool,
-    unanswered: Unanswered,
+    outstanding: Outstanding,
     max_bytes: usize,
     /// Slots blocked by the in-flight byte limit, in arrival order.
     throttled: Vec<SlotId>,
@@ -181,13 +181,13 @@ struct Route {
 
 /// The state of one producer.
 pub(crate) struct Core<B: Payload> {
-    rules: Rules,
+    config: CoreConfig,
     slots: Vec<Slot<B>>,
     routes: Vec<Route>,
     epoch: Option<Epoch>,
     /// Whether the current producer ID is unusable and must be replaced.
     new_id: bool,
-    asking: bool,
+    init_pending: bool,
     attempts: u32,
     batches: usize,
 }
@@ -198,7 +198,7 @@ pub(crate) fn sequence_after(sequence: i32, records: u32) -> i32 {
 }
 
 /// Whether the error concerns the producer's sequence or identity rather than the batch.
-fn is_about_sequence(error: &ApiError) -> bool {
+fn is_sequence_error(error: &ApiError) -> bool {
     matches!(
         error.reason,
         Some(Reason::OutOfOrderSequence | Reason::UnknownProducer | Reason::ProducerFenced)
@@ -207,7 +207,7 @@ fn is_about_sequence(error: &ApiError) -> bool {
 
 /// Whether the error guarantees that this attempt will never be written. A leader that steps down,
 /// for example, may already have replicated the batch.
-fn is_certain(error: &ApiError) -> bool {
+fn is_definitely_unwritten(error: &ApiError) -> bool {
     match error.reason {
         Some(Reason::Overloaded | Reason::StorageFull) => true,
         Some(reason) => !reason.is_retriable(),
@@ -216,14 +216,14 @@ fn is_certain(error: &ApiError) -> bool {
 }
 
 impl<B: Payload> Core<B> {
-    pub(crate) fn new(rules: Rules) -> Core<B> {
+    pub(crate) fn new(config: CoreConfig) -> Core<B> {
         Core {
-            rules,
+            config,
             slots: Vec::new(),
             routes: Vec::new(),
             epoch: None,
             new_id: false,
-            asking: false,
+            init_pending: false,
             attempts: 0,
             batches: 0,
         }
@@ -236,10 +236,10 @@ impl<B: Payload> Core<B> {
             epoch: None,
             next_sequence: 0,
             broken: false,
-            gone: false,
+            topic_deleted: false,
             route: None,
             retry_at: None,
-            backoff: self.rules.backoff,
+            backoff: self.config.backoff,
             last_error: String::new(),
         });
         (self.slots.len() - 1) as SlotId
@@ -248,7 +248,7 @@ impl<B: Payload> Core<B> {
     pub(crate) fn add_route(&mut self) -> RouteId {
         self.routes.push(Route {
             up: false,
-            unanswered: Unanswered::default(),
+            outstanding: Outstanding::default(),
             max_bytes: 0,
             throttled: Vec::new(),
         });
@@ -263,7 +263,7 @@ impl<B: Payload> Core<B> {
     /// All batches that have no outcome yet.
     pub(crate) fn batches(&self) -> impl Iterator<Item = &B> {
         self.slots.iter().flat_map(|slot| {
-            let window = slot.window.iter().map(|flying| &flying.queued.batch);
+            let window = slot.window.iter().map(|in_flight| &in_flight.queued.batch);
             window.chain(slot.pending.iter().map(|queued| &queued.batch))
         })
     }
@@ -276,36 +276,38 @@ impl<B: Payload> Core<B> {
 
     /// Whether a partial batch may be pipelined: it can be sent immediately, cannot be reordered,
     /// and the route has few batches in flight.
-    pub(crate) fn takes_small_batch(&self, slot: SlotId) -> bool {
+    pub(crate) fn accepts_partial_batch(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let Some(id) = slot.route else {
             return false;
         };
         let route = &self.routes[id as usize];
-        let is_awaited =
-            |flying: &InFlight<B>| matches!(flying.place, BatchState::Awaiting(at) if at == id);
-        self.rules.idempotent
+        let is_awaited = |in_flight: &InFlight<B>| matches!(in_flight.state, BatchState::Awaiting(at) if at == id);
+        self.config.idempotent
             && route.up
-            && route.unanswered.batches < FEW_BATCHES
+            && route.outstanding.batches < PARTIAL_BATCH_THRESHOLD
             && slot.pending.is_empty()
-            && slot.window.len() < self.rules.max_in_flight
+            && slot.window.len() < self.config.max_in_flight
             && slot.window.iter().all(is_awaited)
     }
 
     /// Returns the bytes awaiting a response on the route.
-    pub(crate) fn unanswered_bytes(&self, route: RouteId) -> usize {
-        self.routes[route as usize].unanswered.bytes
+    pub(crate) fn outstanding_bytes(&self, route: RouteId) -> usize {
+        self.routes[route as usize].outstanding.bytes
     }
 
     /// Whether the route has batches awaiting a response.
     pub(crate) fn is_waiting(&self, route: RouteId) -> bool {
-        self.unanswered_bytes(route) > 0
+        self.outstanding_bytes(route) > 0
     }
 
     /// Returns the slot's next deadline or retry time.
     pub(crate) fn wake_at(&self, slot: SlotId, now: Instant) -> Option<Instant> {
         let slot = &self.slots[slot as usize];
-        let window = slot.window.iter().map(|flying| flying.queued.deadline);
+        let window = slot
+            .window
+            .iter()
+            .map(|in_flight| in_flight.queued.deadline);
         let pending = slot.pending.iter().map(|queued| queued.deadline);
         let deadline = window.chain(pending).min()?;
         let retry = slot.retry_at.filter(|&at| at > now);
@@ -335,7 +337,7 @@ impl<B: Payload> Core<B> {
     }
 
     /// Cancels the retry delay because the new leader is known.
-    pub(crate) fn hurry(&mut self, slot: SlotId) {
+    pub(crate) fn retry_now(&mut self, slot: SlotId) {
         self.slots[slot as usize].retry_at = None;
     }
 
@@ -356,7 +358,7 @@ impl<B: Payload> Core<B> {
 
     /// Handles a leader change: batches in flight on `from` may never get a response.
     pub(crate) fn moved(&mut self, slot: SlotId, from: RouteId) {
-        lose(
+        mark_for_resend(
             &mut self.slots[slot as usize],
             &mut self.routes[from as usize],
             from,
@@ -384,17 +386,17 @@ impl<B: Payload> Core<B> {
     pub(crate) fn route_down(&mut self, route: RouteId, error: &str) {
         self.routes[route as usize].up = false;
         for slot in &mut self.slots {
-            if lose(slot, &mut self.routes[route as usize], route) {
+            if mark_for_resend(slot, &mut self.routes[route as usize], route) {
                 slot.last_error.clear();
                 slot.last_error.push_str(error);
             }
         }
-        self.routes[route as usize].unanswered = Unanswered::default();
+        self.routes[route as usize].outstanding = Outstanding::default();
     }
 
     /// Handles a successful `InitProducer` response. Affects all slots.
     pub(crate) fn epoch_granted(&mut self, epoch: Epoch) {
-        self.asking = false;
+        self.init_pending = false;
         self.new_id = false;
         self.epoch = Some(epoch);
     }
@@ -402,13 +404,13 @@ impl<B: Payload> Core<B> {
     /// Starts a transaction. Affects all slots.
     pub(crate) fn begin_epoch(&mut self, epoch: Epoch, out: &mut Vec<Action<B>>) {
         for id in 0..self.slots.len() {
-            while let Some(flying) = self.slots[id].window.pop_front() {
-                if let BatchState::Awaiting(route) = flying.place {
+            while let Some(in_flight) = self.slots[id].window.pop_front() {
+                if let BatchState::Awaiting(route) = in_flight.state {
                     self.routes[route as usize]
-                        .unanswered
-                        .remove(&flying.queued.batch);
+                        .outstanding
+                        .remove(&in_flight.queued.batch);
                 }
-                self.complete(flying.queued.batch, Err(Error::TransactionAborted), out);
+                self.complete(in_flight.queued.batch, Err(Error::TransactionAborted), out);
             }
             self.fail_pending(id as SlotId, &Error::TransactionAborted, out);
         }
@@ -417,13 +419,13 @@ impl<B: Payload> Core<B> {
 
     /// Handles an `InitProducer` error. `new_id` abandons the current ID, and `fatal` fails all
     /// pending batches.
-    pub(crate) fn epoch_refused(
+    pub(crate) fn epoch_rejected(
         &mut self,
         new_id: bool,
         fatal: Option<&Error>,
         out: &mut Vec<Action<B>>,
     ) {
-        self.asking = false;
+        self.init_pending = false;
         self.new_id |= new_id;
         let Some(error) = fatal else { return };
         for slot in 0..self.slots.len() {
@@ -433,21 +435,26 @@ impl<B: Payload> Core<B> {
 
     /// Fails the pending and rejected batches of a deleted topic. In-flight batches wait for their
     /// responses.
-    pub(crate) fn fail_gone(&mut self, slot: SlotId, error: &Error, out: &mut Vec<Action<B>>) {
-        self.slots[slot as usize].gone = true;
-        if self.slots[slot as usize].epoch.is_some() && !self.rules.transactional {
+    pub(crate) fn fail_deleted_topic(
+        &mut self,
+        slot: SlotId,
+        error: &Error,
+        out: &mut Vec<Action<B>>,
+    ) {
+        self.slots[slot as usize].topic_deleted = true;
+        if self.slots[slot as usize].epoch.is_some() && !self.config.transactional {
             // If the topic exists after all, it gets a new slot that restarts at sequence 0, which
             // requires a fresh producer ID.
             self.epoch = None;
         }
-        let denied = |flying: &InFlight<B>| matches!(&flying.place, BatchState::Resend(Some(error)) if is_denial(error));
+        let denied = |in_flight: &InFlight<B>| matches!(&in_flight.state, BatchState::Resend(Some(error)) if is_not_found(error));
         while let Some(at) = self.slots[slot as usize].window.iter().position(denied) {
             let slot = &mut self.slots[slot as usize];
-            slot.broken = self.rules.idempotent;
-            let Some(flying) = slot.window.remove(at) else {
+            slot.broken = self.config.idempotent;
+            let Some(in_flight) = slot.window.remove(at) else {
                 break;
             };
-            self.complete(flying.queued.batch, Err(error.clone()), out);
+            self.complete(in_flight.queued.batch, Err(error.clone()), out);
         }
         self.fail_pending(slot, error, out);
     }
@@ -460,45 +467,46 @@ impl<B: Payload> Core<B> {
     }
 
     /// Handles a response. Returns the batch's slot, or `None` if the attempt is obsolete.
-    pub(crate) fn answered(
+    pub(crate) fn on_response(
         &mut self,
         correlation_id: u64,
-        answer: Result<BatchAck, ApiError>,
+        response: Result<BatchAck, ApiError>,
         now: Instant,
         out: &mut Vec<Action<B>>,
     ) -> Option<SlotId> {
         let id = (correlation_id >> 32) as SlotId;
         let slot = self.slots.get_mut(id as usize)?;
-        let at = slot.window.iter().position(|flying| {
-            flying.correlation_id == correlation_id
-                && matches!(flying.place, BatchState::Awaiting(_))
+        let at = slot.window.iter().position(|in_flight| {
+            in_flight.correlation_id == correlation_id
+                && matches!(in_flight.state, BatchState::Awaiting(_))
         })?;
-        if let BatchState::Awaiting(route) = slot.window[at].place {
+        if let BatchState::Awaiting(route) = slot.window[at].state {
             let route = &mut self.routes[route as usize];
-            route.unanswered.remove(&slot.window[at].queued.batch);
+            route.outstanding.remove(&slot.window[at].queued.batch);
         }
-        let error = match answer {
+        let error = match response {
             Ok(ack) => {
                 slot.backoff.reset();
                 slot.last_error.clear();
-                let flying = slot.window.remove(at)?;
-                self.complete(flying.queued.batch, Ok(ack), out);
+                let in_flight = slot.window.remove(at)?;
+                self.complete(in_flight.queued.batch, Ok(ack), out);
                 return Some(id);
             }
             Err(error) => error,
         };
-        let sequence = self.rules.idempotent && is_about_sequence(&error);
-        if error.reason == Some(Reason::RecordTooLarge) && slot.cut(at, &error) {
+        let sequence = self.config.idempotent && is_sequence_error(&error);
+        if error.reason == Some(Reason::RecordTooLarge) && slot.split_batch(at, &error) {
             self.batches += 1;
             return Some(id);
         }
-        let may_pass = is_retriable(&error) || (is_denial(&error) && !slot.gone);
-        if !sequence && !may_pass {
-            let flying = slot.window.remove(at)?;
+        let is_transient = is_retriable(&error) || (is_not_found(&error) && !slot.topic_deleted);
+        if !sequence && !is_transient {
+            let in_flight = slot.window.remove(at)?;
             // The batch may leave a sequence gap (rule 6), unless it is known to be written.
-            slot.broken |= self.rules.idempotent && error.reason != Some(Reason::DuplicateSequence);
+            slot.broken |=
+                self.config.idempotent && error.reason != Some(Reason::DuplicateSequence);
             let is_written = error.reason == Some(Reason::DuplicateSequence);
-            let error = match flying.doubtful && !is_written {
+            let error = match in_flight.possibly_written && !is_written {
                 true => Error::OutcomeUnknown {
                     message: format!(
                         "a batch got no response and its retry was rejected ({error})"
@@ -506,7 +514,7 @@ impl<B: Payload> Core<B> {
                 },
                 false => error.into(),
             };
-            self.complete(flying.queued.batch, Err(error), out);
+            self.complete(in_flight.queued.batch, Err(error), out);
             return Some(id);
         }
         // A sequence error usually follows an earlier rejection, so keep the root cause.
@@ -523,19 +531,19 @@ impl<B: Payload> Core<B> {
                 error.reason,
                 Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining)
             );
-            if is_elsewhere || is_denial(&error) {
+            if is_elsewhere || is_not_found(&error) {
                 out.push(Action::Locate { slot: id });
             }
         }
-        slot.window[at].doubtful |= !is_certain(&error);
-        slot.window[at].place = BatchState::Resend(Some(error));
+        slot.window[at].possibly_written |= !is_definitely_unwritten(&error);
+        slot.window[at].state = BatchState::Resend(Some(error));
         Some(id)
     }
 
     /// Performs all due work for one slot.
     pub(crate) fn service(&mut self, slot: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         self.expire(slot, now, out);
-        self.settle(slot, now, out);
+        self.handle_sequence_error(slot, now, out);
         self.renew_epoch(slot, out);
         self.send(slot, now, out);
     }
@@ -545,19 +553,19 @@ impl<B: Payload> Core<B> {
         let slot = &mut self.slots[id as usize];
         let mut expired = Vec::new();
         // Timeouts differ per batch, so a later batch may expire first.
-        let late = |flying: &InFlight<B>| flying.queued.deadline <= now;
+        let late = |in_flight: &InFlight<B>| in_flight.queued.deadline <= now;
         while let Some(at) = slot.window.iter().position(late) {
-            let Some(flying) = slot.window.remove(at) else {
+            let Some(in_flight) = slot.window.remove(at) else {
                 break;
             };
-            if let BatchState::Awaiting(route) = flying.place {
+            if let BatchState::Awaiting(route) = in_flight.state {
                 self.routes[route as usize]
-                    .unanswered
-                    .remove(&flying.queued.batch);
+                    .outstanding
+                    .remove(&in_flight.queued.batch);
             }
-            let refused = matches!(flying.place, BatchState::Resend(Some(_)));
-            slot.broken = self.rules.idempotent;
-            expired.push((flying.queued, flying.doubtful || !refused));
+            let rejected = matches!(in_flight.state, BatchState::Resend(Some(_)));
+            slot.broken = self.config.idempotent;
+            expired.push((in_flight.queued, in_flight.possibly_written || !rejected));
         }
         let late = |queued: &Queued<B>| queued.deadline <= now;
         while let Some(at) = slot.pending.iter().position(late) {
@@ -569,7 +577,7 @@ impl<B: Payload> Core<B> {
         let mut last = slot.last_error.clone();
         if last.is_empty() && !expired.is_empty() {
             let reached = slot.route.map(|route| self.routes[route as usize].up);
-            last = match (reached, self.rules.idempotent && slot.epoch.is_none()) {
+            last = match (reached, self.config.idempotent && slot.epoch.is_none()) {
                 (None, _) => "no leader of the partition is known",
                 (Some(false), _) => {
                     "the partition's leader is unreachable at its advertised address"
@@ -590,17 +598,18 @@ impl<B: Payload> Core<B> {
     }
 
     /// Abandons the window if its first batch was rejected with a sequence error (rule 7).
-    fn settle(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
+    fn handle_sequence_error(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
-        let Some(BatchState::Resend(Some(error))) = slot.window.front().map(|flying| &flying.place)
+        let Some(BatchState::Resend(Some(error))) =
+            slot.window.front().map(|in_flight| &in_flight.state)
         else {
             return;
         };
         let awaiting = slot
             .window
             .iter()
-            .any(|flying| matches!(flying.place, BatchState::Awaiting(_)));
-        if awaiting || !self.rules.idempotent || !is_about_sequence(error) {
+            .any(|in_flight| matches!(in_flight.state, BatchState::Awaiting(_)));
+        if awaiting || !self.config.idempotent || !is_sequence_error(error) {
             return;
         }
         if error.reason != Some(Reason::OutOfOrderSequence) && slot.epoch == self.epoch {
@@ -610,11 +619,11 @@ impl<B: Payload> Core<B> {
         slot.broken = true;
         slot.retry_at = Some(now + slot.backoff.next_exact());
         let mut failed = Vec::new();
-        while let Some(flying) = slot.window.pop_back() {
-            if flying.doubtful {
-                failed.push(flying.queued.batch);
+        while let Some(in_flight) = slot.window.pop_back() {
+            if in_flight.possibly_written {
+                failed.push(in_flight.queued.batch);
             } else {
-                slot.pending.push_front(flying.queued);
+                slot.pending.push_front(in_flight.queued);
             }
         }
         for batch in failed.into_iter().rev() {
@@ -628,19 +637,19 @@ impl<B: Payload> Core<B> {
     /// Moves a slot whose window is empty to a new epoch if necessary (rule 8).
     fn renew_epoch(&mut self, id: SlotId, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
-        if !self.rules.idempotent || !slot.window.is_empty() || slot.pending.is_empty() {
+        if !self.config.idempotent || !slot.window.is_empty() || slot.pending.is_empty() {
             return;
         }
         if self.epoch.is_some() && slot.epoch != self.epoch {
             slot.epoch = self.epoch;
             slot.next_sequence = 0;
             slot.broken = false;
-        } else if self.rules.transactional {
+        } else if self.config.transactional {
             if slot.broken {
                 self.fail_pending(id, &Error::TransactionAborted, out);
             }
-        } else if (slot.broken || self.epoch.is_none()) && !self.asking {
-            self.asking = true;
+        } else if (slot.broken || self.epoch.is_none()) && !self.init_pending {
+            self.init_pending = true;
             let bump = self.epoch.filter(|_| !self.new_id);
             out.push(Action::InitProducer { bump });
         }
@@ -652,11 +661,11 @@ impl<B: Payload> Core<B> {
         let resend = slot
             .window
             .iter()
-            .any(|flying| matches!(flying.place, BatchState::Resend(_)));
+            .any(|in_flight| matches!(in_flight.state, BatchState::Resend(_)));
         let awaiting = slot
             .window
             .iter()
-            .any(|flying| matches!(flying.place, BatchState::Awaiting(_)));
+            .any(|in_flight| matches!(in_flight.state, BatchState::Awaiting(_)));
         let nothing = slot.pending.is_empty() && !resend;
         if nothing || (resend && awaiting) || slot.retry_at.is_some_and(|at| at > now) {
             return;
@@ -677,31 +686,30 @@ impl<B: Payload> Core<B> {
         };
         if resend {
             // Splits can enlarge the window. The excess batches are sent after these get responses.
-            for flying in slot.window.iter_mut().take(self.rules.max_in_flight) {
-                flying.correlation_id = attempt(&mut self.attempts);
-                flying.place = BatchState::Awaiting(route);
-                state.unanswered.add(&flying.queued.batch);
+            for in_flight in slot.window.iter_mut().take(self.config.max_in_flight) {
+                in_flight.correlation_id = attempt(&mut self.attempts);
+                in_flight.state = BatchState::Awaiting(route);
+                state.outstanding.add(&in_flight.queued.batch);
                 out.push(Action::Send {
                     route,
-                    correlation_id: flying.correlation_id,
-                    wire: flying.queued.batch.wire(),
+                    correlation_id: in_flight.correlation_id,
+                    wire: in_flight.queued.batch.wire(),
                 });
             }
         }
-        let elsewhere =
-            |flying: &InFlight<B>| !matches!(flying.place, BatchState::Awaiting(at) if at == route);
+        let elsewhere = |in_flight: &InFlight<B>| !matches!(in_flight.state, BatchState::Awaiting(at) if at == route);
         if slot.window.iter().any(elsewhere) || slot.broken {
             return;
         }
-        if self.rules.idempotent && (self.epoch.is_none() || slot.epoch != self.epoch) {
+        if self.config.idempotent && (self.epoch.is_none() || slot.epoch != self.epoch) {
             return;
         }
-        while slot.window.len() < self.rules.max_in_flight {
+        while slot.window.len() < self.config.max_in_flight {
             let Some(next) = slot.pending.front() else {
                 return;
             };
             let bytes = next.batch.bytes();
-            if state.unanswered.bytes > 0 && state.unanswered.bytes + bytes > state.max_bytes {
+            if state.outstanding.bytes > 0 && state.outstanding.bytes + bytes > state.max_bytes {
                 if !state.throttled.contains(&id) {
                     state.throttled.push(id);
                 }
@@ -712,7 +720,7 @@ impl<B: Payload> Core<B> {
             };
             let stamp = slot
                 .epoch
-                .filter(|_| self.rules.idempotent)
+                .filter(|_| self.config.idempotent)
                 .map(|epoch| ProducerStamp {
                     id: epoch.producer_id,
                     epoch: epoch.epoch,
@@ -728,7 +736,7 @@ impl<B: Payload> Core<B> {
             }
             slot.next_sequence = sequence_after(slot.next_sequence, queued.batch.records());
             let correlation_id = attempt(&mut self.attempts);
-            state.unanswered.add(&queued.batch);
+            state.outstanding.add(&queued.batch);
             out.push(Action::Send {
                 route,
                 correlation_id,
@@ -737,8 +745,8 @@ impl<B: Payload> Core<B> {
             slot.window.push_back(InFlight {
                 queued,
                 correlation_id,
-                place: BatchState::Awaiting(route),
-                doubtful: false,
+                state: BatchState::Awaiting(route),
+                possibly_written: false,
             });
         }
     }
@@ -751,24 +759,24 @@ impl<B: Payload> Core<B> {
 
 impl<B: Payload> Slot<B> {
     /// Rule 6: splits an oversized batch if possible.
-    fn cut(&mut self, at: usize, error: &ApiError) -> bool {
-        let flying = &mut self.window[at];
-        if flying.doubtful {
+    fn split_batch(&mut self, at: usize, error: &ApiError) -> bool {
+        let in_flight = &mut self.window[at];
+        if in_flight.possibly_written {
             return false;
         }
-        let Some(second) = flying.queued.batch.split() else {
+        let Some(second) = in_flight.queued.batch.split() else {
             return false;
         };
-        flying.place = BatchState::Resend(Some(error.clone()));
+        in_flight.state = BatchState::Resend(Some(error.clone()));
         let second = InFlight {
             queued: Queued {
                 batch: second,
-                deadline: flying.queued.deadline,
-                timeout: flying.queued.timeout,
+                deadline: in_flight.queued.deadline,
+                timeout: in_flight.queued.timeout,
             },
-            correlation_id: flying.correlation_id,
-            place: BatchState::Resend(Some(error.clone())),
-            doubtful: false,
+            correlation_id: in_flight.correlation_id,
+            state: BatchState::Resend(Some(error.clone())),
+            possibly_written: false,
         };
         self.window.insert(at + 1, second);
         self.last_error = error.to_string();
@@ -778,13 +786,13 @@ impl<B: Payload> Slot<B> {
 
 /// Rule 2: marks the slot's batches in flight on the route for resending. Returns whether there
 /// were any.
-fn lose<B: Payload>(slot: &mut Slot<B>, route: &mut Route, id: RouteId) -> bool {
+fn mark_for_resend<B: Payload>(slot: &mut Slot<B>, route: &mut Route, id: RouteId) -> bool {
     let mut lost = false;
-    for flying in &mut slot.window {
-        if matches!(flying.place, BatchState::Awaiting(at) if at == id) {
-            route.unanswered.remove(&flying.queued.batch);
-            flying.place = BatchState::Resend(None);
-            flying.doubtful = true;
+    for in_flight in &mut slot.window {
+        if matches!(in_flight.state, BatchState::Awaiting(at) if at == id) {
+            route.outstanding.remove(&in_flight.queued.batch);
+            in_flight.state = BatchState::Resend(None);
+            in_flight.possibly_written = true;
             lost = true;
         }
     }

@@ -62,7 +62,7 @@ pub(crate) struct Part {
     /// The number of records; at least one.
     pub(crate) records: u32,
     /// The number of records in the original batch.
-    of: u32,
+    total: u32,
 }
 
 impl Part {
@@ -70,7 +70,7 @@ impl Part {
         Part {
             first: 0,
             records,
-            of: records,
+            total: records,
         }
     }
 
@@ -99,7 +99,7 @@ enum Outcome {
 
 impl Outcome {
     /// Returns the acknowledgement that covers a record, and the record's index within that batch.
-    fn of(&self, index: u32) -> Result<(BatchAck, u32)> {
+    fn for_record(&self, index: u32) -> Result<(BatchAck, u32)> {
         match self {
             Outcome::Whole(outcome) => outcome.clone().map(|ack| (ack, index)),
             Outcome::Parts(parts) => {
@@ -139,12 +139,12 @@ impl Completion {
             if self.outcome.get().is_some() || waiting.has(part) {
                 return;
             }
-            let outcome = if part.records == part.of {
+            let outcome = if part.records == part.total {
                 Outcome::Whole(outcome)
             } else {
                 waiting.parts.push((part, outcome));
                 let known: u32 = waiting.parts.iter().map(|(part, _)| part.records).sum();
-                if known < part.of {
+                if known < part.total {
                     return;
                 }
                 let mut parts = std::mem::take(&mut waiting.parts);
@@ -221,10 +221,10 @@ impl Delivery {
     }
 
     fn metadata(&self, outcome: &Outcome) -> Result<RecordMetadata> {
-        let (ack, place) = outcome.of(self.index)?;
+        let (ack, position) = outcome.for_record(self.index)?;
         Ok(RecordMetadata {
             partition: self.completion.partition,
-            offset: ack.base_offset + i64::from(place),
+            offset: ack.base_offset + i64::from(position),
             timestamp_ms: ack.log_append_time_ms.unwrap_or(self.timestamp_ms),
             duplicate: ack.duplicate,
         })

@@ -101,7 +101,7 @@ impl Producer {
             None => shared.resolve(&record.topic).await?,
         };
         let topic = match record.partition {
-            Some(partition) => shared.look_for(topic, partition).await?,
+            Some(partition) => shared.ensure_partition(topic, partition).await?,
             None => topic,
         };
         if !shared.try_reserve(size)? {

@@ -93,7 +93,11 @@ impl Shared {
     }
 
     /// Refreshes the metadata if the partition is unknown, because it may have been added.
-    pub(crate) async fn look_for(&self, topic: Arc<Topic>, partition: i32) -> Result<Arc<Topic>> {
+    pub(crate) async fn ensure_partition(
+        &self,
+        topic: Arc<Topic>,
+        partition: i32,
+    ) -> Result<Arc<Topic>> {
         let known = topic.partitions.read().len();
         if usize::try_from(partition).is_ok_and(|number| number < known) {
             return Ok(topic);
@@ -131,7 +135,7 @@ impl Shared {
             let partition = Arc::new(Partition::new(&topic, partitions.len() as i32, slot));
             // The first record may arrive before the driver sets this.
             let leader = view.leaders.get(partitions.len());
-            partition.set_reached(leader.is_some_and(Option::is_some));
+            partition.set_reachable(leader.is_some_and(Option::is_some));
             if self.closing.load(Ordering::SeqCst) {
                 partition.close();
             }
@@ -143,14 +147,14 @@ impl Shared {
     }
 
     /// Removes a deleted topic, so that the next record triggers a lookup.
-    pub(crate) fn forget(&self, name: &str, topic_id: &[u8]) {
+    pub(crate) fn evict_topic(&self, name: &str, topic_id: &[u8]) {
         let mut topics = self.topics.write();
         if topics
             .get(name)
             .is_some_and(|topic| topic.topic_id == topic_id)
         {
             topics.remove(name);
-            self.client.doubt_topic(name);
+            self.client.invalidate_topic(name);
         }
     }
 
@@ -160,9 +164,9 @@ impl Shared {
     }
 
     /// Returns the topics in which keyless records have skipped a partition since the last call.
-    pub(crate) fn take_passed_by(&self) -> Vec<Arc<str>> {
+    pub(crate) fn take_skipped(&self) -> Vec<Arc<str>> {
         let topics = self.topics.read();
-        let passed = topics.values().filter(|topic| topic.take_passed_by());
+        let passed = topics.values().filter(|topic| topic.take_skipped());
         passed.map(|topic| topic.name.clone()).collect()
     }
 
@@ -279,16 +283,16 @@ impl Shared {
                 return Err(no_partition(&topic.name, count, chosen).into());
             };
             match partition.append(&encodable, &self.options, batch_bytes, may_move)? {
-                Appended::Taken(delivery, announce) => {
+                Appended::Accepted(delivery, announce) => {
                     self.announce(partition.slot, announce);
                     return Ok(delivery);
                 }
                 Appended::Full(announce) => {
                     self.announce(partition.slot, announce);
-                    chosen = topic.move_on(chosen, &partitions);
+                    chosen = topic.advance_sticky(chosen, &partitions);
                     may_move = false;
                 }
-                Appended::Refused(error, announce) => {
+                Appended::Rejected(error, announce) => {
                     self.announce(partition.slot, announce);
                     return Err(error);
                 }

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::ProducerStamp;
 
-use super::core::{Action, Core, Epoch, Payload, RouteId, Rules, SlotId, sequence_after};
+use super::core::{Action, Core, CoreConfig, Epoch, Payload, RouteId, SlotId, sequence_after};
 use super::delivery::BatchAck;
 use crate::backoff::Backoff;
 use crate::error::{Error, Result};
@@ -148,7 +148,7 @@ impl Log {
 struct Stream {
     up: bool,
     requests: VecDeque<(u64, TestBatch)>,
-    answers: VecDeque<(u64, Result<BatchAck, ApiError>)>,
+    responses: VecDeque<(u64, Result<BatchAck, ApiError>)>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -178,14 +178,14 @@ struct World {
     next_id: i64,
     init: Option<Option<Epoch>>,
     faults: bool,
-    met: HashMap<&'static str, u32>,
+    coverage: HashMap<&'static str, u32>,
     /// The number of completed batches that resulted from splits.
     cut: u32,
 }
 
 impl World {
     fn new(seed: u64) -> World {
-        let rules = Rules {
+        let rules = CoreConfig {
             max_in_flight: 5,
             idempotent: true,
             transactional: false,
@@ -217,7 +217,7 @@ impl World {
             next_id: 1,
             init: None,
             faults: true,
-            met: HashMap::new(),
+            coverage: HashMap::new(),
             cut: 0,
         }
     }
@@ -229,7 +229,7 @@ impl World {
     fn fault(&mut self, name: &'static str, percent: u32) -> bool {
         let strikes = self.faults && self.chance(percent);
         if strikes {
-            *self.met.entry(name).or_default() += 1;
+            *self.coverage.entry(name).or_default() += 1;
         }
         strikes
     }
@@ -238,7 +238,7 @@ impl World {
         match self.random.random_range(0..13) {
             0..=2 => self.produce_in_time(),
             3..=5 => self.broker_works(),
-            6..=8 => self.answer_arrives(),
+            6..=8 => self.response_arrives(),
             9 => self.zombie_arrives(),
             10 => self.init_works(),
             11 => self.background_works(),
@@ -360,7 +360,7 @@ impl World {
             return;
         };
         let refuse = |reason| Err(ApiError::new(reason, "simulated"));
-        let answer = if self.leader[batch.slot] != route {
+        let response = if self.leader[batch.slot] != route {
             refuse(Reason::NotLeader)
         } else if self.fault("refused before writing", 4) {
             let reasons = [
@@ -387,16 +387,16 @@ impl World {
                 .map(ack)
                 .map_err(|reason| ApiError::new(reason, "simulated"))
         };
-        self.streams[route].answers.push_back((id, answer));
+        self.streams[route].responses.push_back((id, response));
     }
 
-    fn answer_arrives(&mut self) {
+    fn response_arrives(&mut self) {
         let route = self.random.random_range(0..ROUTES);
-        let Some((id, answer)) = self.streams[route].answers.pop_front() else {
+        let Some((id, response)) = self.streams[route].responses.pop_front() else {
             return;
         };
         let mut out = Vec::new();
-        let slot = self.core.answered(id, answer, self.now, &mut out);
+        let slot = self.core.on_response(id, response, self.now, &mut out);
         self.act(out);
         let throttled = self.core.take_throttled(route as RouteId);
         for slot in slot.into_iter().chain(throttled) {
@@ -507,7 +507,7 @@ impl World {
             match self.random.random_range(0..6) {
                 5 => self.background_works(),
                 0 | 1 => self.broker_works(),
-                2 | 3 => self.answer_arrives(),
+                2 | 3 => self.response_arrives(),
                 _ if self.chance(50) => self.init_works(),
                 _ => self.time_passes(),
             }
@@ -572,7 +572,7 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
         world.zombie_arrives();
     }
     world.check();
-    let mut met = world.met;
+    let mut met = world.coverage;
     met.insert("batch cut", world.cut);
     for outcome in world.outcomes.values() {
         let name = match outcome {
@@ -640,7 +640,7 @@ fn a_missing_sequence_leads_to_a_new_epoch() {
     // The first batch is lost while the stream stays open.
     world.streams[0].requests.pop_front();
     world.broker_works_on(0);
-    world.answer_arrives_on(0);
+    world.response_arrives_on(0);
     // The second batch got a sequence error and waits for the first until both expire.
     world.produce_later_in(0);
     world.now += DELIVERY_TIMEOUT;
@@ -696,9 +696,9 @@ impl World {
         }
     }
 
-    fn answer_arrives_on(&mut self, route: usize) {
-        while !self.streams[route].answers.is_empty() {
-            self.answer_arrives();
+    fn response_arrives_on(&mut self, route: usize) {
+        while !self.streams[route].responses.is_empty() {
+            self.response_arrives();
         }
     }
 }
@@ -706,7 +706,7 @@ impl World {
 /// Rule 6: later batches keep their sequence numbers, and only the oversized record causes an epoch
 /// bump.
 #[test]
-fn of_a_batch_too_large_only_the_record_too_large_fails() {
+fn only_the_oversized_record_of_a_batch_fails() {
     let mut world = World::new(0);
     world.faults = false;
     world.next_value = 13;
@@ -714,7 +714,7 @@ fn of_a_batch_too_large_only_the_record_too_large_fails() {
     world.background_works();
     world.init_works();
     world.broker_works_on(0);
-    world.answer_arrives_on(0);
+    world.response_arrives_on(0);
     // Values 14 to 17 share a batch, and 17 is oversized. Values 18 and 19 follow.
     let batch = TestBatch {
         slot: 0,
@@ -734,7 +734,7 @@ fn of_a_batch_too_large_only_the_record_too_large_fails() {
         rounds += 1;
         assert!(rounds < 10, "{:?}", world.outcomes);
         world.broker_works_on(0);
-        world.answer_arrives_on(0);
+        world.response_arrives_on(0);
         world.init_works();
         world.now += Duration::from_millis(100);
         world.service(0);
@@ -750,7 +750,7 @@ fn of_a_batch_too_large_only_the_record_too_large_fails() {
 /// A possibly written batch is not split, because different batches would reuse its sequence
 /// numbers.
 #[test]
-fn a_doubtful_batch_is_not_cut() {
+fn a_possibly_written_batch_is_not_split() {
     let mut world = World::new(0);
     world.faults = false;
     world.produce_in(0);
@@ -778,9 +778,9 @@ fn a_doubtful_batch_is_not_cut() {
         duplicate: false,
     };
     let refused = ApiError::new(Reason::RecordTooLarge, "simulated");
-    world.streams[0].answers.push_back((first, Ok(ack)));
-    world.streams[0].answers.push_back((second, Err(refused)));
-    world.answer_arrives_on(0);
+    world.streams[0].responses.push_back((first, Ok(ack)));
+    world.streams[0].responses.push_back((second, Err(refused)));
+    world.response_arrives_on(0);
     assert!((1..5).all(|value| world.outcomes[&value] == Outcome::Unknown));
 }
 
@@ -795,9 +795,9 @@ fn an_unknown_producer_takes_a_new_id() {
         world.init_works();
         let (id, _) = world.streams[0].requests.pop_front().unwrap();
         world.streams[0]
-            .answers
+            .responses
             .push_back((id, Err(ApiError::new(reason, "simulated"))));
-        world.answer_arrives_on(0);
+        world.response_arrives_on(0);
         assert_eq!(world.init, Some(None), "{reason}");
         world.heal();
         assert_eq!(world.outcomes[&0], Outcome::Stored(0));
@@ -806,7 +806,7 @@ fn an_unknown_producer_takes_a_new_id() {
 
 /// A delivery timeout includes the underlying error.
 #[test]
-fn a_timeout_tells_the_last_problem() {
+fn a_timeout_reports_the_last_error() {
     let mut world = World::new(0);
     world.faults = false;
     world.produce_in(0);
@@ -815,7 +815,7 @@ fn a_timeout_tells_the_last_problem() {
     let (id, _) = world.streams[0].requests.pop_front().unwrap();
     let mut out = Vec::new();
     let error = ApiError::new(Reason::StorageFull, "no space");
-    world.core.answered(id, Err(error), world.now, &mut out);
+    world.core.on_response(id, Err(error), world.now, &mut out);
     world
         .core
         .service(0, world.now + DELIVERY_TIMEOUT, &mut out);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as Down;
+use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
 use timberline_proto::v1::{ProduceHello, ProduceRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -12,7 +12,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use crate::client::Client;
 use crate::connection::{Connection, hello};
 use crate::error::{Error, Result};
-use crate::keepalive::Watch;
+use crate::keepalive::ProgressMonitor;
 use crate::producer::core::RouteId;
 
 /// An event for the driver. `generation` distinguishes successive streams on a route.
@@ -20,15 +20,15 @@ use crate::producer::core::RouteId;
 pub(crate) struct StreamEvent {
     pub(crate) route: RouteId,
     pub(crate) generation: u64,
-    pub(crate) news: News,
+    pub(crate) kind: EventKind,
 }
 
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum EventKind {
     /// Batches may be sent.
     Ready(Ready),
     /// A message from the broker.
-    Said(Down),
+    Message(CoordinatorMessage),
     /// The stream has ended. This is its last event.
     Ended(Error),
 }
@@ -39,7 +39,7 @@ pub(crate) struct Ready {
     /// The channel is unbounded, but the partition windows and `buffer_bytes` limit its contents.
     pub(crate) requests: mpsc::UnboundedSender<ProduceRequest>,
     pub(crate) hello: ProduceHello,
-    pub(crate) watch: Watch,
+    pub(crate) watch: ProgressMonitor,
     /// The handshake's round-trip time.
     pub(crate) round_trip: Duration,
 }
@@ -54,29 +54,29 @@ pub(crate) async fn run(
     events: mpsc::Sender<StreamEvent>,
 ) {
     tokio::time::sleep(pause).await;
-    let tell = |news| {
+    let notify = |kind| {
         let event = StreamEvent {
             route,
             generation,
-            news,
+            kind,
         };
         // The driver may already have stopped.
         async { events.send(event).await.is_ok() }
     };
-    let ended = match talk(&client, &address, &tell).await {
+    let ended = match run_stream(&client, &address, &notify).await {
         Ok(()) => Error::Transport {
             address: address.to_string(),
             message: "the broker ended the stream".to_owned(),
         },
         Err(error) => error,
     };
-    tell(News::Ended(ended)).await;
+    notify(EventKind::Ended(ended)).await;
 }
 
-async fn talk<F: Future<Output = bool>>(
+async fn run_stream<F: Future<Output = bool>>(
     client: &Client,
     address: &str,
-    tell: &impl Fn(News) -> F,
+    notify: &impl Fn(EventKind) -> F,
 ) -> Result<()> {
     let options = client.options();
     let failed = |status: tonic::Status| Error::from_status(address, &status);
@@ -88,7 +88,7 @@ async fn talk<F: Future<Output = bool>>(
     // Cannot fail: the receiver is still in scope.
     let _ = requests.send(greeting);
     let greeted = Instant::now();
-    let shake_hands = async {
+    let handshake = async {
         let outgoing = UnboundedReceiverStream::new(outgoing);
         let mut incoming = connection.produce(outgoing).await.map_err(failed)?;
         match incoming
@@ -97,8 +97,8 @@ async fn talk<F: Future<Output = bool>>(
             .map_err(failed)?
             .and_then(|message| message.kind)
         {
-            Some(Down::Hello(answer)) => Ok((incoming, answer)),
-            Some(Down::GoAway(reason)) => Err(Error::Transport {
+            Some(CoordinatorMessage::Hello(response)) => Ok((incoming, response)),
+            Some(CoordinatorMessage::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
                 message: format!("the broker is not accepting producers: {}", reason.reason),
             }),
@@ -107,7 +107,7 @@ async fn talk<F: Future<Output = bool>>(
             }),
         }
     };
-    let (mut incoming, answer) = tokio::time::timeout(options.request_timeout, shake_hands)
+    let (mut incoming, response) = tokio::time::timeout(options.request_timeout, handshake)
         .await
         .map_err(|_| Error::Timeout {
             what: "opening a produce stream".to_owned(),
@@ -115,16 +115,16 @@ async fn talk<F: Future<Output = bool>>(
         })??;
     let ready = Ready {
         requests,
-        hello: answer,
+        hello: response,
         watch: connection.watch(),
         round_trip: greeted.elapsed(),
     };
-    if !tell(News::Ready(ready)).await {
+    if !notify(EventKind::Ready(ready)).await {
         return Ok(());
     }
     while let Some(message) = incoming.message().await.map_err(failed)? {
-        let Some(said) = message.kind else { continue };
-        if !tell(News::Said(said)).await {
+        let Some(body) = message.kind else { continue };
+        if !notify(EventKind::Message(body)).await {
             break;
         }
     }

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_application_says_goes_before_what_the_hook_says() {
+    fn explicit_traceparent_overrides_the_hook() {
         let parent = |last: u8| TraceParent {
             trace_id: [1; 16],
             span_id: [0, 0, 0, 0, 0, 0, 0, last],

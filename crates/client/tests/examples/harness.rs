@@ -13,7 +13,7 @@ use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, Produc
 use tokio::task::JoinHandle;
 
 /// Timeout for every wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Longer than the session timeout.
 const PAUSE: Duration = Duration::from_millis(1_800);
@@ -26,7 +26,7 @@ pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited too long for {what}");
+        assert!(begun.elapsed() < TIMEOUT, "waited too long for {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -87,15 +87,15 @@ impl Process {
     }
 
     /// Returns the output so far.
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.out).unwrap()).into_owned()
     }
 
     /// Waits for this many lines of output.
     #[track_caller]
-    pub(crate) fn says(&mut self, lines: usize) -> String {
+    pub(crate) fn wait_for_lines(&mut self, lines: usize) -> String {
         wait_for("a line of an example", || {
-            let said = self.said();
+            let said = self.output();
             let ended = self.child.try_wait().unwrap();
             assert!(ended.is_none(), "ended ({ended:?}): {said}");
             (said.lines().count() >= lines).then_some(said)
@@ -104,17 +104,17 @@ impl Process {
 
     /// Waits for a successful exit and returns the output.
     #[track_caller]
-    pub(crate) fn ends(mut self) -> String {
+    pub(crate) fn wait_for_exit(mut self) -> String {
         let status = wait_for("an example to end", || self.child.try_wait().unwrap());
-        assert!(status.success(), "{status}: {}", self.said());
-        self.said()
+        assert!(status.success(), "{status}: {}", self.output());
+        self.output()
     }
 
     /// Sends SIGTERM, waits for a successful exit and returns the output.
     #[track_caller]
     pub(crate) fn stop(self) -> String {
         self.signal("TERM");
-        self.ends()
+        self.wait_for_exit()
     }
 
     fn signal(&self, signal: &str) {
@@ -126,7 +126,7 @@ impl Process {
     /// SIGKILL.
     pub(crate) fn kill(mut self) {
         let ended = self.child.try_wait().unwrap();
-        assert!(ended.is_none(), "ended ({ended:?}): {}", self.said());
+        assert!(ended.is_none(), "ended ({ended:?}): {}", self.output());
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
@@ -137,7 +137,7 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("{}:\n{}", self.out.display(), self.said());
+            eprintln!("{}:\n{}", self.out.display(), self.output());
         }
     }
 }
@@ -172,7 +172,7 @@ impl Broker {
             .env("TIMBERLINE_GROUPS__SESSION_TIMEOUT", "1s");
         let process = Process::start(server, self.out("broker"));
         let line = wait_for("the broker to serve", || {
-            let said = process.said();
+            let said = process.output();
             let mut lines = said.lines();
             let line = lines.find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
             line.filter(|_| said.contains("  data ")).map(str::to_owned)
@@ -286,24 +286,24 @@ pub(crate) fn kill_in_turn(
     let mut other = broker.example(example, args);
     for _ in 0..kills {
         // Wait until the process is consuming.
-        one.says(5);
+        one.wait_for_lines(5);
         one.kill();
         one = other;
         other = broker.example(example, args);
     }
-    one.says(5);
-    other.says(5);
+    one.wait_for_lines(5);
+    other.wait_for_lines(5);
     [one, other]
 }
 
 /// Suspends `one` until its partitions have moved to `other`, then resumes it.
 pub(crate) fn pause(one: &mut Process, other: &mut Process) {
-    let lines = |process: &Process| process.said().lines().count();
+    let lines = |process: &Process| process.output().lines().count();
     let (of_one, of_other) = (lines(one), lines(other));
     one.signal("STOP");
     // Do not wait for output from `other`, which may be blocked on a lock that `one` holds.
     std::thread::sleep(PAUSE);
     one.signal("CONT");
-    one.says(of_one + 5);
-    other.says(of_other + 5);
+    one.wait_for_lines(of_one + 5);
+    other.wait_for_lines(of_other + 5);
 }

@@ -10,7 +10,7 @@
 )]
 
 mod harness;
+mod output;
 mod postgres;
 mod sqlite;
-mod told;
 mod windowed;

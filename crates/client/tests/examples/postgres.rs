@@ -61,7 +61,7 @@ impl Postgres {
             .current_dir(dir.path());
         let mut server = Process::start(server, dir.path().join("postgres.out"));
         wait_for("Postgres to serve", || {
-            let said = server.says(1);
+            let said = server.wait_for_lines(1);
             said.contains("ready to accept connections").then_some(())
         });
         Postgres {

@@ -13,8 +13,8 @@ async fn every_record_is_in_sqlite_once_although_sinks_and_broker_are_killed() {
     let mut sinks = kill_in_turn(&mut broker, "sink_sqlite", &args, 4);
     broker.kill_and_restart();
     for sink in &mut sinks {
-        let lines = sink.said().lines().count();
-        sink.says(lines + 5);
+        let lines = sink.output().lines().count();
+        sink.wait_for_lines(lines + 5);
     }
     for _ in 0..2 {
         let [one, other] = &mut sinks;

@@ -33,7 +33,7 @@ async fn every_record_is_counted_once_although_counters_are_killed() {
     }
     let shown = broker.example("windowed_count", &[args[0], args[1], "--show"]);
     let counted: BTreeMap<(u64, String), u64> = shown
-        .ends()
+        .wait_for_exit()
         .lines()
         .map(|line| {
             let mut words = line.split(' ');

@@ -17,7 +17,7 @@ use crate::{client, soon};
 /// The requests that the admin service received, and its scripted responses.
 #[derive(Default)]
 pub(crate) struct Script {
-    refuse: Vec<Reason>,
+    reject: Vec<Reason>,
     creations: Vec<v1::CreateTopicRequest>,
     changes: Vec<v1::ConfigChange>,
     info: Option<v1::ClusterInfoResponse>,
@@ -30,7 +30,7 @@ pub(crate) struct Admin(pub(crate) Arc<Mutex<Script>>);
 
 impl Admin {
     fn check(&self) -> Result<(), Status> {
-        match self.0.lock().refuse.pop() {
+        match self.0.lock().reject.pop() {
             Some(reason) => Err(ApiError::new(reason, "scripted").into()),
             None => Ok(()),
         }
@@ -293,7 +293,7 @@ async fn changes_are_retried_under_one_request_id() {
     let broker = Broker::start(1).await;
     let admin = client(&broker).await.admin();
     let script = &broker.state.admin.0;
-    script.lock().refuse = vec![Reason::Overloaded, Reason::Draining];
+    script.lock().reject = vec![Reason::Overloaded, Reason::Draining];
     let new = NewTopic::new("orders", 3).config("retention.ms", "5");
     let created = soon(admin.create_topic(new)).await.unwrap();
     assert_eq!(
@@ -305,7 +305,7 @@ async fn changes_are_retried_under_one_request_id() {
     assert!(!creations[0].request_id.is_empty());
     assert!(creations.iter().all(|creation| *creation == creations[0]));
 
-    script.lock().refuse = vec![Reason::TopicExists];
+    script.lock().reject = vec![Reason::TopicExists];
     let error = soon(admin.create_topic(NewTopic::new("orders", 3)))
         .await
         .unwrap_err();
@@ -318,7 +318,7 @@ async fn changes_are_retried_under_one_request_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_typed() {
+async fn responses_are_typed() {
     let broker = Broker::start(1).await;
     broker.fill(0, &[&["0", "1"], &["2"]]);
     let admin = client(&broker).await.admin();
@@ -383,7 +383,7 @@ async fn answers_are_typed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_lives_is_asked_again_for_its_state() {
+async fn status_requests_to_a_live_broker_are_retried() {
     let (one, other) = (Broker::start(1).await, Broker::start(1).await);
     one.faults(|faults| faults.leader = Some((other.state.address, 2)));
     let broker = |broker_id| v1::BrokerInfo {
@@ -417,7 +417,7 @@ async fn a_broker_that_lives_is_asked_again_for_its_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_ride_out_a_restart_and_a_wrong_address_is_told_at_once() {
+async fn calls_survive_a_restart_and_a_wrong_address_fails_fast() {
     let mut broker = Broker::start(1).await;
     let client = client(&broker).await;
     broker.kill();
@@ -445,7 +445,7 @@ async fn calls_ride_out_a_restart_and_a_wrong_address_is_told_at_once() {
 async fn brokers_and_leaders_are_moved() {
     let broker = Broker::start(1).await;
     let admin = client(&broker).await.admin();
-    broker.state.admin.0.lock().refuse = vec![Reason::NoLeader];
+    broker.state.admin.0.lock().reject = vec![Reason::NoLeader];
     let leader = soon(admin.transfer_leader("t", 0, Some(3))).await;
     assert_eq!(leader.unwrap(), 3);
     let drain = admin.drain_broker(2).await.unwrap();

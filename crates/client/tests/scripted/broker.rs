@@ -19,7 +19,7 @@ use timberline_proto::v1::fetch_response::Kind as FetchDown;
 use timberline_proto::v1::group_service_server::GroupServiceServer;
 use timberline_proto::v1::metadata_service_server::{MetadataService, MetadataServiceServer};
 use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as Down;
+use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
 use timberline_proto::v1::producer_service_server::{ProducerService, ProducerServiceServer};
 use timberline_record::{Batch, BatchHeader, Limits};
 use tokio::sync::{Notify, mpsc};
@@ -32,7 +32,7 @@ pub(crate) const TOPIC_ID: [u8; 16] = [7; 16];
 #[derive(Default)]
 pub(crate) struct Faults {
     /// Errors for the next batches.
-    pub(crate) refuse: VecDeque<ApiError>,
+    pub(crate) reject: VecDeque<ApiError>,
     /// Larger batches are rejected, as with `max.message.bytes`.
     pub(crate) max_message_bytes: Option<usize>,
     /// After this many more batches were written, the stream is lost before the acknowledgement.
@@ -44,7 +44,7 @@ pub(crate) struct Faults {
     /// A go-away is sent after this many more batches.
     pub(crate) go_away_after: Option<usize>,
     /// Errors for the next fetch assignments.
-    pub(crate) refuse_fetch: VecDeque<ApiError>,
+    pub(crate) reject_fetch: VecDeque<ApiError>,
     /// After this many more batches were fetched, the stream is lost.
     pub(crate) lose_fetch_after: Option<usize>,
     /// The batch at this offset is corrupted in transit.
@@ -58,15 +58,15 @@ pub(crate) struct Faults {
     /// Metadata lists no controller.
     pub(crate) no_controller: bool,
     /// Metadata omits the topic, as on a lagging broker.
-    pub(crate) denies: bool,
+    pub(crate) omits_topic: bool,
     /// Metadata lists at most this many partitions, as on a lagging broker.
     pub(crate) partitions_max: Option<usize>,
     /// Errors for the next metadata requests.
-    pub(crate) refuse_metadata: VecDeque<ApiError>,
+    pub(crate) reject_metadata: VecDeque<ApiError>,
     /// Metadata requests get no response.
     pub(crate) hang: bool,
     /// Errors for the next offset requests.
-    pub(crate) refuse_offsets: VecDeque<ApiError>,
+    pub(crate) reject_offsets: VecDeque<ApiError>,
 }
 
 #[derive(Default)]
@@ -315,7 +315,7 @@ fn count_down(counter: &mut Option<usize>) -> bool {
     }
 }
 
-fn down(kind: Down) -> Result<v1::ProduceResponse, Status> {
+fn down(kind: CoordinatorMessage) -> Result<v1::ProduceResponse, Status> {
     Ok(v1::ProduceResponse { kind: Some(kind) })
 }
 
@@ -366,7 +366,7 @@ impl ProducerService for Services {
                             max_in_flight_per_partition: 5,
                             max_in_flight_bytes: 8 << 20,
                         };
-                        let _ = sender.send(down(Down::Hello(hello))).await;
+                        let _ = sender.send(down(CoordinatorMessage::Hello(hello))).await;
                         continue;
                     }
                     Some(Up::Batch(batch)) if greeted => batch,
@@ -385,7 +385,7 @@ impl ProducerService for Services {
                             let error = ApiError::new(Reason::RecordTooLarge, "too large");
                             error.with("max_message_bytes", limit)
                         });
-                    let refusal = too_large.or_else(|| faults.refuse.pop_front());
+                    let refusal = too_large.or_else(|| faults.reject.pop_front());
                     (faults.swallow, refusal, faults.ack_delay)
                 };
                 if swallow {
@@ -402,7 +402,7 @@ impl ProducerService for Services {
                 }
                 tokio::time::sleep(delay).await;
                 let answer = match written {
-                    Ok((base_offset, duplicate)) => Down::Ack(v1::ProduceAck {
+                    Ok((base_offset, duplicate)) => CoordinatorMessage::Ack(v1::ProduceAck {
                         correlation_id: batch.correlation_id,
                         topic_id: batch.topic_id,
                         partition: batch.partition,
@@ -410,7 +410,7 @@ impl ProducerService for Services {
                         duplicate,
                         ..Default::default()
                     }),
-                    Err(error) => Down::Failure(v1::ProduceFailure {
+                    Err(error) => CoordinatorMessage::Failure(v1::ProduceFailure {
                         correlation_id: batch.correlation_id,
                         topic_id: batch.topic_id,
                         partition: batch.partition,
@@ -420,7 +420,9 @@ impl ProducerService for Services {
                 let _ = sender.send(down(answer)).await;
                 if count_down(&mut state.faults.lock().go_away_after) {
                     let reason = "draining".to_owned();
-                    let _ = sender.send(down(Down::GoAway(v1::GoAway { reason }))).await;
+                    let _ = sender
+                        .send(down(CoordinatorMessage::GoAway(v1::GoAway { reason })))
+                        .await;
                 }
             }
         });
@@ -443,12 +445,12 @@ impl MetadataService for Services {
     ) -> Result<Response<v1::GetMetadataResponse>, Status> {
         let (hangs, led, near, denies, partitions_max) = {
             let mut faults = self.0.faults.lock();
-            if let Some(error) = faults.refuse_metadata.pop_front() {
+            if let Some(error) = faults.reject_metadata.pop_front() {
                 return Err(error.into());
             }
             let partitions_max = faults.partitions_max.unwrap_or(usize::MAX);
             let (led, near) = (faults.leader, faults.near);
-            (faults.hang, led, near, faults.denies, partitions_max)
+            (faults.hang, led, near, faults.omits_topic, partitions_max)
         };
         let leaderless = self.0.faults.lock().leaderless.clone();
         if hangs {
@@ -527,7 +529,7 @@ struct Reading {
     partition: i32,
     offset: i64,
     id: u64,
-    refusal: Option<ApiError>,
+    rejection: Option<ApiError>,
 }
 
 impl ScriptedBroker {
@@ -540,7 +542,7 @@ impl ScriptedBroker {
     ) -> bool {
         let mut at = 0;
         while at < reading.len() {
-            let refusal = reading[at].refusal.take();
+            let refusal = reading[at].rejection.take();
             let (partition, offset, id) =
                 (reading[at].partition, reading[at].offset, reading[at].id);
             let (log_start, end, found) = {
@@ -648,7 +650,7 @@ impl ConsumerService for Services {
                             partition: assign.partition,
                             offset: assign.offset,
                             id: assign.assignment_id,
-                            refusal: state.faults.lock().refuse_fetch.pop_front(),
+                            rejection: state.faults.lock().reject_fetch.pop_front(),
                         });
                     }
                     FetchUp::Remove(remove) => {
@@ -676,7 +678,7 @@ impl ConsumerService for Services {
         request: Request<v1::ListOffsetsRequest>,
     ) -> Result<Response<v1::ListOffsetsResponse>, Status> {
         use v1::list_offsets_item::At;
-        let refusal = self.0.faults.lock().refuse_offsets.pop_front();
+        let refusal = self.0.faults.lock().reject_offsets.pop_front();
         let leaderless = self.0.faults.lock().leaderless.clone();
         let logs = self.0.logs.lock();
         let answer = |item: v1::ListOffsetsItem| {

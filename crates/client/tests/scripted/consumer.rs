@@ -168,7 +168,7 @@ async fn a_position_out_of_range_follows_the_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_is_named_and_can_be_passed() {
+async fn corruption_is_reported_and_can_be_skipped() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..10);
     broker.faults(|faults| faults.damage_offset = Some(6));
@@ -186,7 +186,7 @@ async fn damage_is_named_and_can_be_passed() {
     let error = ApiError::new(Reason::DataDamaged, "quarantined")
         .with("damaged_from", 3)
         .with("damaged_to", 12);
-    broker.faults(|faults| faults.refuse_fetch.push_back(error));
+    broker.faults(|faults| faults.reject_fetch.push_back(error));
     reader.seek("t", 0, Position::Offset(3)).await.unwrap();
     match soon(reader.recv()).await.unwrap_err() {
         Error::DataDamaged {
@@ -199,7 +199,7 @@ async fn damage_is_named_and_can_be_passed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_that_may_pass_are_retried_and_others_are_told() {
+async fn retriable_errors_are_retried_and_others_returned() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..4);
     fill(&broker, 1, 0..4);
@@ -210,7 +210,7 @@ async fn refusals_that_may_pass_are_retried_and_others_are_told() {
             Reason::Overloaded,
         ] {
             faults
-                .refuse_fetch
+                .reject_fetch
                 .push_back(ApiError::new(reason, "again"));
         }
     });
@@ -218,7 +218,7 @@ async fn refusals_that_may_pass_are_retried_and_others_are_told() {
     reader.assign("t", 0, Position::Earliest).await.unwrap();
     expect(&mut reader, 0..12).await;
     let error = ApiError::new(Reason::Internal, "a defect");
-    broker.faults(|faults| faults.refuse_fetch.push_back(error));
+    broker.faults(|faults| faults.reject_fetch.push_back(error));
     reader.unassign("t", 0).unwrap();
     reader.assign("t", 1, Position::Earliest).await.unwrap();
     assert_eq!(
@@ -230,7 +230,7 @@ async fn refusals_that_may_pass_are_retried_and_others_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_transaction_is_no_record_and_still_an_offset() {
+async fn a_transaction_marker_has_an_offset_but_no_record() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..1);
     broker.end_transaction(0);

@@ -8,7 +8,7 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::group::service::Heard;
+use crate::group::service::Received;
 use crate::{client, soon};
 
 /// Three partitions with two records each; the middle one has no leader.
@@ -22,7 +22,7 @@ async fn broker() -> Broker {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_reads_the_others_and_that_one_when_it_has_a_leader() {
+async fn consumer_reads_other_partitions_until_the_leader_returns() {
     let broker = broker().await;
     let client = client(&broker).await;
     let options = ConsumerOptions::default();
@@ -55,7 +55,7 @@ async fn a_consumer_reads_the_others_and_that_one_when_it_has_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_group_reads_the_others_and_that_one_when_it_has_a_leader() {
+async fn new_group_reads_other_partitions_until_the_leader_returns() {
     let broker = broker().await;
     let options = GroupOptions::new("g").topics(["t"]);
     let client = client(&broker).await;
@@ -77,7 +77,7 @@ async fn a_new_group_reads_the_others_and_that_one_when_it_has_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_begins_at_the_end_does_so_in_the_others() {
+async fn reset_to_latest_proceeds_in_partitions_with_a_leader() {
     let broker = broker().await;
     let options = GroupOptions::new("g")
         .topics(["t"])
@@ -94,7 +94,7 @@ async fn a_group_that_begins_at_the_end_does_so_in_the_others() {
     tokio::pin!(next);
     // Wait until the start position has been chosen.
     let begun = groups.until("it begins", |script| {
-        script.heard.contains(&Heard::Commit(0, 2, false))
+        script.received.contains(&Received::Commit(0, 2, false))
     });
     tokio::select! {
         read = &mut next => panic!("{read:?} was there before"),
@@ -105,7 +105,7 @@ async fn a_group_that_begins_at_the_end_does_so_in_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_without_a_key_go_to_the_others_and_there_when_it_has_a_leader() {
+async fn keyless_records_avoid_a_partition_until_its_leader_returns() {
     let broker = broker().await;
     let client = client(&broker).await;
     let options = ProducerOptions::default();
@@ -126,7 +126,7 @@ async fn records_without_a_key_go_to_the_others_and_there_when_it_has_a_leader()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offsets_are_told_of_those_that_have_a_leader() {
+async fn offsets_are_returned_for_partitions_with_a_leader() {
     let broker = broker().await;
     let client = client(&broker).await;
     let items = [0, 1, 2].map(|partition| (partition, Position::Latest));

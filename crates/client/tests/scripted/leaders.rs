@@ -38,12 +38,12 @@ fn options() -> ProducerOptions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_producer_goes_where_a_refusal_says_without_asking_for_metadata() {
+async fn a_producer_follows_a_leader_hint_without_a_metadata_request() {
     let (old, new) = (Broker::start(1).await, Broker::start(1).await);
     let producer = client(&old).await.producer(options()).await.unwrap();
     producer.prepare("t").await.unwrap();
     old.faults(|faults| {
-        faults.refuse = (0..100).map(|_| elsewhere(&new, 5)).collect();
+        faults.reject = (0..100).map(|_| elsewhere(&new, 5)).collect();
         faults.hang = true;
     });
     send(&producer, 0..50).await;
@@ -52,18 +52,18 @@ async fn a_producer_goes_where_a_refusal_says_without_asking_for_metadata() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn brokers_that_name_each_other_are_not_believed_twice() {
+async fn circular_leader_hints_do_not_loop() {
     let (one, other) = (Broker::start(1).await, Broker::start(1).await);
     let producer = client(&one).await.producer(options()).await.unwrap();
-    one.faults(|faults| faults.refuse = (0..3).map(|_| elsewhere(&other, 5)).collect());
-    other.faults(|faults| faults.refuse = (0..3).map(|_| elsewhere(&one, 5)).collect());
+    one.faults(|faults| faults.reject = (0..3).map(|_| elsewhere(&other, 5)).collect());
+    other.faults(|faults| faults.reject = (0..3).map(|_| elsewhere(&one, 5)).collect());
     send(&producer, 0..1).await;
     let written = one.values(0).len() + other.values(0).len();
     assert_eq!(written, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_says_nothing_is_left_when_another_one_leads() {
+async fn a_producer_fails_over_from_an_unresponsive_leader() {
     let (silent, new) = (Broker::start(1).await, Broker::start(1).await);
     let producer = client(&silent).await.producer(options()).await.unwrap();
     send(&producer, 0..1).await;
@@ -80,7 +80,7 @@ async fn a_leader_that_says_nothing_is_left_when_another_one_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_left_at_once_and_what_it_had_is_not_written_twice() {
+async fn failover_from_a_killed_leader_writes_no_duplicates() {
     let (mut old, new) = (Broker::start(1).await, Broker::start(1).await);
     let both = ClientOptions::default()
         .bootstrap([old.state.address, new.state.address].map(|address| address.to_string()));
@@ -116,10 +116,10 @@ async fn a_broker_that_hangs_is_left_for_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_consumer_goes_where_a_refusal_says() {
+async fn a_consumer_follows_a_leader_hint() {
     let (old, new) = (Broker::start(1).await, Broker::start(1).await);
     new.fill(0, &[&["0", "1"], &["2"]]);
-    old.faults(|faults| faults.refuse_fetch.push_back(elsewhere(&new, 5)));
+    old.faults(|faults| faults.reject_fetch.push_back(elsewhere(&new, 5)));
     let mut consumer = client(&old)
         .await
         .consumer(ConsumerOptions::default())
@@ -154,7 +154,7 @@ async fn a_consumer_follows_a_killed_leader_without_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn offsets_are_asked_of_the_leader() {
+async fn offsets_are_requested_from_the_leader() {
     let (other, leader) = (Broker::start(2).await, Broker::start(2).await);
     leader.fill(1, &[&["0", "1", "2"]]);
     other.faults(|faults| faults.leader = Some((leader.state.address, 2)));
@@ -164,13 +164,13 @@ async fn offsets_are_asked_of_the_leader() {
     assert_eq!([found[0].offset, found[1].offset], [0, 3]);
     // A former leader redirects the request.
     other.fill(1, &[&["0"], &["1"], &["2"], &["3"]]);
-    leader.faults(|faults| faults.refuse_offsets.push_back(elsewhere(&other, 3)));
+    leader.faults(|faults| faults.reject_offsets.push_back(elsewhere(&other, 3)));
     let found = client.admin().list_offsets("t", &ends[1..]).await.unwrap();
     assert_eq!(found[0].offset, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_hears_nothing_of_the_others_is_left_for_another() {
+async fn client_fails_over_from_an_isolated_broker() {
     let (cut_off, well) = (Broker::start(1).await, Broker::start(1).await);
     cut_off.faults(|faults| (faults.no_controller, faults.leaderless) = (true, vec![0]));
     let both = [cut_off.state.address, well.state.address].map(|address| address.to_string());
@@ -190,9 +190,9 @@ async fn leader_behind_a_stale_name() -> (Broker, Broker) {
     leader.faults(|faults| faults.leader = Some((address, 2)));
     let refusal = elsewhere(&leader, 2).with("leader_address", address);
     other.faults(|faults| {
-        faults.refuse = vec![refusal; 10_000].into();
-        faults.refuse_fetch = faults.refuse.clone();
-        faults.refuse_offsets = faults.refuse.clone();
+        faults.reject = vec![refusal; 10_000].into();
+        faults.reject_fetch = faults.reject.clone();
+        faults.reject_offsets = faults.reject.clone();
     });
     let (mut to, right) = (other.state.address, leader.state.address);
     tokio::spawn(async move {
@@ -206,12 +206,12 @@ async fn leader_behind_a_stale_name() -> (Broker, Broker) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_to_another_broker_than_its_address_means_is_made_anew() {
+async fn a_misdirected_connection_is_reopened() {
     let (leader, other) = leader_behind_a_stale_name().await;
     let producer = client(&leader).await.producer(options()).await.unwrap();
     send(&producer, 0..1).await;
     assert_eq!(leader.values(0), ["first", "0"]);
-    assert!(other.state.faults.lock().refuse.len() < 10_000);
+    assert!(other.state.faults.lock().reject.len() < 10_000);
 
     // An explicit offset needs no lookup, so the fetch stream is the first connection.
     for position in [Position::Offset(0), Position::Earliest] {

@@ -6,14 +6,14 @@
 
 mod addresses;
 mod admin;
-mod behind;
 mod broker;
 mod consumer;
+mod follower_fetching;
 mod group;
 mod leaderless;
 mod leaders;
-mod near;
 mod producer;
+mod stale_metadata;
 
 use std::time::Duration;
 

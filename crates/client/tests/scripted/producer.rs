@@ -55,7 +55,7 @@ async fn check_all(broker: &Broker, partition: usize, deliveries: Vec<Delivery>)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delivers_in_order_at_the_offsets_told() {
+async fn delivers_in_order_at_the_reported_offsets() {
     let broker = Broker::start(3).await;
     let producer = client(&broker).await.producer(options()).await.unwrap();
     let deliveries = send(&producer, 1, 0..20_000).await;
@@ -134,7 +134,7 @@ async fn keys_and_sticky_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_acknowledgement_is_asked_for_and_nothing_is_written_twice() {
+async fn retry_after_a_lost_acknowledgement_writes_no_duplicate() {
     let broker = Broker::start(1).await;
     let producer = client(&broker)
         .await
@@ -156,7 +156,7 @@ async fn a_lost_acknowledgement_is_asked_for_and_nothing_is_written_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_batch_and_those_behind_it_are_sent_again_in_order() {
+async fn a_rejected_batch_and_later_batches_are_resent_in_order() {
     let broker = Broker::start(1).await;
     let producer = client(&broker)
         .await
@@ -173,7 +173,7 @@ async fn a_refused_batch_and_those_behind_it_are_sent_again_in_order() {
     ];
     for (round, &reason) in reasons.iter().cycle().take(20).enumerate() {
         let error = ApiError::new(reason, "again").with_retry_after(Duration::from_millis(3));
-        broker.faults(|faults| faults.refuse.push_back(error));
+        broker.faults(|faults| faults.reject.push_back(error));
         deliveries.extend(send(&producer, 0, round * 300..(round + 1) * 300).await);
     }
     check_all(&broker, 0, deliveries).await;
@@ -229,7 +229,7 @@ async fn follows_a_go_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_refused_for_good_fails_alone() {
+async fn a_permanently_rejected_batch_fails_alone() {
     let broker = Broker::start(1).await;
     let producer = client(&broker).await.producer(options()).await.unwrap();
     soon(send(&producer, 0, 0..1).await.remove(0))
@@ -238,7 +238,7 @@ async fn a_batch_refused_for_good_fails_alone() {
     broker.faults(|faults| {
         faults.ack_delay = Duration::from_millis(20);
         faults
-            .refuse
+            .reject
             .push_back(ApiError::new(Reason::RecordTooLarge, "too large"));
     });
     let refused = send(&producer, 0, 1..2).await.remove(0);
@@ -258,7 +258,7 @@ async fn a_batch_refused_for_good_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_batch_too_large_only_the_record_too_large_fails() {
+async fn only_the_oversized_record_of_a_batch_fails() {
     for (codec, idempotent) in [
         (Codec::None, true),
         (Codec::Lz4, true),
@@ -328,7 +328,7 @@ async fn of_a_batch_too_large_only_the_record_too_large_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_says_whether_the_outcome_is_known_and_blocks_nothing() {
+async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() {
     let mut broker = Broker::start(2).await;
     let short = options().delivery_timeout(Duration::from_millis(300));
     let producer = client(&broker).await.producer(short).await.unwrap();
@@ -502,7 +502,7 @@ impl Partitioner for ByFirstByte {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_own_partitioner_chooses_and_its_mistakes_are_told() {
+async fn a_custom_partitioner_is_used_and_validated() {
     let broker = Broker::start(3).await;
     let options = options().partitioner(Partitioning::custom(ByFirstByte));
     let producer = client(&broker).await.producer(options).await.unwrap();
@@ -549,7 +549,7 @@ impl ProducerObserver for Counts {
 
 /// Counts the batches sent to an unresponsive broker when each partition gets one record in each of
 /// six rounds. Each round waits for its `expected` count.
-async fn sent_without_answers(
+async fn sent_without_responses(
     options: ProducerOptions,
     partitions: i32,
     expected: impl Fn(u64) -> u64,
@@ -579,17 +579,17 @@ async fn sent_without_answers(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_batches_follow_a_slow_answer_while_few_are_unanswered() {
-    let window = sent_without_answers(options(), 1, |round| round.min(5));
+async fn partial_batches_are_pipelined_while_few_are_in_flight() {
+    let window = sent_without_responses(options(), 1, |round| round.min(5));
     assert_eq!(window.await, 5);
-    let crowded = sent_without_answers(options(), 16, |_| 16);
+    let crowded = sent_without_responses(options(), 16, |_| 16);
     assert_eq!(crowded.await, 16);
-    let could_overtake = sent_without_answers(options().idempotent(false), 1, |_| 1);
+    let could_overtake = sent_without_responses(options().idempotent(false), 1, |_| 1);
     assert_eq!(could_overtake.await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observer_hears_of_every_batch() {
+async fn an_observer_is_notified_of_every_batch() {
     let mut broker = Broker::start(1).await;
     let counts = Arc::new(Counts::default());
     let options = options().observer(Observer::shared(counts.clone()));

@@ -10,12 +10,12 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::{
-    ARRIVE_WITHIN, BUFFER_BYTES, CODEC, Halt, Partition, RESEND_MAX, RESEND_PAUSE, Sent, Target,
+    ACK_TIMEOUT, BUFFER_BYTES, CODEC, Halt, Partition, RESEND_MAX, RESEND_PAUSE, Sent, Target,
     size_of,
 };
 use crate::Error;
-use crate::source::Part;
-use crate::written::Written;
+use crate::source::DecodedBatch;
+use crate::written::UncheckpointedRecords;
 
 /// The target batch size, unless a record is larger or the topic's limit is lower.
 const BATCH_BYTES: usize = 256 << 10;
@@ -29,7 +29,7 @@ const OFFSETS_MAX: i64 = i32::MAX as i64;
 const GAP_MAX: i64 = 1 << 48;
 
 /// Limits the in-flight bytes of all partitions.
-static ROOM: Semaphore = Semaphore::const_new(BUFFER_BYTES);
+static IN_FLIGHT_BYTES: Semaphore = Semaphore::const_new(BUFFER_BYTES);
 
 /// Batches with contiguous offsets.
 struct Batches {
@@ -86,26 +86,26 @@ impl Batches {
 impl Partition {
     /// Copies fetched records once the previous write is acknowledged. Otherwise they are fetched
     /// again.
-    pub(super) async fn take_at_offsets(
+    pub(super) async fn copy_at_offsets(
         &mut self,
-        parts: Vec<Part>,
+        parts: Vec<DecodedBatch>,
         target: &Target<'_>,
     ) -> Result<(), Error> {
         let end = self
             .written
             .as_ref()
-            .map_or(self.positions.here, Written::end);
+            .map_or(self.positions.target, UncheckpointedRecords::end);
         let next = parts
             .iter()
             .map(|part| part.next_offset)
             .fold(self.positions.source, i64::max);
         if next - end > GAP_MAX {
-            self.halt(Halt::ForGood(format!(
+            self.halt(Halt::Permanent(format!(
                 "the source offsets jump from {end} to {next}"
             )));
         }
-        if next > self.positions.here {
-            self.arrive(Instant::now() + ARRIVE_WITHIN).await;
+        if next > self.positions.target {
+            self.await_acks(Instant::now() + ACK_TIMEOUT).await;
         }
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(());
@@ -123,24 +123,24 @@ impl Partition {
                         // After an error the collected batches are not sent, so they must not be
                         // checkpointed.
                         let added = self.add(record, &mut batches, target).await;
-                        added.inspect_err(|error| self.halt(Halt::Again(error.to_string())))?;
+                        added.inspect_err(|error| self.halt(Halt::Temporary(error.to_string())))?;
                     }
                 }
-                Err(why) if from < part.next_offset => {
+                Err(reason) if from < part.next_offset => {
                     self.left_out += (part.next_offset - from) as u64;
                     self.note(&format!(
-                        "offsets {from} to {} cannot be read in the source: {why}",
+                        "offsets {from} to {} cannot be read in the source: {reason}",
                         part.next_offset - 1
                     ));
                 }
                 Err(_) => {}
             }
-            self.positions.passed(part.next_offset);
+            self.positions.skip_to(part.next_offset);
         }
         if let Err(error) = batches.close_at(next) {
-            self.halt(Halt::Again(error.to_string()));
+            self.halt(Halt::Temporary(error.to_string()));
         }
-        self.positions.here = next;
+        self.positions.target = next;
         self.written.take_if(|written| written.end() <= next);
         if self.halted.is_none() {
             self.send_batches(batches, target).await;
@@ -160,29 +160,29 @@ impl Partition {
             .filter(|written| record.offset < written.end())
         {
             if written.has_other_than(record) {
-                self.not_a_copy();
+                self.halt_on_foreign_records();
             }
             self.positions.copied(record.offset);
             return Ok(());
         }
-        let refused = match size_of(record) > self.bytes_max {
+        let rejection = match size_of(record) > self.bytes_max {
             true => self.make_room_for(record, target).await?,
             false => None,
         };
-        match refused.or_else(|| {
+        match rejection.or_else(|| {
             batches
                 .add(record, self.bytes_max)
                 .err()
-                .map(|why| why.to_string())
+                .map(|reason| reason.to_string())
         }) {
             None => {
                 self.copied += 1;
                 self.positions.copied(record.offset);
             }
-            Some(why) => {
+            Some(reason) => {
                 self.left_out += 1;
                 self.note(&format!(
-                    "the record at source offset {} is not copied: {why}",
+                    "the record at source offset {} is not copied: {reason}",
                     record.offset
                 ));
             }
@@ -201,13 +201,13 @@ impl Partition {
             .map(Bytes::len)
             .sum::<usize>()
             .min(BUFFER_BYTES);
-        let room = ROOM.acquire_many(bytes as u32).await;
+        let permit = IN_FLIGHT_BYTES.acquire_many(bytes as u32).await;
         let (admin, topic, partition) =
             (target.admin.clone(), Arc::clone(&self.topic), self.number);
         let last = batches.end - 1;
         let sending = tokio::spawn(async move {
             append(&admin, &topic, partition, &batches.done).await?;
-            drop(room);
+            drop(permit);
             if log_start.is_some() {
                 let trim = [TrimTarget {
                     partition,
@@ -223,7 +223,7 @@ impl Partition {
         let delivery = Box::pin(async { sending.await.unwrap_or(Err(ClientError::Closed)) });
         // Count zero bytes so that the next fetch always overlaps this write.
         self.sent.push_back(Sent {
-            here: last,
+            target_offset: last,
             delivery,
             bytes: 0,
         });

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 use crate::Error;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size: enough for a full fetch plus the largest batch.
-const ANSWER_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 const CLIENT: &str = "timberline-mirror";
 /// The first two bytes of a TLS alert.
 const TLS_ALERT: usize = 0x1503;
@@ -32,7 +32,7 @@ pub(crate) struct Connection {
     stream: Outgoing<TcpStream>,
     last_id: i32,
     /// The broker's supported version range for each API.
-    spoken: HashMap<i16, (i16, i16)>,
+    supported: HashMap<i16, (i16, i16)>,
 }
 
 impl Connection {
@@ -42,7 +42,7 @@ impl Connection {
         address: &str,
         tls: Option<&ClientTls>,
     ) -> Result<Connection, Error> {
-        let opened = timeout(CONNECT_WITHIN, dial(address)).await;
+        let opened = timeout(CONNECT_TIMEOUT, dial(address)).await;
         let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let stream = opened.map_err(|error| unreachable_at(address, &error))?;
         // Send small requests without delay.
@@ -50,9 +50,9 @@ impl Connection {
         let stream = match tls {
             None => Outgoing::Plain(stream),
             Some(tls) => {
-                let shaken = timeout(CONNECT_WITHIN, tls.shake_hands(address, stream)).await;
-                let shaken = shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-                shaken.map_err(|error| unreachable_at(address, &error))?
+                let handshake = timeout(CONNECT_TIMEOUT, tls.shake_hands(address, stream)).await;
+                let handshake = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+                handshake.map_err(|error| unreachable_at(address, &error))?
             }
         };
         let mut connection = Connection {
@@ -60,28 +60,30 @@ impl Connection {
             address: address.to_owned(),
             stream,
             last_id: 0,
-            spoken: HashMap::new(),
+            supported: HashMap::new(),
         };
-        let asked = api_versions::Request::default();
-        let told = connection.ask_in(&asked, VERSIONS_VERSION).await?;
-        let spoken = told.api_keys.iter();
-        let spoken = spoken.map(|one| (one.api_key, (one.min_version, one.max_version)));
-        connection.spoken = spoken.collect();
+        let request = api_versions::Request::default();
+        let response = connection
+            .request_with_version(&request, VERSIONS_VERSION)
+            .await?;
+        let supported = response.api_keys.iter();
+        let supported = supported.map(|one| (one.api_key, (one.min_version, one.max_version)));
+        connection.supported = supported.collect();
         Ok(connection)
     }
 
     /// Sends a request in the newest mutually supported version. The connection is unusable after
     /// an error.
-    pub(crate) async fn ask<R: Request>(
+    pub(crate) async fn request<R: Request>(
         &mut self,
         request: &R,
         known: RangeInclusive<i16>,
     ) -> Result<R::Response, Error> {
-        let spoken = self.spoken.get(&R::API.key).copied();
-        let newest = spoken.map(|(from, to)| (from, to.min(*known.end())));
+        let supported = self.supported.get(&R::API.key).copied();
+        let newest = supported.map(|(from, to)| (from, to.min(*known.end())));
         match newest.filter(|(from, to)| to >= from && to >= known.start()) {
-            Some((_, version)) => self.ask_in(request, version).await,
-            None => Err(Error::NotSpoken {
+            Some((_, version)) => self.request_with_version(request, version).await,
+            None => Err(Error::UnsupportedApi {
                 address: self.address.clone(),
                 call: R::API.name,
             }),
@@ -89,24 +91,24 @@ impl Connection {
     }
 
     /// Sends a request in the given version.
-    pub(super) async fn ask_in<R: Request>(
+    pub(super) async fn request_with_version<R: Request>(
         &mut self,
         request: &R,
         version: i16,
     ) -> Result<R::Response, Error> {
         self.last_id = self.last_id.wrapping_add(1);
         let pieces = frame::request(request, version, self.last_id, CLIENT);
-        let answered = timeout(ANSWER_WITHIN, self.exchange(pieces)).await;
-        let answered = answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let result = timeout(RESPONSE_TIMEOUT, self.exchange(pieces)).await;
+        let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let unreadable = |cause: String| Error::Unreadable {
             address: self.address.clone(),
             cause,
         };
-        let answer = answered.map_err(|error| match error.kind() {
+        let body = result.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => unreadable(error.to_string()),
             _ => unreachable_at(&self.address, &error),
         })?;
-        let (id, response) = frame::read_response::<R>(answer, version)
+        let (id, response) = frame::read_response::<R>(body, version)
             .map_err(|error| unreadable(error.to_string()))?;
         match id == self.last_id {
             true => Ok(response),
@@ -122,23 +124,23 @@ impl Connection {
         }
         self.stream.flush().await?;
         let length = self.stream.read_u32().await? as usize;
-        if length > ANSWER_MAX {
-            let why = match length >> 16 {
+        if length > RESPONSE_BYTES_MAX {
+            let reason = match length >> 16 {
                 TLS_ALERT => "the broker accepts connections by TLS only",
                 _ => "the server does not speak Kafka's protocol",
             };
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        let mut answer = BytesMut::new();
-        while answer.len() < length {
+        let mut body = BytesMut::new();
+        while body.len() < length {
             // Allocate as data arrives instead of trusting the declared length.
-            answer.reserve((length - answer.len()).min(1 << 20));
-            let left = (length - answer.len()) as u64;
-            if (&mut self.stream).take(left).read_buf(&mut answer).await? == 0 {
+            body.reserve((length - body.len()).min(1 << 20));
+            let left = (length - body.len()) as u64;
+            if (&mut self.stream).take(left).read_buf(&mut body).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(answer.freeze())
+        Ok(body.freeze())
     }
 }
 

@@ -48,30 +48,30 @@ impl std::fmt::Debug for Login {
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum SaslMechanism {
     Scram(Mechanism),
     Plain,
     Token,
 }
 
-impl Way {
+impl SaslMechanism {
     fn name(self) -> &'static str {
         match self {
-            Way::Scram(mechanism) => mechanism.name(),
-            Way::Plain => "PLAIN",
-            Way::Token => "OAUTHBEARER",
+            SaslMechanism::Scram(mechanism) => mechanism.name(),
+            SaslMechanism::Plain => "PLAIN",
+            SaslMechanism::Token => "OAUTHBEARER",
         }
     }
 }
 
 impl Login {
     /// Returns the usable mechanisms, most secure first.
-    fn ways(&self, is_encrypted: bool) -> Vec<Way> {
+    fn mechanisms(&self, is_encrypted: bool) -> Vec<SaslMechanism> {
         match self {
-            Login::Token(_) => vec![Way::Token],
+            Login::Token(_) => vec![SaslMechanism::Token],
             Login::Password { in_clear, .. } => {
-                let scram = [Mechanism::Sha512, Mechanism::Sha256].map(Way::Scram);
-                let plain = (is_encrypted || *in_clear).then_some(Way::Plain);
+                let scram = [Mechanism::Sha512, Mechanism::Sha256].map(SaslMechanism::Scram);
+                let plain = (is_encrypted || *in_clear).then_some(SaslMechanism::Plain);
                 scram.into_iter().chain(plain).collect()
             }
         }
@@ -85,67 +85,73 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
         return Connection::open(broker, address, tls).await;
     };
     let mut offered: Option<Vec<String>> = None;
-    for way in login.ways(tls.is_some()) {
-        let is_offered = |offered: &Vec<String>| offered.iter().any(|one| one == way.name());
+    for sasl in login.mechanisms(tls.is_some()) {
+        let is_offered = |offered: &Vec<String>| offered.iter().any(|one| one == sasl.name());
         if !offered.as_ref().is_none_or(is_offered) {
             continue;
         }
         // Reconnect each time, because brokers close the connection after an unsupported mechanism.
         let mut connection = Connection::open(broker, address, tls).await?;
         let request = sasl_handshake::Request {
-            mechanism: way.name().to_owned(),
+            mechanism: sasl.name().to_owned(),
         };
-        let told = connection.ask_in(&request, VERSION).await?;
-        if told.error_code == 0 {
-            prove(&mut connection, login, way).await?;
+        let response = connection.request_with_version(&request, VERSION).await?;
+        if response.error_code == 0 {
+            authenticate(&mut connection, login, sasl).await?;
             return Ok(connection);
         }
-        offered = Some(told.mechanisms);
+        offered = Some(response.mechanisms);
     }
     let offered = offered.unwrap_or_default();
-    let is_plain = offered.iter().any(|one| one == Way::Plain.name());
-    let why = match matches!(login, Login::Password { .. }) && is_plain {
+    let is_plain = offered.iter().any(|one| one == SaslMechanism::Plain.name());
+    let reason = match matches!(login, Login::Password { .. }) && is_plain {
         true => {
             "the broker requires SASL PLAIN, and a plain password is sent over TLS only".to_owned()
         }
         false => format!("the broker supports only {}", offered.join(", ")),
     };
-    Err(Error::Login(why))
+    Err(Error::Login(reason))
 }
 
-async fn prove(connection: &mut Connection, login: &Login, way: Way) -> Result<(), Error> {
-    match (login, way) {
-        (Login::Password { user, password, .. }, Way::Scram(mechanism)) => {
+async fn authenticate(
+    connection: &mut Connection,
+    login: &Login,
+    sasl: SaslMechanism,
+) -> Result<(), Error> {
+    match (login, sasl) {
+        (Login::Password { user, password, .. }, SaslMechanism::Scram(mechanism)) => {
             let mut prover = Prover::new(mechanism, user, password);
-            let malformed = |why: ScramError| Error::Login(why.to_string());
-            let asked = say(connection, prover.first()).await?;
-            let answer = prover.respond(&asked).map_err(malformed)?;
-            let last = say(connection, answer).await?;
+            let malformed = |reason: ScramError| Error::Login(reason.to_string());
+            let challenge = sasl_exchange(connection, prover.first()).await?;
+            let reply = prover.respond(&challenge).map_err(malformed)?;
+            let last = sasl_exchange(connection, reply).await?;
             prover.check(&last).map_err(malformed)
         }
         (Login::Password { user, password, .. }, _) => {
-            let said = say(connection, format!("\0{user}\0{password}")).await;
-            said.map(drop)
+            let result = sasl_exchange(connection, format!("\0{user}\0{password}")).await;
+            result.map(drop)
         }
         (Login::Token(token), _) => {
             let message = format!("n,,\x01auth=Bearer {token}\x01\x01");
-            let told = say(connection, message).await?;
-            match told.is_empty() {
+            let response = sasl_exchange(connection, message).await?;
+            match response.is_empty() {
                 true => Ok(()),
                 // A non-empty challenge carries the reason for the rejection.
-                false => Err(Error::Login(String::from_utf8_lossy(&told).into_owned())),
+                false => Err(Error::Login(
+                    String::from_utf8_lossy(&response).into_owned(),
+                )),
             }
         }
     }
 }
 
-async fn say(connection: &mut Connection, message: String) -> Result<Bytes, Error> {
+async fn sasl_exchange(connection: &mut Connection, message: String) -> Result<Bytes, Error> {
     let request = sasl_authenticate::Request {
         auth_bytes: message.into(),
     };
-    let told = connection.ask_in(&request, VERSION).await?;
-    match told.error_code {
-        0 => Ok(told.auth_bytes),
-        _ => Err(Error::Login(told.error_message.unwrap_or_default())),
+    let response = connection.request_with_version(&request, VERSION).await?;
+    match response.error_code {
+        0 => Ok(response.auth_bytes),
+        _ => Err(Error::Login(response.error_message.unwrap_or_default())),
     }
 }

@@ -1,8 +1,8 @@
 //! A minimal Kafka client for the source cluster.
 
 mod connection;
+mod legacy;
 mod login;
-mod older;
 mod records;
 
 use std::collections::{BTreeMap, HashMap};
@@ -21,7 +21,7 @@ use crate::settings::{Origin, Setting};
 
 pub(crate) use connection::Connection;
 pub use login::{Access, Login};
-pub(crate) use records::{Part, committed};
+pub(crate) use records::{DecodedBatch, committed};
 
 /// Supported API versions. Kafka has supported the lowest of each since 2.1.
 mod version {
@@ -47,7 +47,7 @@ const TOPIC: i8 = 2;
 /// Kafka's configuration sources for a topic override and the built-in default. Values in between
 /// are broker settings.
 const SET_ON_TOPIC: i8 = 1;
-const SET_NOWHERE: i8 = 5;
+const BUILT_IN_DEFAULT: i8 = 5;
 /// The wildcard in ACL filters.
 const ANY: i8 = 1;
 /// The isolation level that excludes records of open and aborted transactions.
@@ -120,15 +120,15 @@ impl Source {
                 Some(connection) => Ok(connection),
                 None => login::open(id, &address, &self.access).await,
             };
-            let asked = async {
+            let query = async {
                 let mut connection = connection?;
-                let told = connection.ask(&request, version::METADATA).await?;
-                Ok((connection, told))
+                let response = connection.request(&request, version::METADATA).await?;
+                Ok((connection, response))
             };
-            match asked.await {
-                Ok((connection, told)) => {
-                    self.give_back(connection);
-                    return Ok(self.learn(told));
+            match query.await {
+                Ok((connection, response)) => {
+                    self.return_connection(connection);
+                    return Ok(self.apply_metadata(response));
                 }
                 Err(error) => last = error,
             }
@@ -136,11 +136,11 @@ impl Source {
         Err(last)
     }
 
-    fn learn(&mut self, told: metadata::Response) -> View {
+    fn apply_metadata(&mut self, response: metadata::Response) -> View {
         let address = |one: &metadata::MetadataResponseBroker| {
             (one.node_id, format!("{}:{}", one.host, one.port))
         };
-        let addresses: BTreeMap<_, _> = told.brokers.iter().map(address).collect();
+        let addresses: BTreeMap<_, _> = response.brokers.iter().map(address).collect();
         self.connections
             .retain(|id, _| self.addresses.get(id) == addresses.get(id));
         self.addresses = addresses;
@@ -155,8 +155,8 @@ impl Source {
             one.name.map(|name| (Arc::from(name), topic))
         };
         View {
-            cluster: told.cluster_id.unwrap_or_default(),
-            topics: told.topics.into_iter().filter_map(topic).collect(),
+            cluster: response.cluster_id.unwrap_or_default(),
+            topics: response.topics.into_iter().filter_map(topic).collect(),
         }
     }
 
@@ -167,7 +167,7 @@ impl Source {
     ) -> HashMap<i32, Connection> {
         let mut found = HashMap::new();
         for id in brokers {
-            match self.take(id).await {
+            match self.take_connection(id).await {
                 Ok(connection) => {
                     found.insert(id, connection);
                 }
@@ -177,7 +177,7 @@ impl Source {
         found
     }
 
-    async fn take(&mut self, broker: i32) -> Result<Connection, Error> {
+    async fn take_connection(&mut self, broker: i32) -> Result<Connection, Error> {
         if let Some(connection) = self.connections.remove(&broker) {
             return Ok(connection);
         }
@@ -190,7 +190,7 @@ impl Source {
         }
     }
 
-    pub(crate) fn give_back(&mut self, connection: Connection) {
+    pub(crate) fn return_connection(&mut self, connection: Connection) {
         if connection.broker != UNKNOWN_BROKER {
             self.connections.insert(connection.broker, connection);
         }
@@ -216,11 +216,11 @@ impl Source {
         partition: i32,
         leader: i32,
     ) -> Result<Range<i64>, Error> {
-        let mut connection = self.take(leader).await?;
-        let place = (topic, partition);
-        let first = offset_of(&mut connection, place, End::First).await?;
-        let last = offset_of(&mut connection, place, End::Last).await?;
-        self.give_back(connection);
+        let mut connection = self.take_connection(leader).await?;
+        let position = (topic, partition);
+        let first = offset_of(&mut connection, position, End::First).await?;
+        let last = offset_of(&mut connection, position, End::Last).await?;
+        self.return_connection(connection);
         Ok(first..last)
     }
 
@@ -228,13 +228,16 @@ impl Source {
     pub(crate) async fn record(
         &mut self,
         leader: i32,
-        place: (Arc<str>, i32, i64),
+        position: (Arc<str>, i32, i64),
     ) -> Result<Option<Record>, Error> {
-        let offset = place.2;
-        let mut connection = self.take(leader).await?;
-        let told = fetch_from(&mut connection, vec![place]).await?;
-        self.give_back(connection);
-        let mut data = told.responses.into_iter().flat_map(|one| one.partitions);
+        let offset = position.2;
+        let mut connection = self.take_connection(leader).await?;
+        let response = fetch_from(&mut connection, vec![position]).await?;
+        self.return_connection(connection);
+        let mut data = response
+            .responses
+            .into_iter()
+            .flat_map(|one| one.partitions);
         let parts = data.next().map(committed).unwrap_or_default();
         let mut records = parts
             .into_iter()
@@ -243,16 +246,16 @@ impl Source {
         Ok(records.find(|one| one.offset == offset))
     }
 
-    async fn ask<R: timberline_kafka::Request>(
+    async fn send_request<R: timberline_kafka::Request>(
         &mut self,
         broker: i32,
         request: &R,
         known: RangeInclusive<i16>,
     ) -> Result<R::Response, Error> {
-        let mut connection = self.take(broker).await?;
-        let answer = connection.ask(request, known).await?;
-        self.give_back(connection);
-        Ok(answer)
+        let mut connection = self.take_connection(broker).await?;
+        let response = connection.request(request, known).await?;
+        self.return_connection(connection);
+        Ok(response)
     }
 
     /// Fetches a topic's effective configuration.
@@ -266,13 +269,18 @@ impl Source {
             ..describe_configs::Request::default()
         };
         let any = self.any_broker()?;
-        let told = self.ask(any, &request, version::DESCRIBE_CONFIGS).await?;
-        let told = told.results.into_iter().next().unwrap_or_default();
-        check("the request for a topic's configuration", told.error_code)?;
+        let response = self
+            .send_request(any, &request, version::DESCRIBE_CONFIGS)
+            .await?;
+        let response = response.results.into_iter().next().unwrap_or_default();
+        check(
+            "the request for a topic's configuration",
+            response.error_code,
+        )?;
         let setting = |one: describe_configs::DescribeConfigsResourceResult| {
             let origin = match one.config_source {
                 SET_ON_TOPIC => Origin::Topic,
-                SET_NOWHERE => Origin::Nobody,
+                BUILT_IN_DEFAULT => Origin::BuiltIn,
                 _ => Origin::Brokers,
             };
             Some(Setting {
@@ -281,7 +289,7 @@ impl Source {
                 origin,
             })
         };
-        Ok(told.configs.into_iter().filter_map(setting).collect())
+        Ok(response.configs.into_iter().filter_map(setting).collect())
     }
 
     /// Fetches all ACLs.
@@ -294,27 +302,33 @@ impl Source {
             ..describe_acls::Request::default()
         };
         let any = self.any_broker()?;
-        let told = self.ask(any, &request, version::DESCRIBE_ACLS).await?;
-        check("the request for ACLs", told.error_code)?;
-        Ok(told.resources)
+        let response = self
+            .send_request(any, &request, version::DESCRIBE_ACLS)
+            .await?;
+        check("the request for ACLs", response.error_code)?;
+        Ok(response.resources)
     }
 
     /// Fetches all user and client quotas.
-    pub(crate) async fn limits(&mut self) -> Result<Vec<describe_client_quotas::EntryData>, Error> {
+    pub(crate) async fn quotas(&mut self) -> Result<Vec<describe_client_quotas::EntryData>, Error> {
         let request = describe_client_quotas::Request::default();
         let any = self.any_broker()?;
-        let told = self.ask(any, &request, version::DESCRIBE_QUOTAS).await?;
-        check("the request for quotas", told.error_code)?;
-        Ok(told.entries.unwrap_or_default())
+        let response = self
+            .send_request(any, &request, version::DESCRIBE_QUOTAS)
+            .await?;
+        check("the request for quotas", response.error_code)?;
+        Ok(response.entries.unwrap_or_default())
     }
 
     /// Returns the names of all users with SCRAM credentials.
     pub(crate) async fn users(&mut self) -> Result<Vec<String>, Error> {
         let request = describe_user_scram_credentials::Request::default();
         let any = self.any_broker()?;
-        let told = self.ask(any, &request, version::DESCRIBE_USERS).await?;
-        check("the request for users", told.error_code)?;
-        Ok(told.results.into_iter().map(|one| one.user).collect())
+        let response = self
+            .send_request(any, &request, version::DESCRIBE_USERS)
+            .await?;
+        check("the request for users", response.error_code)?;
+        Ok(response.results.into_iter().map(|one| one.user).collect())
     }
 
     fn any_broker(&self) -> Result<i32, Error> {
@@ -330,15 +344,18 @@ impl Source {
         let mut groups = Vec::new();
         for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
             let request = list_groups::Request::default();
-            let told = match self.ask(broker, &request, version::LIST_GROUPS).await {
+            let response = match self
+                .send_request(broker, &request, version::LIST_GROUPS)
+                .await
+            {
                 // An unresponsive broker's groups will be listed by their next coordinator.
-                Err(error) if error.passes() => {
+                Err(error) if error.is_retriable() => {
                     tracing::debug!(broker, %error, "could not list groups");
                     continue;
                 }
-                told => told?,
+                response => response?,
             };
-            if let Err(error) = check("the request to list groups", told.error_code) {
+            if let Err(error) = check("the request to list groups", response.error_code) {
                 tracing::debug!(broker, %error, "the group listing is incomplete");
             }
             let group = |one: list_groups::ListedGroup| {
@@ -353,7 +370,7 @@ impl Source {
                     is_shared,
                 })
             };
-            groups.extend(told.groups.into_iter().filter_map(group));
+            groups.extend(response.groups.into_iter().filter_map(group));
         }
         Ok(groups)
     }
@@ -365,18 +382,20 @@ impl Source {
             ..find_coordinator::Request::default()
         };
         let any = self.any_broker()?;
-        let told = self.ask(any, &request, version::FIND_COORDINATOR).await?;
-        check("the request for a group's coordinator", told.error_code)?;
+        let response = self
+            .send_request(any, &request, version::FIND_COORDINATOR)
+            .await?;
+        check("the request for a group's coordinator", response.error_code)?;
         let request = offset_fetch::Request {
             group_id: group.to_owned(),
             topics: None,
             ..offset_fetch::Request::default()
         };
-        let told = self
-            .ask(told.node_id, &request, version::OFFSET_FETCH)
+        let response = self
+            .send_request(response.node_id, &request, version::OFFSET_FETCH)
             .await?;
-        check("the request for a group's offsets", told.error_code)?;
-        let offsets = told.topics.into_iter().flat_map(|topic| {
+        check("the request for a group's offsets", response.error_code)?;
+        let offsets = response.topics.into_iter().flat_map(|topic| {
             let name: Arc<str> = topic.name.into();
             let found = topic.partitions.into_iter();
             found.map(move |one| Committed {
@@ -412,7 +431,7 @@ pub(crate) struct Committed {
 fn check(what: &'static str, code: i16) -> Result<(), Error> {
     match code {
         0 => Ok(()),
-        _ => Err(Error::refused(what, code)),
+        _ => Err(Error::rejected(what, code)),
     }
 }
 
@@ -431,7 +450,7 @@ pub(crate) async fn offset_of(
     (topic, partition): (&str, i32),
     end: End,
 ) -> Result<i64, Error> {
-    let asked = list_offsets::ListOffsetsPartition {
+    let query = list_offsets::ListOffsetsPartition {
         partition_index: partition,
         timestamp: match end {
             End::First => -2,
@@ -444,15 +463,18 @@ pub(crate) async fn offset_of(
         isolation_level: READ_COMMITTED,
         topics: vec![list_offsets::ListOffsetsTopic {
             name: topic.to_owned(),
-            partitions: vec![asked],
+            partitions: vec![query],
         }],
         ..list_offsets::Request::default()
     };
-    let told = leader.ask(&request, version::LIST_OFFSETS).await?;
-    let mut told = told.topics.into_iter().flat_map(|topic| topic.partitions);
-    let told = told.next().unwrap_or_default();
-    check("the request for a partition's offsets", told.error_code)?;
-    Ok(told.offset)
+    let response = leader.request(&request, version::LIST_OFFSETS).await?;
+    let mut response = response
+        .topics
+        .into_iter()
+        .flat_map(|topic| topic.partitions);
+    let response = response.next().unwrap_or_default();
+    check("the request for a partition's offsets", response.error_code)?;
+    Ok(response.offset)
 }
 
 /// Fetches partitions from one leader. The first partition with data always gets at least one
@@ -479,7 +501,7 @@ pub(crate) async fn fetch_from(
         topics: wanted.into_iter().map(one).collect(),
         ..fetch::Request::default()
     };
-    let told = leader.ask(&request, version::FETCH).await?;
-    check("the fetch request", told.error_code)?;
-    Ok(told)
+    let response = leader.request(&request, version::FETCH).await?;
+    check("the fetch request", response.error_code)?;
+    Ok(response)
 }

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::{Batch, BatchHeader, Limits, Record};
 
-use super::older;
+use super::legacy;
 
 /// Where a batch's length field ends.
 const LENGTH_END: usize = 12;
@@ -17,7 +17,7 @@ const LAST_DELTA_AT: usize = 23;
 const DELTA_MAX: i64 = 10_000_000;
 
 /// The records of one batch and the offset range that it covers.
-pub(crate) struct Part {
+pub(crate) struct DecodedBatch {
     pub(crate) first_offset: i64,
     pub(crate) next_offset: i64,
     /// The records, or the decoding error.
@@ -25,7 +25,7 @@ pub(crate) struct Part {
 }
 
 /// Records of one partition in order.
-pub(crate) fn committed(mut data: PartitionData) -> Vec<Part> {
+pub(crate) fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
     let mut aborted = data.aborted_transactions.take().unwrap_or_default();
     aborted.sort_by_key(|one| std::cmp::Reverse(one.first_offset));
     let mut aborting = HashSet::new();
@@ -33,20 +33,20 @@ pub(crate) fn committed(mut data: PartitionData) -> Vec<Part> {
     for mut bytes in data.records.into_iter().flat_map(|records| records.0) {
         while let Some(one) = take_batch(&mut bytes) {
             if matches!(one.get(MAGIC_AT), Some(0 | 1)) {
-                found.push(older::part(one));
+                found.push(legacy::part(one));
                 continue;
             }
             let first_offset = one.as_ref().get_i64();
             let header = match BatchHeader::decode(&one) {
                 Ok(header) => header,
-                Err(why) => {
+                Err(error) => {
                     let delta = one.get(LAST_DELTA_AT..).filter(|rest| rest.len() >= 4);
                     let delta = delta.map_or(0, |mut rest| i64::from(rest.get_i32()));
                     let is_whole = one.get(MAGIC_AT) == Some(&2) && (0..DELTA_MAX).contains(&delta);
-                    found.push(Part {
+                    found.push(DecodedBatch {
                         first_offset,
                         next_offset: first_offset + 1 + if is_whole { delta } else { 0 },
-                        records: Err(why.to_string()),
+                        records: Err(error.to_string()),
                     });
                     continue;
                 }
@@ -57,13 +57,13 @@ pub(crate) fn committed(mut data: PartitionData) -> Vec<Part> {
             let is_dropped = header.is_transactional() && aborting.contains(&header.producer_id);
             let records = match header.is_control() || is_dropped {
                 true => Ok(Vec::new()),
-                false => read(one).map_err(|why| why.to_string()),
+                false => read(one).map_err(|error| error.to_string()),
             };
             if header.is_control() {
                 // Both commit and abort markers end the transaction.
                 aborting.remove(&header.producer_id);
             }
-            found.push(Part {
+            found.push(DecodedBatch {
                 first_offset,
                 next_offset: header.next_offset(),
                 records,

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::ending::end_in_partitions;
 use super::task::coordinator_of;
-use super::{Rules, TRANSACTIONS_TOPIC, Transactions, malformed};
+use super::{CoreConfig, TRANSACTIONS_TOPIC, Transactions, malformed};
 use crate::lifecycle::Phase;
 use crate::partition::Partition;
 use crate::peer::internal_request;
@@ -149,7 +149,7 @@ impl Transactions {
         part: Participant,
     ) -> Result<Option<String>, ApiError> {
         let topic = TRANSACTIONS_TOPIC.find(&self.core);
-        let (topic, count) = topic.ok_or_else(moving::<Rules>)?;
+        let (topic, count) = topic.ok_or_else(moving::<CoreConfig>)?;
         let Some(number) = coordinator_of(producer).filter(|number| *number < count) else {
             return Ok(None);
         };
@@ -160,7 +160,7 @@ impl Transactions {
         let response = match self.running.locate(&self.core, topic, number)? {
             Location::Here(_) => self.owner_here(request).await?,
             Location::Elsewhere(broker) => {
-                let peers = self.core.cluster.peers().ok_or_else(moving::<Rules>)?;
+                let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
                 let asked = internal_request(OWNER, request.encode_to_vec().into());
                 let response = peers
                     .request_within(broker.id, asked, RESPONSE_TIMEOUT)
@@ -187,7 +187,7 @@ impl Transactions {
         let part = parts_of(&parts).map_err(malformed)?.pop();
         let part = part.ok_or_else(|| malformed("the request names no partition"))?;
         let handle = coordinator_of(producer).and_then(|number| self.running.at(number));
-        let handle = handle.ok_or_else(moving::<Rules>)?;
+        let handle = handle.ok_or_else(moving::<CoreConfig>)?;
         let input = |call| Input::Owner {
             call,
             producer,

@@ -30,7 +30,7 @@ use timberline_state::transactions::api::{
     Call, Input, Listed, Settings, TransactionRejection, TransactionResponse, View,
 };
 use timberline_state::transactions::{
-    PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as Rules, record,
+    PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as CoreConfig, record,
 };
 use tokio::sync::{Notify, oneshot};
 
@@ -58,14 +58,14 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-impl Coordinator for Rules {
+impl Coordinator for CoreConfig {
     type Answer = TransactionResponse;
     type Reply = Option<oneshot::Sender<TransactionResponse>>;
     const OF: &'static str = "the transactional ID";
 }
 
-type Envelope = state_machines::Envelope<Rules>;
-type Handle = state_machines::Handle<Rules>;
+type Envelope = state_machines::Envelope<CoreConfig>;
+type Handle = state_machines::Handle<CoreConfig>;
 
 /// All coordinators of this broker.
 pub(crate) struct Transactions {
@@ -73,7 +73,7 @@ pub(crate) struct Transactions {
     /// Group coordinators, which participate in transactions that commit offsets.
     groups: Arc<Coordinators>,
     settings: Arc<Settings>,
-    running: Running<Rules>,
+    running: Running<CoreConfig>,
     /// For each partition of the transaction topic: the number of open or completing transactions,
     /// and the start time of the oldest.
     busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
@@ -147,9 +147,9 @@ impl Transactions {
         TRANSACTIONS_TOPIC.ensure(core).await.map(drop)
     }
 
-    fn find(&self, name: &str) -> Result<Location<Rules>, ApiError> {
+    fn find(&self, name: &str) -> Result<Location<CoreConfig>, ApiError> {
         let topic = TRANSACTIONS_TOPIC.find(&self.core);
-        let topic = topic.ok_or_else(moving::<Rules>)?;
+        let topic = topic.ok_or_else(moving::<CoreConfig>)?;
         self.running.locate_key(&self.core, topic, name)
     }
 
@@ -232,7 +232,7 @@ impl Transactions {
             .map(|partition| self.running.at(partition.number))
             .collect();
         let mut all = Vec::new();
-        for handle in running.ok_or_else(moving::<Rules>)? {
+        for handle in running.ok_or_else(moving::<CoreConfig>)? {
             match handle.call(|call| Input::List { call, listed }).await? {
                 TransactionResponse::List(views) => all.extend(views),
                 _ => return Err(malformed("the response has no transactional IDs")),
@@ -254,7 +254,7 @@ impl Transactions {
             Location::Here(_) => return self.register_here(request).await,
             Location::Elsewhere(broker) => broker.id,
         };
-        let peers = self.core.cluster.peers().ok_or_else(moving::<Rules>)?;
+        let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
         let forwarded = internal_request(REGISTER, request.encode_to_vec().into());
         let response = peers
             .request_within(broker, forwarded, REGISTER_TIMEOUT)
@@ -344,7 +344,7 @@ fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
             Reason::Overloaded,
             "the coordinator has too many transactional IDs",
         ),
-        TransactionRejection::NoIds => return moving::<Rules>(),
+        TransactionRejection::NoIds => return moving::<CoreConfig>(),
     };
     ApiError::new(reason, why)
 }

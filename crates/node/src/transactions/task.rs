@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message;
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_state::machine::{Runner, StateMachine};
-use timberline_state::transactions::Transactions as Rules;
+use timberline_state::transactions::Transactions as CoreConfig;
 use timberline_state::transactions::api::{Call, Effect, Input, TransactionResponse};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -31,7 +31,7 @@ pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
 
 /// The transactional IDs of one partition while its log is being read.
 pub(super) struct TransactionReplay {
-    state: Rules,
+    state: CoreConfig,
     bytes: u64,
     inconsistencies: u64,
     first_cause: Option<&'static str>,
@@ -68,7 +68,7 @@ pub(super) struct TransactionService {
 
 impl Service for TransactionService {
     type Shared = Transactions;
-    type Machine = Rules;
+    type Machine = CoreConfig;
     type Replay = TransactionReplay;
     const TOPIC: MachineTopic = TRANSACTIONS_TOPIC;
 
@@ -76,13 +76,13 @@ impl Service for TransactionService {
         &shared.core
     }
 
-    fn running(shared: &Transactions) -> &Running<Rules> {
+    fn running(shared: &Transactions) -> &Running<CoreConfig> {
         &shared.running
     }
 
     fn begin_replay(shared: &Transactions, _: i32) -> TransactionReplay {
         TransactionReplay {
-            state: Rules::new(Arc::clone(&shared.settings)),
+            state: CoreConfig::new(Arc::clone(&shared.settings)),
             bytes: 0,
             inconsistencies: 0,
             first_cause: None,
@@ -94,7 +94,7 @@ impl Service for TransactionService {
         partition: i32,
         replay: TransactionReplay,
         handle: Handle,
-    ) -> (TransactionService, Runner<Rules>) {
+    ) -> (TransactionService, Runner<CoreConfig>) {
         let mut state = replay.state;
         state.activate(now(&shared.core));
         let mut snapshot_bytes = 0;
@@ -126,16 +126,16 @@ impl Service for TransactionService {
         (service, runner)
     }
 
-    fn has_timeouts(state: &Rules) -> bool {
+    fn has_timeouts(state: &CoreConfig) -> bool {
         state.busy().0 > 0
     }
 
-    fn handle(&mut self, driver: &mut Driver<Rules>, Envelope { input, reply }: Envelope) {
+    fn handle(&mut self, driver: &mut Driver<CoreConfig>, Envelope { input, reply }: Envelope) {
         self.calls.extend(reply.map(|reply| (input.call(), reply)));
         driver.input(input);
     }
 
-    fn perform(&mut self, driver: &mut Driver<Rules>, effects: Vec<Effect>) {
+    fn perform(&mut self, driver: &mut Driver<CoreConfig>, effects: Vec<Effect>) {
         let partition = driver.partition.number;
         for effect in effects {
             self.perform_one(partition, effect);

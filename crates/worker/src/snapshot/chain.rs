@@ -12,8 +12,8 @@ use super::merge::{self, Merge, RUNS_MAX};
 use super::run;
 use super::store::{Folder, failed};
 use crate::error::{Error, Result};
-use crate::io::Order;
-use crate::state::{Label, Local, Store};
+use crate::io::TaskCommand;
+use crate::state::{Label, LocalStore, Store};
 
 /// Entries restored between checks for a stop request.
 const RESTORE_STEP: u64 = 4_096;
@@ -72,15 +72,15 @@ impl Chain {
 
     /// Updates the local store to the committed snapshot. Returns the store and the bytes
     /// downloaded.
-    pub(crate) fn restore(&self, path: &Path, history: u64) -> Result<(Local, u64)> {
-        let mut local = Local::open(path)?;
+    pub(crate) fn restore(&self, path: &Path, history: u64) -> Result<(LocalStore, u64)> {
+        let mut local = LocalStore::open(path)?;
         let (Some(base), Some(last)) = (self.runs.first(), self.runs.last()) else {
             let is_empty = local.label().is_none();
             return Ok((
                 if is_empty {
                     local
                 } else {
-                    Local::replace(path)?
+                    LocalStore::replace(path)?
                 },
                 0,
             ));
@@ -92,7 +92,7 @@ impl Chain {
                 && Some(label.newest) <= self.committed
         };
         if !local.label().is_none_or(fits) {
-            local = Local::replace(path)?;
+            local = LocalStore::replace(path)?;
         }
         let has = local.label().map(|label| label.newest);
         let missing = &self.runs[self.runs.partition_point(|run| Some(run.newest) <= has)..];
@@ -101,7 +101,7 @@ impl Chain {
             local.write(Label { history, newest }, |put| {
                 run::read(&self.folder, missing, &mut |key, value| {
                     entries += 1;
-                    if entries % RESTORE_STEP == 0 && self.folder.io.order() != Order::Run {
+                    if entries % RESTORE_STEP == 0 && self.folder.io.command() != TaskCommand::Run {
                         return Err(Error::Stopped);
                     }
                     put(key, value)
@@ -146,7 +146,7 @@ impl Chain {
         Ok((id, changed_bytes))
     }
 
-    fn take_merged(&mut self, local: &Local) -> Result<()> {
+    fn take_merged(&mut self, local: &LocalStore) -> Result<()> {
         let must_wait = self.runs.len() >= RUNS_MAX;
         let Some(merge) = self.merge.take_if(|merge| must_wait || merge.is_finished()) else {
             return Ok(());

@@ -18,8 +18,8 @@ const PART_BYTES: usize = if cfg!(test) { 256 } else { 4 << 20 };
 const IN_FLIGHT: usize = 4;
 
 fn join<T>(folder: &Folder, id: FileId, request: JoinHandle<Result<T>>) -> Result<T> {
-    let answer = folder.io.wait(request)?;
-    answer.map_err(|cause| failed(&folder.path(&id.to_string()), cause))?
+    let result = folder.io.wait(request)?;
+    result.map_err(|cause| failed(&folder.path(&id.to_string()), cause))?
 }
 
 /// Uploads the entries produced by `entries`, which must be sorted by key.
@@ -100,7 +100,7 @@ struct Cursor<'a> {
     folder: &'a Folder,
     run: Run,
     /// The run's index among those being read; 0 is the oldest.
-    place: usize,
+    run_index: usize,
     downloads: VecDeque<JoinHandle<Result<Bytes>>>,
     requested: u32,
     part: Bytes,
@@ -110,11 +110,11 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     /// Creates a cursor positioned before the first entry.
-    fn new(folder: &'a Folder, run: Run, place: usize) -> Cursor<'a> {
+    fn new(folder: &'a Folder, run: Run, run_index: usize) -> Cursor<'a> {
         let mut cursor = Cursor {
             folder,
             run,
-            place,
+            run_index,
             downloads: VecDeque::new(),
             requested: 0,
             part: Bytes::new(),
@@ -125,7 +125,7 @@ impl<'a> Cursor<'a> {
     }
 
     fn request(&mut self) {
-        let ahead = if self.place == 0 { IN_FLIGHT } else { 1 };
+        let ahead = if self.run_index == 0 { IN_FLIGHT } else { 1 };
         while self.downloads.len() < ahead && self.requested < self.run.parts {
             let get = self.folder.clone().get(self.run.id.part(self.requested));
             self.downloads.push_back(self.folder.io.runtime.spawn(get));
@@ -159,6 +159,6 @@ impl<'a> Cursor<'a> {
     }
 
     fn rank(&self) -> (&[u8], std::cmp::Reverse<usize>) {
-        (self.key(), std::cmp::Reverse(self.place))
+        (self.key(), std::cmp::Reverse(self.run_index))
     }
 }

@@ -112,7 +112,7 @@ pub(super) async fn request<T>(
     call: impl Future<Output = object_store::Result<T>>,
 ) -> Result<Option<T>> {
     match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(answer)) => Ok(Some(answer)),
+        Ok(Ok(response)) => Ok(Some(response)),
         Ok(Err(object_store::Error::NotFound { .. })) => Ok(None),
         Ok(Err(error)) => Err(failed(path, error)),
         Err(_) => Err(failed(path, format!("no response within {timeout:?}"))),
@@ -205,14 +205,14 @@ impl Folder {
 
     pub(super) fn delete(&self, names: &[String]) -> Result<()> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        let mut answers = self
+        let mut results = self
             .store
             .objects
             .delete_stream(futures::stream::iter(paths).boxed());
         let root = self.root();
         for _ in names {
             self.io
-                .wait(request(&root, self.timeout, answers.try_next()))??;
+                .wait(request(&root, self.timeout, results.try_next()))??;
         }
         Ok(())
     }

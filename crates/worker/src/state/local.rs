@@ -32,7 +32,7 @@ pub(crate) struct Label {
     pub(crate) newest: FileId,
 }
 
-pub(crate) struct Local {
+pub(crate) struct LocalStore {
     path: PathBuf,
     /// `None` while the store is empty.
     content: Option<(Label, Rows)>,
@@ -58,10 +58,10 @@ fn delete(path: &Path) {
     }
 }
 
-impl Local {
-    pub(crate) fn open(path: &Path) -> Result<Local> {
+impl LocalStore {
+    pub(crate) fn open(path: &Path) -> Result<LocalStore> {
         // redb panics on some kinds of corruption.
-        let opened = std::panic::catch_unwind(|| Local::try_open(path));
+        let opened = std::panic::catch_unwind(|| LocalStore::try_open(path));
         let cause = match opened.unwrap_or_else(|_| Err("it is damaged".into())) {
             Ok(local) => return Ok(local),
             Err(cause) => cause,
@@ -74,16 +74,16 @@ impl Local {
             return Err(failed(path, cause));
         }
         tracing::warn!(path = %path.display(), %cause, "rebuilding the local store");
-        Local::replace(path)
+        LocalStore::replace(path)
     }
 
     /// Replaces the file with an empty store.
-    pub(crate) fn replace(path: &Path) -> Result<Local> {
+    pub(crate) fn replace(path: &Path) -> Result<LocalStore> {
         std::fs::remove_file(path).map_err(|cause| failed(path, cause))?;
-        Local::try_open(path).map_err(|cause| failed(path, cause))
+        LocalStore::try_open(path).map_err(|cause| failed(path, cause))
     }
 
-    fn try_open(path: &Path) -> Result<Local, BoxError> {
+    fn try_open(path: &Path) -> Result<LocalStore, BoxError> {
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory)?;
         }
@@ -91,7 +91,7 @@ impl Local {
             .create_with_file_format_v3(true)
             .set_cache_size(PAGE_CACHE_BYTES)
             .create(path)?;
-        let mut local = Local {
+        let mut local = LocalStore {
             path: path.to_owned(),
             content: None,
             database,

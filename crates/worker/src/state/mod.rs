@@ -15,7 +15,7 @@ mod timers;
 
 use cache::Cache;
 pub(crate) use cache::Slot;
-pub(crate) use local::{Label, Local};
+pub(crate) use local::{Label, LocalStore};
 use timers::Timers;
 
 use crate::error::{BoxError, Error, Result};
@@ -33,7 +33,7 @@ const CACHE_BYTES_MAX: usize = 2 << 30;
 pub(crate) type Put<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<()>;
 
 pub(crate) struct Store {
-    pub(crate) local: Local,
+    pub(crate) local: LocalStore,
     pub(crate) timers: Timers,
     cache: Cache,
     /// Whether the cache holds all state, so that a miss need not read the local store.
@@ -43,7 +43,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn new(local: Local) -> Store {
+    pub(crate) fn new(local: LocalStore) -> Store {
         Store {
             is_complete: local.label().is_none(),
             local,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::{Local, Put, TIMER};
+use super::{LocalStore, Put, TIMER};
 use crate::error::Result;
 
 /// The number of timers read from the local store at a time.
@@ -78,7 +78,7 @@ impl Timers {
         }
     }
 
-    pub(super) fn earliest(&mut self, local: &Local) -> Result<Option<&[u8]>> {
+    pub(super) fn earliest(&mut self, local: &LocalStore) -> Result<Option<&[u8]>> {
         while !self.is_all_read && self.queue.first().is_none_or(|first| *first > self.read) {
             let from = match self.read.is_empty() {
                 true => Bound::Included(&[TIMER][..]),
@@ -100,7 +100,7 @@ impl Timers {
     pub(super) fn pop_due(
         &mut self,
         watermark_ms: i64,
-        local: &Local,
+        local: &LocalStore,
     ) -> Result<Option<(i64, Vec<u8>)>> {
         if Some(watermark_ms) < self.not_before_ms {
             return Ok(None);

@@ -43,13 +43,13 @@ impl Faults {
         match self.rng.lock().random_range(0..1_000)
             < weight * self.per_mille.load(Ordering::Relaxed)
         {
-            true => Err(refusal("a fault")),
+            true => Err(store_error("a fault")),
             false => Ok(()),
         }
     }
 }
 
-fn refusal(what: &str) -> object_store::Error {
+fn store_error(what: &str) -> object_store::Error {
     object_store::Error::Generic {
         store: "test",
         source: what.into(),
@@ -81,7 +81,7 @@ impl ObjectStore for Objects {
             std::future::pending::<()>().await;
         }
         if self.faults.is_full.load(Ordering::Relaxed) {
-            return Err(refusal("no space left"));
+            return Err(store_error("no space left"));
         }
         self.faults.maybe(1)?;
         assert!(

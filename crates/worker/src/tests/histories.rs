@@ -14,7 +14,7 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::world::{NOW_MS, ROOMY, World, parse, record, text};
+use super::world::{LARGE_CACHE_BYTES, NOW_MS, World, parse, record, text};
 use crate::output::{Ledger, Pending};
 use crate::task::Task;
 use crate::{Checkpoint, Error, Job, Keyed, Record, Result, Windows};
@@ -143,7 +143,7 @@ impl History {
         match self.below(6) {
             0 | 1 => Ok(()),
             2 => task.checkpoint(0).map(drop),
-            _ => task.checkpoint(ROOMY).map(drop),
+            _ => task.checkpoint(LARGE_CACHE_BYTES).map(drop),
         }
     }
 
@@ -254,7 +254,7 @@ fn run(seed: u64, kind: Kind) -> u32 {
     world.faults.per_mille.store(0, Ordering::Relaxed);
     let mut task = world.open(MACHINES + 1, job(kind)).unwrap();
     while task.fire_timer().unwrap() {}
-    task.checkpoint(ROOMY).unwrap();
+    task.checkpoint(LARGE_CACHE_BYTES).unwrap();
     let committed = world.committed();
     assert_eq!(
         (committed.rows, committed.dead_letters),

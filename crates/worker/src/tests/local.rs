@@ -8,12 +8,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::snapshot::FileId;
-use crate::state::{Label, Local};
+use crate::state::{Label, LocalStore};
 
 #[test]
-fn it_has_what_a_map_has() {
+fn local_store_matches_a_map() {
     let directory = tempfile::tempdir().unwrap();
-    let mut local = Local::open(&directory.path().join("store")).unwrap();
+    let mut local = LocalStore::open(&directory.path().join("store")).unwrap();
     let (mut rng, mut model) = (SmallRng::seed_from_u64(1), BTreeMap::new());
     for number in 0..80 {
         let first = rng.random_range(0..300_u16);

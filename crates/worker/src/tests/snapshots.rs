@@ -7,7 +7,7 @@ use std::time::Duration;
 use object_store::ObjectStoreExt;
 use object_store::path::Path;
 
-use super::world::{NOW_MS, ROOMY, World, parse, record, text};
+use super::world::{LARGE_CACHE_BYTES, NOW_MS, World, parse, record, text};
 use crate::task::Task;
 use crate::{BoxError, Error, Job, Keyed, Metrics, Result, SnapshotStore, State, Windows};
 
@@ -27,7 +27,7 @@ fn add(task: &mut Task<String>, keys: Range<u32>) -> Result<()> {
             NOW_MS,
         )?;
     }
-    task.checkpoint(ROOMY).map(drop)
+    task.checkpoint(LARGE_CACHE_BYTES).map(drop)
 }
 
 /// Returns a world in which machine 0 has added 1 to each of `keys` keys.
@@ -48,7 +48,7 @@ fn file(world: &World, ending: &str) -> Path {
     paths.find(|path| path.as_ref().ends_with(ending)).unwrap()
 }
 
-fn refusal(world: &World, job: Job<String>) -> Error {
+fn open_error(world: &World, job: Job<String>) -> Error {
     world.open(1, job).err().unwrap()
 }
 
@@ -146,7 +146,7 @@ fn a_damaged_or_missing_file_is_named() {
                 None => world.runtime.block_on(world.files.delete(&path)),
             }
             .unwrap();
-            let error = refusal(&world, sums());
+            let error = open_error(&world, sums());
             assert!(
                 matches!(&error, Error::SnapshotDamaged { path: named, .. } if named == path.as_ref()),
                 "{error}"
@@ -239,7 +239,7 @@ impl State for SumAndCount {
 }
 
 #[test]
-fn a_new_version_reads_old_state_and_the_old_version_is_refused() {
+fn a_new_version_reads_old_state_and_a_downgrade_is_rejected() {
     let world = world_with(2);
     let job = || {
         Job::read("job", "input", parse).process(
@@ -255,19 +255,19 @@ fn a_new_version_reads_old_state_and_the_old_version_is_refused() {
     add(&mut world.open(2, job()).unwrap(), 0..2).unwrap();
     assert_eq!(world.committed().rows[2..], ["2 in 1", "3 in 2", "2 in 1"]);
     assert!(
-        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("version 2"))
+        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("version 2"))
     );
 }
 
 #[test]
-fn other_state_other_windows_and_a_moved_offset_are_refused() {
+fn changed_state_type_windows_or_offset_are_rejected() {
     let world = world_with(1);
     let floats = Job::read("job", "input", parse).process(|_: &mut Keyed<'_, f64, String>, _| {});
     let minute = Windows::tumbling(Duration::from_secs(60));
     let windows =
         Job::read("job", "input", parse).windows(minute, |_: &mut u64, _| {}, |_, _| None);
     for (job, said) in [(floats, "f64 by key"), (windows, "windows of 60000 ms")] {
-        assert!(matches!(refusal(&world, job), Error::Incompatible(why) if why.contains(said)));
+        assert!(matches!(open_error(&world, job), Error::Incompatible(why) if why.contains(said)));
     }
     assert_eq!(next_row(&world, 0), "k0000=2");
     world
@@ -279,7 +279,7 @@ fn other_state_other_windows_and_a_moved_offset_are_refused() {
         .unwrap()
         .offset = 0;
     assert!(
-        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("moved to 0"))
+        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("moved to 0"))
     );
     world
         .table
@@ -290,7 +290,7 @@ fn other_state_other_windows_and_a_moved_offset_are_refused() {
         .unwrap()
         .snapshot = "worker-2 a b".to_owned();
     assert!(
-        matches!(refusal(&world, sums()), Error::Incompatible(why) if why.contains("newer worker"))
+        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("newer worker"))
     );
 }
 
@@ -303,7 +303,7 @@ fn keys_and_times_out_of_range_are_dead_letters() {
     task.record(&record(1, i64::MAX, "k", "1"), NOW_MS).unwrap();
     task.record(&record(2, NOW_MS + 3_600_000, "ahead", "1"), NOW_MS)
         .unwrap();
-    task.checkpoint(ROOMY).unwrap();
+    task.checkpoint(LARGE_CACHE_BYTES).unwrap();
     let committed = world.committed();
     assert_eq!(committed.dead_letters, [(0, "invalid"), (1, "invalid")]);
     assert_eq!(
@@ -364,7 +364,7 @@ fn the_files_have_format_1() {
 }
 
 #[test]
-fn locations_that_make_no_sense_are_refused() {
+fn invalid_locations_are_rejected() {
     for location in ["ftp://127.0.0.1/job", "s3://", "hdfs:///job"] {
         assert!(
             matches!(
@@ -377,7 +377,7 @@ fn locations_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn the_page_names_each_metric() {
+fn every_metric_is_documented() {
     let page = include_str!("../../../../docs/worker.md");
     let metrics = Metrics::new("job");
     metrics

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::faults::{Committed, Faults, Objects, Table};
-use crate::io::{Io, Order};
+use crate::io::{Io, TaskCommand};
 use crate::metrics::Recorder;
 use crate::output::{DatabaseLedger, Ledger};
 use crate::task::{Setup, Task};
@@ -20,7 +20,7 @@ use crate::{BoxError, Event, Job, Metrics, Options, Record, Result, SnapshotStor
 /// The worker's clock, ahead of all events.
 pub(super) const NOW_MS: i64 = 1 << 40;
 /// A cache size that no test exceeds.
-pub(super) const ROOMY: usize = 1 << 30;
+pub(super) const LARGE_CACHE_BYTES: usize = 1 << 30;
 
 pub(super) struct World {
     pub(super) faults: Arc<Faults>,
@@ -29,7 +29,7 @@ pub(super) struct World {
     pub(super) options: Options,
     pub(super) recorder: Recorder,
     pub(super) io: Io,
-    _orders: watch::Sender<Order>,
+    _commands: watch::Sender<TaskCommand>,
     pub(super) runtime: Runtime,
     directory: TempDir,
 }
@@ -41,7 +41,7 @@ impl World {
             .enable_time()
             .build()
             .unwrap();
-        let (sender, orders) = watch::channel(Order::Run);
+        let (sender, orders) = watch::channel(TaskCommand::Run);
         let (faults, files) = (Arc::new(Faults::new(seed)), Arc::new(InMemory::new()));
         let objects = Objects {
             files: files.clone(),
@@ -57,9 +57,9 @@ impl World {
             recorder: Metrics::new("job").add(0),
             io: Io {
                 runtime: runtime.handle().clone(),
-                orders,
+                commands: orders,
             },
-            _orders: sender,
+            _commands: sender,
             directory: TempDir::new().unwrap(),
             faults,
             files,

@@ -87,7 +87,7 @@ async fn assert_exact(broker: &Broker, orders: u64) {
     assert_eq!(lines(&broker.read("orders-dead").await), dead);
 }
 
-async fn goes_on(broker: &Broker, group: &str) {
+async fn wait_for_progress(broker: &Broker, group: &str) {
     for _ in 0..3 {
         let before = broker.committed(group).await;
         until("the job commits", async || {
@@ -106,11 +106,11 @@ async fn totals_are_exact_through_kills_of_workers_and_the_broker() {
         let other = broker.worker("billing", &format!("--directory new-{round}"));
         broker.shared_by("billing", 2).await;
         for _ in 0..3 {
-            goes_on(&broker, "billing").await;
+            wait_for_progress(&broker, "billing").await;
             steady.kill();
             steady = broker.worker("billing", "--directory a --instance-id a");
         }
-        goes_on(&broker, "billing").await;
+        wait_for_progress(&broker, "billing").await;
         other.kill();
         broker.kill_and_restart().await;
         broker.shared_by("billing", 1).await;
@@ -129,10 +129,10 @@ async fn a_paused_worker_that_lost_its_partitions_adds_nothing() {
         ["a", "b"].map(|name| broker.worker("billing", &format!("--directory {name}")));
     for worker in &mut workers {
         broker.shared_by("billing", 2).await;
-        goes_on(&broker, "billing").await;
+        wait_for_progress(&broker, "billing").await;
         worker.signal("STOP");
         broker.shared_by("billing", 1).await;
-        goes_on(&broker, "billing").await;
+        wait_for_progress(&broker, "billing").await;
         worker.signal("CONT");
     }
     broker.shared_by("billing", 2).await;

@@ -13,13 +13,13 @@ use timberline_client::{
 };
 
 /// Timeout for every wait in these tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Polls until the condition holds.
 pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < PATIENCE, "waited too long until {what}");
+        assert!(began.elapsed() < TIMEOUT, "waited too long until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -94,7 +94,7 @@ impl Process {
         }
     }
 
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.out).unwrap()).into_owned()
     }
 
@@ -102,7 +102,7 @@ impl Process {
         assert!(
             self.child.try_wait().unwrap().is_none(),
             "it has ended: {}",
-            self.said()
+            self.output()
         );
         let sent = Command::new("kill")
             .args(["-s", signal, &self.child.id().to_string()])
@@ -122,7 +122,7 @@ impl Process {
             self.child.try_wait().unwrap().is_some()
         })
         .await;
-        assert!(self.child.wait().unwrap().success(), "{}", self.said());
+        assert!(self.child.wait().unwrap().success(), "{}", self.output());
     }
 }
 
@@ -135,7 +135,7 @@ impl Drop for Process {
         }
         let _ = self.child.wait();
         if std::thread::panicking() {
-            eprintln!("{}:\n{}", self.out.display(), self.said());
+            eprintln!("{}:\n{}", self.out.display(), self.output());
         }
     }
 }
@@ -168,10 +168,10 @@ async fn serve(directory: &Path, address: &str) -> (Process, String) {
         directory,
     );
     until("the broker serves", async || {
-        process.said().contains("  data ")
+        process.output().contains("  data ")
     })
     .await;
-    let said = process.said();
+    let said = process.output();
     let line = said
         .lines()
         .find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));

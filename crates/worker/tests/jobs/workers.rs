@@ -10,7 +10,7 @@ use timberline_worker::{
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::harness::{Broker, PATIENCE, header, lines, until};
+use crate::harness::{Broker, TIMEOUT, header, lines, until};
 
 const TOPICS: &[(&str, i32)] = &[("in", 2), ("out", 1), ("dead", 1)];
 
@@ -69,7 +69,7 @@ fn start(broker: &Broker, job: Job<ProducerRecord>, options: Options) -> Running
 impl Running {
     async fn stop(self) {
         self.stop.notify_one();
-        tokio::time::timeout(PATIENCE, self.task)
+        tokio::time::timeout(TIMEOUT, self.task)
             .await
             .unwrap()
             .unwrap()
@@ -77,7 +77,7 @@ impl Running {
     }
 
     async fn error(self) -> Error {
-        tokio::time::timeout(PATIENCE, self.task)
+        tokio::time::timeout(TIMEOUT, self.task)
             .await
             .unwrap()
             .unwrap()
@@ -94,7 +94,7 @@ async fn add(broker: &Broker, value: &str, options: Options) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_of_another_job_or_topic_and_added_partitions_are_refused() {
+async fn foreign_snapshots_and_added_partitions_are_rejected() {
     let broker = Broker::start(TOPICS).await;
     let options = || options(&broker, "a");
     add(&broker, "1", options()).await;
@@ -224,7 +224,7 @@ async fn an_owner_that_a_late_claim_has_fenced_claims_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_refuses_holds_the_job_back_and_ends_it_after_its_patience() {
+async fn a_failing_store_stalls_the_job_until_its_timeout() {
     let broker = Broker::start(TOPICS).await;
     let worker = start(&broker, sums(), options(&broker, "a"));
     broker.caught_up("job").await;
@@ -280,7 +280,7 @@ async fn a_panic_of_the_job_ends_the_worker_and_commits_nothing_of_the_record() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aborted_input_is_not_counted_and_a_large_dead_letter_is_cut() {
+async fn aborted_input_is_skipped_and_a_large_dead_letter_is_truncated() {
     let broker = Broker::start(TOPICS).await;
     let mut producer = broker
         .client

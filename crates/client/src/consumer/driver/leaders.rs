@@ -7,17 +7,17 @@ use std::time::Instant;
 use timberline_proto::error::{ApiError, Reason};
 
 use super::{
-    Answer, Assignment, Driver, FetchState, Gone, LEADERLESS_FOR, Leaderless, Lookup, NEAR_AGAIN,
-    remove,
+    Assignment, Driver, FetchState, LEADERLESS_FOR, LOCAL_REPLICA_RETRY_DELAY, Leaderless, Lookup,
+    LookupResult, UnknownTopicPolicy, remove,
 };
 use crate::client::LeaderHint;
 use crate::error::Error;
-use crate::metadata::{Near, TopicView};
+use crate::metadata::{LocalReplica, TopicView};
 
 impl Driver {
     /// Falls back to the leader after any error from a same-rack replica. Only the leader's errors
     /// are authoritative.
-    pub(super) fn leave_near(&mut self, id: u64, hint: Option<LeaderHint>) {
+    pub(super) fn fall_back_to_leader(&mut self, id: u64, hint: Option<LeaderHint>) {
         let known = self.assignments.get(&id).map_or(-1, |a| a.known_epoch);
         let hint = hint.filter(|hint| hint.epoch >= known);
         let hinted = hint.map(|hint| (self.route(&hint.address), hint.epoch));
@@ -28,9 +28,9 @@ impl Driver {
             assignment.leader = Some(route);
             assignment.known_epoch = epoch;
         }
-        assignment.near = false;
-        assignment.near_after = Instant::now() + NEAR_AGAIN;
-        assignment.look_again = Some(assignment.near_after);
+        assignment.uses_local_replica = false;
+        assignment.local_replica_after = Instant::now() + LOCAL_REPLICA_RETRY_DELAY;
+        assignment.recheck_at = Some(assignment.local_replica_after);
         assignment.route = assignment.leader;
         assignment.state = FetchState::Unsent;
         self.publish_outage();
@@ -51,11 +51,11 @@ impl Driver {
         lookup.running = true;
         let pause = lookup.not_before.saturating_duration_since(now);
         lookup.not_before = now + pause + lookup.backoff.next_exact();
-        let (client, reply) = (self.client.clone(), self.answers_sender.clone());
+        let (client, reply) = (self.client.clone(), self.lookup_result_sender.clone());
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let view = client.fetch_topic(&topic).await;
-            let _ = reply.send(Answer::Located(topic, view)).await;
+            let _ = reply.send(LookupResult::Metadata(topic, view)).await;
         });
     }
 
@@ -98,12 +98,12 @@ impl Driver {
 
     /// Handles a topic that was deleted or is not known yet.
     pub(super) fn topic_is_gone(&mut self, id: u64, error: &Error) {
-        match self.gone {
-            Gone::Fails => self.fail_unless_paused(id, error),
-            Gone::Waits => {
+        match self.unknown_topic_policy {
+            UnknownTopicPolicy::Fail => self.fail_unless_paused(id, error),
+            UnknownTopicPolicy::Retry => {
                 if let Some(assignment) = self.assignments.get_mut(&id) {
                     let pause = assignment.backoff.next_pause();
-                    assignment.state = FetchState::Later(Instant::now() + pause);
+                    assignment.state = FetchState::RetryAt(Instant::now() + pause);
                 }
             }
         }
@@ -131,8 +131,8 @@ impl Driver {
                 continue;
             }
             let number = assignment.wanted.partition as usize;
-            let told = view.info.partitions.get(number);
-            let epoch = told.map_or(-1, |told| told.leader_epoch);
+            let reported = view.info.partitions.get(number);
+            let epoch = reported.map_or(-1, |reported| reported.leader_epoch);
             if epoch < assignment.known_epoch {
                 // The metadata is stale.
                 self.send(id);
@@ -140,7 +140,12 @@ impl Driver {
             }
             let leader = view.leaders.get(number).cloned().flatten();
             let leader = leader.map(|address| self.route(&address));
-            let near = self.near_route(id, view.near.get(number).unwrap_or(&Near::None));
+            let near = self.local_replica_route(
+                id,
+                view.local_replicas
+                    .get(number)
+                    .unwrap_or(&LocalReplica::None),
+            );
             let route = near.or(leader);
             let Some(assignment) = self.assignments.get_mut(&id) else {
                 continue;
@@ -163,15 +168,17 @@ impl Driver {
                 }),
                 false => None,
             };
-            if !kept && (assignment.route != route || assignment.near != near.is_some()) {
+            if !kept
+                && (assignment.route != route || assignment.uses_local_replica != near.is_some())
+            {
                 let old = assignment.route;
                 let was_sent = assignment.state == FetchState::Sent;
                 let request = remove(assignment);
                 assignment.route = route;
-                assignment.near = near.is_some();
+                assignment.uses_local_replica = near.is_some();
                 if was_sent {
                     assignment.state = FetchState::Unsent;
-                    self.ask(old, request);
+                    self.send_request(old, request);
                 }
             }
             self.send(id);
@@ -181,22 +188,26 @@ impl Driver {
     }
 
     /// Returns the route to a same-rack replica, if the assignment should use one.
-    fn near_route(&mut self, id: u64, told: &Near) -> Option<usize> {
+    fn local_replica_route(&mut self, id: u64, reported: &LocalReplica) -> Option<usize> {
         let assignment = self.assignments.get_mut(&id)?;
         let now = Instant::now();
-        match told {
-            Near::None => {
-                assignment.look_again = None;
+        match reported {
+            LocalReplica::None => {
+                assignment.recheck_at = None;
                 None
             }
             // Keep the current replica; it reports an error if it cannot continue.
-            _ if assignment.near && assignment.state == FetchState::Sent => assignment.route,
-            Near::At(address) if assignment.near_after <= now => {
-                assignment.look_again = None;
+            _ if assignment.uses_local_replica && assignment.state == FetchState::Sent => {
+                assignment.route
+            }
+            LocalReplica::At(address) if assignment.local_replica_after <= now => {
+                assignment.recheck_at = None;
                 Some(self.route(address))
             }
             _ => {
-                assignment.look_again = assignment.look_again.or(Some(now + NEAR_AGAIN));
+                assignment.recheck_at = assignment
+                    .recheck_at
+                    .or(Some(now + LOCAL_REPLICA_RETRY_DELAY));
                 None
             }
         }

@@ -21,8 +21,8 @@ use tokio::task::AbortHandle;
 use crate::backoff::Backoff;
 use crate::client::{Client, by_id};
 use crate::consumer::Position;
-use crate::consumer::shared::{Credit, Item, Outage, Shared, Wanted};
-use crate::consumer::stream::{News, StreamId};
+use crate::consumer::shared::{Credit, Item, Outage, RequestedPartition, Shared};
+use crate::consumer::stream::{StreamEvent, StreamId};
 use crate::error::{Error, Result};
 use crate::metadata::TopicView;
 use crate::options::ConsumerOptions;
@@ -32,43 +32,43 @@ const QUEUE: usize = 64;
 /// How long a partition must be leaderless to count as an outage; longer than an election.
 const LEADERLESS_FOR: Duration = Duration::from_secs(1);
 /// How long to avoid a same-rack replica after it failed or lagged.
-const NEAR_AGAIN: Duration = Duration::from_secs(5);
+const LOCAL_REPLICA_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How to handle a topic that the brokers report as unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gone {
+pub(crate) enum UnknownTopicPolicy {
     /// Fail the partition. Used for manual assignment.
-    Fails,
+    Fail,
     /// Retry until the partition is revoked, because a coordinator may learn of a topic before
     /// other brokers do.
-    Waits,
+    Retry,
 }
 
 /// Results of the driver's background lookups.
-enum Answer {
-    Located(Arc<str>, Result<Arc<TopicView>>),
+enum LookupResult {
+    Metadata(Arc<str>, Result<Arc<TopicView>>),
     /// The resolved start or reset offset of an assignment.
-    Found(u64, Result<i64>),
+    Offset(u64, Result<i64>),
 }
 
 pub(crate) struct Driver {
     client: Client,
     options: Arc<ConsumerOptions>,
-    gone: Gone,
+    unknown_topic_policy: UnknownTopicPolicy,
     shared: Arc<Shared>,
     items: mpsc::UnboundedSender<Item>,
     assignments: BTreeMap<u64, Assignment>,
     routes: Vec<Route>,
     by_address: HashMap<Arc<str>, usize>,
     lookups: HashMap<Arc<str>, Lookup>,
-    news: mpsc::Receiver<(StreamId, News)>,
-    news_sender: mpsc::Sender<(StreamId, News)>,
-    answers: mpsc::Receiver<Answer>,
-    answers_sender: mpsc::Sender<Answer>,
+    stream_events: mpsc::Receiver<(StreamId, StreamEvent)>,
+    stream_event_sender: mpsc::Sender<(StreamId, StreamEvent)>,
+    lookup_results: mpsc::Receiver<LookupResult>,
+    lookup_result_sender: mpsc::Sender<LookupResult>,
 }
 
 struct Assignment {
-    wanted: Wanted,
+    wanted: RequestedPartition,
     /// The last received offset plus one.
     next_offset: i64,
     /// The position to resolve while `next_offset` is unknown.
@@ -83,11 +83,11 @@ struct Assignment {
     /// Set while the partition has no leader.
     leaderless: Option<Leaderless>,
     /// Whether fetching uses a same-rack replica, which may be a follower.
-    near: bool,
+    uses_local_replica: bool,
     /// Until this time, fetch only from the leader.
-    near_after: Instant,
+    local_replica_after: Instant,
     /// When to check whether an unused same-rack replica has become usable.
-    look_again: Option<Instant>,
+    recheck_at: Option<Instant>,
     state: FetchState,
     backoff: Backoff,
 }
@@ -106,7 +106,7 @@ enum FetchState {
     /// Sent to the broker.
     Sent,
     /// Rejected; retry at this time.
-    Later(Instant),
+    RetryAt(Instant),
     /// The assignment is waiting for an offset lookup.
     Seeking,
     /// Failed and reported to the application.
@@ -134,26 +134,26 @@ impl Driver {
     pub(crate) fn new(
         client: Client,
         options: Arc<ConsumerOptions>,
-        gone: Gone,
+        gone: UnknownTopicPolicy,
         shared: Arc<Shared>,
         items: mpsc::UnboundedSender<Item>,
     ) -> Driver {
-        let (news_sender, news) = mpsc::channel(QUEUE);
+        let (news_sender, event) = mpsc::channel(QUEUE);
         let (answers_sender, answers) = mpsc::channel(QUEUE);
         Driver {
             client,
             options,
-            gone,
+            unknown_topic_policy: gone,
             shared,
             items,
             assignments: BTreeMap::new(),
             routes: Vec::new(),
             by_address: HashMap::new(),
             lookups: HashMap::new(),
-            news,
-            news_sender,
-            answers,
-            answers_sender,
+            stream_events: event,
+            stream_event_sender: news_sender,
+            lookup_results: answers,
+            lookup_result_sender: answers_sender,
         }
     }
 
@@ -162,20 +162,20 @@ impl Driver {
         while !shared.closed.load(Ordering::Acquire) {
             let retry = self.assignments.values().flat_map(|assignment| {
                 let later = match assignment.state {
-                    FetchState::Later(at) => Some(at),
+                    FetchState::RetryAt(at) => Some(at),
                     _ => None,
                 };
-                later.into_iter().chain(assignment.look_again)
+                later.into_iter().chain(assignment.recheck_at)
             });
             let retry = retry.min();
             tokio::select! {
                 () = shared.wake.notified() => {}
-                Some((id, news)) = self.news.recv() => self.on_news(id, news),
-                Some(answer) = self.answers.recv() => self.on_answer(answer),
+                Some((id, event)) = self.stream_events.recv() => self.on_stream_event(id, event),
+                Some(result) = self.lookup_results.recv() => self.on_lookup_result(result),
                 () = sleep_until(retry) => self.retry(),
             }
             if shared.wanted_changed.swap(false, Ordering::AcqRel) {
-                self.follow();
+                self.reconcile();
                 self.publish_outage();
             }
             self.grant();
@@ -193,7 +193,7 @@ impl Driver {
     }
 
     /// Reconciles the assignments with those that the application requested.
-    fn follow(&mut self) {
+    fn reconcile(&mut self) {
         let wanted = self.shared.wanted.lock().clone();
         let gone = self
             .assignments
@@ -206,7 +206,7 @@ impl Driver {
             };
             // Another assignment of the same partition may be sent to another broker.
             if assignment.state == FetchState::Sent {
-                self.ask(assignment.route, remove(&assignment));
+                self.send_request(assignment.route, remove(&assignment));
             }
         }
         let mut new_of_topics = BTreeSet::new();
@@ -228,9 +228,9 @@ impl Driver {
                 route: None,
                 leader: None,
                 leaderless: None,
-                near: false,
-                near_after: Instant::now(),
-                look_again: None,
+                uses_local_replica: false,
+                local_replica_after: Instant::now(),
+                recheck_at: None,
                 state: FetchState::Unsent,
                 backoff: self.backoff(),
             };
@@ -269,7 +269,7 @@ impl Driver {
             offset: assignment.next_offset,
             assignment_id: id,
             leader_epoch: assignment.leader_epoch,
-            any_replica: assignment.near,
+            any_replica: assignment.uses_local_replica,
         });
         // If the stream has closed, its end event triggers a resend.
         let _ = requests.send(v1::FetchRequest {
@@ -278,7 +278,7 @@ impl Driver {
         assignment.state = FetchState::Sent;
     }
 
-    fn ask(&self, route: Option<usize>, kind: Up) {
+    fn send_request(&self, route: Option<usize>, kind: Up) {
         let requests = route.and_then(|route| self.routes[route].requests.as_ref());
         if let Some(requests) = requests {
             let _ = requests.send(v1::FetchRequest { kind: Some(kind) });
@@ -287,7 +287,7 @@ impl Driver {
 
     fn retry(&mut self) {
         let now = Instant::now();
-        let due = |state| matches!(state, FetchState::Later(at) if at <= now);
+        let due = |state| matches!(state, FetchState::RetryAt(at) if at <= now);
         let ids: Vec<_> = self
             .assignments
             .iter()
@@ -302,8 +302,8 @@ impl Driver {
         }
         let mut topics = BTreeSet::new();
         for assignment in self.assignments.values_mut() {
-            if assignment.look_again.is_some_and(|at| at <= now) {
-                assignment.look_again = Some(now + NEAR_AGAIN);
+            if assignment.recheck_at.is_some_and(|at| at <= now) {
+                assignment.recheck_at = Some(now + LOCAL_REPLICA_RETRY_DELAY);
                 topics.insert(assignment.wanted.topic.clone());
             }
         }
@@ -312,9 +312,9 @@ impl Driver {
         }
     }
 
-    fn on_answer(&mut self, answer: Answer) {
-        match answer {
-            Answer::Found(id, found) => {
+    fn on_lookup_result(&mut self, result: LookupResult) {
+        match result {
+            LookupResult::Offset(id, found) => {
                 let seeking = self.assignments.get_mut(&id);
                 let Some(assignment) = seeking.filter(|a| a.state == FetchState::Seeking) else {
                     return;
@@ -331,12 +331,12 @@ impl Driver {
                     }
                     Err(error) if error.is_retriable() => {
                         let pause = assignment.backoff.next_pause();
-                        assignment.state = FetchState::Later(Instant::now() + pause);
+                        assignment.state = FetchState::RetryAt(Instant::now() + pause);
                     }
                     Err(error) => self.fail(id, error),
                 }
             }
-            Answer::Located(topic, view) => {
+            LookupResult::Metadata(topic, view) => {
                 if let Some(lookup) = self.lookups.get_mut(&topic) {
                     lookup.running = false;
                 }
@@ -358,11 +358,11 @@ impl Driver {
         let wanted = &assignment.wanted;
         let (name, number) = (wanted.topic.clone(), wanted.partition);
         let topic = by_id(wanted.topic_id);
-        let (client, reply) = (self.client.clone(), self.answers_sender.clone());
+        let (client, reply) = (self.client.clone(), self.lookup_result_sender.clone());
         tokio::spawn(async move {
-            let patience = client.options().request_timeout;
-            let offset = client.offset_of(&name, topic, number, from, patience).await;
-            let _ = reply.send(Answer::Found(id, offset)).await;
+            let timeout = client.options().request_timeout;
+            let offset = client.offset_of(&name, topic, number, from, timeout).await;
+            let _ = reply.send(LookupResult::Offset(id, offset)).await;
         });
     }
 

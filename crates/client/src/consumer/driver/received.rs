@@ -12,7 +12,7 @@ use super::{Assignment, Driver, FetchState, remove};
 use crate::client::{is_misdirected, leader_hint};
 use crate::consumer::Position;
 use crate::consumer::shared::Item;
-use crate::error::{Error, Result, is_denial, is_retriable};
+use crate::error::{Error, Result, is_not_found, is_retriable};
 use crate::options::OffsetReset;
 
 impl Driver {
@@ -65,10 +65,10 @@ impl Driver {
         }
         if let Some(error) = failed {
             let request = remove(assignment);
-            let near = assignment.near;
-            self.ask(Some(route), request);
+            let near = assignment.uses_local_replica;
+            self.send_request(Some(route), request);
             match near {
-                true => self.leave_near(data.assignment_id, None),
+                true => self.fall_back_to_leader(data.assignment_id, None),
                 false => self.fail(data.assignment_id, error),
             }
         }
@@ -85,8 +85,8 @@ impl Driver {
         if is_misdirected(&error, &self.routes[route].address) {
             return self.reconnect(route, error.into());
         }
-        if assignment.near {
-            return self.leave_near(id, leader_hint(&error));
+        if assignment.uses_local_replica {
+            return self.fall_back_to_leader(id, leader_hint(&error));
         }
         let topic = assignment.wanted.topic.clone();
         let known = assignment.known_epoch;
@@ -103,18 +103,18 @@ impl Driver {
             self.publish_outage();
             return self.send(id);
         }
-        if is_retriable(&error) || is_denial(&error) {
+        if is_retriable(&error) || is_not_found(&error) {
             let pause = assignment
                 .backoff
                 .next_pause()
                 .max(error.retry_after.unwrap_or_default());
-            assignment.state = FetchState::Later(Instant::now() + pause);
+            assignment.state = FetchState::RetryAt(Instant::now() + pause);
             let is_elsewhere = matches!(
                 error.reason,
                 Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining)
             );
             // The broker may be lagging; only a metadata lookup confirms a deletion.
-            if is_elsewhere || is_denial(&error) {
+            if is_elsewhere || is_not_found(&error) {
                 self.locate(topic);
             }
             return;
@@ -142,8 +142,8 @@ impl Driver {
                     topic: wanted.topic.to_string(),
                     partition: wanted.partition,
                     offset: assignment.next_offset,
-                    log_start: fact(error, "log_start").unwrap_or(0),
-                    high_watermark: fact(error, "high_watermark").unwrap_or(0),
+                    log_start: metadata_number(error, "log_start").unwrap_or(0),
+                    high_watermark: metadata_number(error, "high_watermark").unwrap_or(0),
                 };
                 return self.fail(id, error);
             }
@@ -192,8 +192,8 @@ fn damaged(assignment: &Assignment, batches: &[Bytes], error: &timberline_record
 }
 
 fn data_damaged(assignment: &Assignment, error: &ApiError) -> Error {
-    let from = fact(error, "damaged_from").unwrap_or(assignment.next_offset);
-    let to = fact(error, "damaged_to").unwrap_or(from + 1);
+    let from = metadata_number(error, "damaged_from").unwrap_or(assignment.next_offset);
+    let to = metadata_number(error, "damaged_to").unwrap_or(from + 1);
     Error::DataDamaged {
         topic: assignment.wanted.topic.to_string(),
         partition: assignment.wanted.partition,
@@ -204,6 +204,6 @@ fn data_damaged(assignment: &Assignment, error: &ApiError) -> Error {
 }
 
 /// Parses a number from an error's metadata.
-fn fact(error: &ApiError, name: &str) -> Option<i64> {
+fn metadata_number(error: &ApiError, name: &str) -> Option<i64> {
     error.metadata.get(name)?.parse().ok()
 }

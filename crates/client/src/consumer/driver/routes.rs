@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_proto::v1::fetch_request::Kind as Up;
-use timberline_proto::v1::fetch_response::Kind as Down;
+use timberline_proto::v1::fetch_response::Kind as CoordinatorMessage;
 use tokio::sync::mpsc;
 
 use super::{Driver, FetchState, Route};
 use crate::consumer::shared::Outage;
-use crate::consumer::stream::{self, News, StreamId};
+use crate::consumer::stream::{self, StreamEvent, StreamId};
 use crate::error::Error;
 
 impl Driver {
@@ -54,7 +54,7 @@ impl Driver {
             route.address.clone(),
             stream,
             pause,
-            self.news_sender.clone(),
+            self.stream_event_sender.clone(),
         ));
         route.task = Some(task.abort_handle());
     }
@@ -73,15 +73,17 @@ impl Driver {
         }
     }
 
-    pub(super) fn on_news(&mut self, id: StreamId, news: News) {
+    pub(super) fn on_stream_event(&mut self, id: StreamId, event: StreamEvent) {
         if self.routes[id.route].generation != id.generation {
             return;
         }
-        match news {
-            News::Ready(requests) => self.on_ready(id.route, requests),
-            News::Said(Down::Data(data)) => self.on_data(id.route, data),
-            News::Said(Down::Failure(failure)) => self.on_failure(id.route, failure),
-            News::Said(Down::Progress(progress)) => {
+        match event {
+            StreamEvent::Ready(requests) => self.on_ready(id.route, requests),
+            StreamEvent::Message(CoordinatorMessage::Data(data)) => self.on_data(id.route, data),
+            StreamEvent::Message(CoordinatorMessage::Failure(failure)) => {
+                self.on_failure(id.route, failure)
+            }
+            StreamEvent::Message(CoordinatorMessage::Progress(progress)) => {
                 if let Some(assignment) = self.assignments.get(&progress.assignment_id) {
                     assignment
                         .wanted
@@ -90,7 +92,7 @@ impl Driver {
                         .store(progress.high_watermark, Ordering::Relaxed);
                 }
             }
-            News::Said(Down::GoAway(reason)) => {
+            StreamEvent::Message(CoordinatorMessage::GoAway(reason)) => {
                 tracing::info!(reason = reason.reason, "broker is draining");
                 let error = Error::Transport {
                     address: self.routes[id.route].address.to_string(),
@@ -98,8 +100,8 @@ impl Driver {
                 };
                 self.on_ended(id.route, error);
             }
-            News::Said(Down::Hello(_)) => {}
-            News::Ended(error) => {
+            StreamEvent::Message(CoordinatorMessage::Hello(_)) => {}
+            StreamEvent::Ended(error) => {
                 tracing::debug!(%error, "fetch stream ended");
                 if !error.is_retriable() {
                     self.fail_all_of(id.route, &error);
@@ -136,10 +138,9 @@ impl Driver {
     /// Fails a route's assignments after a permanent stream error, such as an unsupported version
     /// or an oversized message.
     fn fail_all_of(&mut self, route: usize, error: &Error) {
-        let on_route = self
-            .assignments
-            .iter()
-            .filter(|(_, assignment)| assignment.route == Some(route) && !assignment.near);
+        let on_route = self.assignments.iter().filter(|(_, assignment)| {
+            assignment.route == Some(route) && !assignment.uses_local_replica
+        });
         for id in on_route.map(|(&id, _)| id).collect::<Vec<_>>() {
             self.fail_unless_paused(id, error);
         }
@@ -166,7 +167,8 @@ impl Driver {
         let mut near = Vec::new();
         let on_route = self.assignments.iter_mut();
         for (&of, assignment) in on_route.filter(|(_, one)| one.route == Some(id)) {
-            if assignment.near && matches!(assignment.state, FetchState::Sent | FetchState::Unsent)
+            if assignment.uses_local_replica
+                && matches!(assignment.state, FetchState::Sent | FetchState::Unsent)
             {
                 near.push(of);
             } else if assignment.state == FetchState::Sent {
@@ -177,7 +179,7 @@ impl Driver {
         topics.sort();
         topics.dedup();
         for assignment in near {
-            self.leave_near(assignment, None);
+            self.fall_back_to_leader(assignment, None);
         }
         self.publish_outage();
         for topic in topics {
@@ -206,8 +208,8 @@ impl Driver {
         });
         let leaderless = leaderless.min_by_key(|(since, _)| *since);
         let leaderless = leaderless.map(|(since, wanted)| {
-            let why = format!("{}/{} has no leader", wanted.topic, wanted.partition);
-            let error = ApiError::new(Reason::NoLeader, why).into();
+            let message = format!("{}/{} has no leader", wanted.topic, wanted.partition);
+            let error = ApiError::new(Reason::NoLeader, message).into();
             Outage { since, error }
         });
         let longest = outages.chain(leaderless).min_by_key(|outage| outage.since);

@@ -7,18 +7,18 @@ use std::time::Instant;
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
-use super::{Answer, Driver};
+use super::{Driver, TaskResult};
 use crate::client::by_id;
 use crate::error::{Error, Result};
 use crate::group::commits::Entry;
 use crate::group::committer::Reply;
-use crate::group::core::Tp;
+use crate::group::core::TopicIdPartition;
 use crate::group::types::OffsetCommit;
 use crate::types::TopicId;
 
 impl Driver {
     /// Queues commits for processed offsets that differ from the committed ones.
-    pub(super) fn commit_done(&mut self, parts: &[Tp]) {
+    pub(super) fn commit_processed(&mut self, parts: &[TopicIdPartition]) {
         let mut entries = Vec::new();
         for tp in parts {
             let Some(reading) = self.reading.get(tp) else {
@@ -48,7 +48,7 @@ impl Driver {
         for item in items {
             let topic = by_name.get(&*item.topic).copied();
             let partition = item.partition;
-            let tp = topic.map(|topic| Tp { topic, partition });
+            let tp = topic.map(|topic| TopicIdPartition { topic, partition });
             let Some(tp) = tp.filter(|tp| self.core.holds(tp)) else {
                 return reply.send(Err(Error::NotAssigned {
                     topic: item.topic.to_string(),
@@ -82,8 +82,8 @@ impl Driver {
         let Some(entries) = self.commits.next_request(now) else {
             return;
         };
-        let parts: Vec<Tp> = entries.iter().map(|(tp, _)| *tp).collect();
-        let item = |(tp, entry): (Tp, Entry)| v1::CommitItem {
+        let parts: Vec<TopicIdPartition> = entries.iter().map(|(tp, _)| *tp).collect();
+        let item = |(tp, entry): (TopicIdPartition, Entry)| v1::CommitItem {
             topic: Some(by_id(tp.topic.0)),
             partition: tp.partition,
             offset: entry.offset,
@@ -98,35 +98,39 @@ impl Driver {
             member_epoch: Some(epoch),
             items: entries.into_iter().map(item).collect(),
         };
-        let (client, reply) = (self.client.clone(), self.answers_sender.clone());
+        let (client, reply) = (self.client.clone(), self.task_result_sender.clone());
         self.tasks.spawn(async move {
-            let asked = client.ask_broker(&address, |connection| {
+            let requested = client.call_broker(&address, |connection| {
                 let request = request.clone();
                 async move { connection.group().commit(request).await }
             });
-            let answer = asked.await;
-            let _ = reply.send(Answer::Committed(parts, answer)).await;
+            let outcome = requested.await;
+            let _ = reply.send(TaskResult::Committed(parts, outcome)).await;
         });
     }
 
-    pub(super) fn on_committed(&mut self, parts: Vec<Tp>, answer: Result<v1::CommitResponse>) {
+    pub(super) fn on_committed(
+        &mut self,
+        parts: Vec<TopicIdPartition>,
+        answer: Result<v1::CommitResponse>,
+    ) {
         match answer {
             Ok(response) if response.results.len() == parts.len() => {
-                let outcome = |(tp, result): (Tp, v1::CommitResult)| {
+                let outcome = |(tp, result): (TopicIdPartition, v1::CommitResult)| {
                     (tp, result.error.as_ref().map(ApiError::from_item))
                 };
                 let results = parts.into_iter().zip(response.results).map(outcome);
-                self.commits.answered(results.collect());
+                self.commits.on_response(results.collect());
             }
             Ok(response) => {
-                let (told, asked) = (response.results.len(), parts.len());
-                let message = format!("received {told} results for {asked} commits");
+                let (received, requested) = (response.results.len(), parts.len());
+                let message = format!("received {received} results for {requested} commits");
                 self.commits
-                    .failed(Instant::now(), &Error::Protocol { message });
+                    .on_failure(Instant::now(), &Error::Protocol { message });
             }
             Err(error) => {
                 tracing::debug!(%error, "a commit failed");
-                self.commits.failed(Instant::now(), &error);
+                self.commits.on_failure(Instant::now(), &error);
             }
         }
     }

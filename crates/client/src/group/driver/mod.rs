@@ -21,12 +21,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
 use super::commits::Commits;
-use super::core::{Action, Core, Down, Greeting, Rules, Tp, Up};
-use super::listen::Listening;
+use super::core::{
+    Action, CoordinatorMessage, Core, CoreConfig, JoinInfo, MemberMessage, TopicIdPartition,
+};
+use super::listener::ListenerHandle;
 use super::options::GroupOptions;
 use super::shared::{Command, Commands, Mailbox};
-use super::starts::{self, Beginning, Known};
-use super::stream::{self, News};
+use super::starts::{self, PartitionCounts, ResolvedStart};
+use super::stream::{self, StreamEvent};
 use super::{Committer, MemberState};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -40,15 +42,15 @@ use crate::types::TopicId;
 const QUEUE: usize = 256;
 
 /// Results of background tasks.
-enum Answer {
-    Located(Result<(Arc<str>, i64, Arc<Known>)>),
-    Begin(u64, Vec<Beginning>),
-    Listened(u64),
-    Committed(Vec<Tp>, Result<v1::CommitResponse>),
+enum TaskResult {
+    Located(Result<(Arc<str>, i64, Arc<PartitionCounts>)>),
+    StartsResolved(u64, Vec<ResolvedStart>),
+    ListenerDone(u64),
+    Committed(Vec<TopicIdPartition>, Result<v1::CommitResponse>),
 }
 
 /// A partition assigned to this member.
-struct Reading {
+struct HeldPartition {
     topic: Arc<str>,
     progress: Arc<Progress>,
     /// The ticket of the pending start-offset lookup. The partition is not read yet.
@@ -64,7 +66,7 @@ enum Step {
 
 struct Release {
     ticket: u64,
-    parts: Vec<Tp>,
+    parts: Vec<TopicIdPartition>,
     until: Instant,
     step: Step,
 }
@@ -80,15 +82,15 @@ pub(crate) struct Driver {
     mailbox: Arc<Mailbox>,
     committer: Committer,
     state: tokio::sync::watch::Sender<MemberState>,
-    listening: Option<Listening>,
+    listening: Option<ListenerHandle>,
     core: Core,
     /// The ID proposed for the next new join. Reused until a coordinator accepts or fences it.
     new_member_id: String,
     commits: Commits,
-    reading: BTreeMap<Tp, Reading>,
+    reading: BTreeMap<TopicIdPartition, HeldPartition>,
     names: HashMap<TopicId, Arc<str>>,
     releases: Vec<Release>,
-    known: Option<Arc<Known>>,
+    known: Option<Arc<PartitionCounts>>,
     stream: Option<Stream>,
     generation: u64,
     coordinator: Option<Arc<str>>,
@@ -99,10 +101,10 @@ pub(crate) struct Driver {
     closing: Option<oneshot::Sender<Result<()>>>,
     gone: bool,
     commands: mpsc::UnboundedReceiver<Command>,
-    news: mpsc::Receiver<(u64, News)>,
-    news_sender: mpsc::Sender<(u64, News)>,
-    answers: mpsc::Receiver<Answer>,
-    answers_sender: mpsc::Sender<Answer>,
+    stream_events: mpsc::Receiver<(u64, StreamEvent)>,
+    stream_event_sender: mpsc::Sender<(u64, StreamEvent)>,
+    task_results: mpsc::Receiver<TaskResult>,
+    task_result_sender: mpsc::Sender<TaskResult>,
     /// Background tasks, which are aborted when the driver ends.
     tasks: tokio::task::JoinSet<()>,
 }
@@ -118,16 +120,16 @@ impl Driver {
         mailbox: Arc<Mailbox>,
         committer: Committer,
         commands: mpsc::UnboundedReceiver<Command>,
-        listening: Option<Listening>,
+        listening: Option<ListenerHandle>,
         state: tokio::sync::watch::Sender<MemberState>,
     ) -> Driver {
         let now = Instant::now();
-        let (news_sender, news) = mpsc::channel(QUEUE);
+        let (news_sender, event) = mpsc::channel(QUEUE);
         let (answers_sender, answers) = mpsc::channel(QUEUE);
         let of_client = client.options();
         let backoff = Backoff::new(of_client.retry_backoff, of_client.retry_backoff_max);
         Driver {
-            core: Core::new(now, Rules { backoff }),
+            core: Core::new(now, CoreConfig { backoff }),
             new_member_id: new_member_id(),
             commits: Commits::new(backoff),
             next_auto_commit: options.auto_commit.map(|every| now + every),
@@ -150,10 +152,10 @@ impl Driver {
             closing: None,
             gone: false,
             commands,
-            news,
-            news_sender,
-            answers,
-            answers_sender,
+            stream_events: event,
+            stream_event_sender: news_sender,
+            task_results: answers,
+            task_result_sender: answers_sender,
             tasks: tokio::task::JoinSet::new(),
         }
     }
@@ -167,13 +169,13 @@ impl Driver {
             let wake = self.next_wake();
             tokio::select! {
                 Some(command) = self.commands.recv() => self.on_command(command),
-                Some((generation, news)) = self.news.recv() => self.on_news(generation, news),
-                Some(answer) = self.answers.recv() => self.on_answer(answer),
+                Some((generation, event)) = self.stream_events.recv() => self.on_stream_event(generation, event),
+                Some(result) = self.task_results.recv() => self.on_task_result(result),
                 Some(_) = self.tasks.join_next() => {}
                 () = sleep_until(wake) => self.on_time(),
             }
         }
-        self.hang_up();
+        self.disconnect();
         if let Some(reply) = self.closing.take() {
             let _ = reply.send(Ok(()));
         }
@@ -230,8 +232,8 @@ impl Driver {
         self.commits.expire(now, &timed_out);
         if self.next_auto_commit.is_some_and(|at| at <= now) {
             self.next_auto_commit = self.options.auto_commit.map(|every| now + every);
-            let all: Vec<Tp> = self.reading.keys().copied().collect();
-            self.commit_done(&all);
+            let all: Vec<TopicIdPartition> = self.reading.keys().copied().collect();
+            self.commit_processed(&all);
         }
         let late = self.releases.iter().filter(|release| match release.step {
             Step::Stopping(until) => until <= now,
@@ -241,7 +243,7 @@ impl Driver {
         for ticket in late {
             self.mailbox
                 .put(|mail| mail.tickets.retain(|known| *known != ticket));
-            self.listen(ticket);
+            self.call_revoked_listener(ticket);
         }
     }
 
@@ -250,12 +252,15 @@ impl Driver {
     fn act(&mut self, action: Action) {
         match action {
             Action::Locate { pause } => self.locate(pause),
-            Action::Connect { address, greeting } => self.connect(address, greeting),
-            Action::Say(up) => self.say(up),
-            Action::HangUp => self.hang_up(),
+            Action::Connect {
+                address,
+                join_info: greeting,
+            } => self.connect(address, greeting),
+            Action::Send(up) => self.send_message(up),
+            Action::Disconnect => self.disconnect(),
             Action::Release { parts, until } => self.release(parts, until),
             Action::Start(parts) => self.start(parts),
-            Action::Lost { parts, why } => self.lose(&parts, &why),
+            Action::Lost { parts, error: why } => self.lose(&parts, &why),
             Action::Ended(error) => {
                 tracing::warn!(%error, group = self.options.group, "group membership ended");
                 self.mailbox.put(|mail| mail.ended = Some(error));
@@ -265,7 +270,7 @@ impl Driver {
     }
 
     fn locate(&mut self, pause: Duration) {
-        let (client, reply) = (self.client.clone(), self.answers_sender.clone());
+        let (client, reply) = (self.client.clone(), self.task_result_sender.clone());
         let group = self.options.group.clone();
         let (topics, all) = (
             self.options.topics.clone(),
@@ -281,10 +286,10 @@ impl Driver {
                     Some(known) => known,
                     // With this policy, old and new partitions both start at the log start.
                     None if policy == OffsetReset::Earliest => Arc::default(),
-                    None => Arc::new(starts::known(&client, &topics, all).await?),
+                    None => Arc::new(starts::partition_counts(&client, &topics, all).await?),
                 };
                 let request = v1::FindCoordinatorRequest { group_id: group };
-                let found = client.call_soon("FindCoordinator", |connection| {
+                let found = client.quick_call("FindCoordinator", |connection| {
                     let request = request.clone();
                     async move { connection.group().find_coordinator(request).await }
                 });
@@ -292,14 +297,14 @@ impl Driver {
                 Ok((found.address.into(), found.coordinator_epoch, known))
             };
             let found = find.await;
-            let _ = reply.send(Answer::Located(found)).await;
+            let _ = reply.send(TaskResult::Located(found)).await;
         });
     }
 
-    fn connect(&mut self, address: Arc<str>, greeting: Greeting) {
-        self.hang_up();
+    fn connect(&mut self, address: Arc<str>, greeting: JoinInfo) {
+        self.disconnect();
         self.generation += 1;
-        let (up, requests) = mpsc::channel(stream::UP_MAX);
+        let (up, requests) = mpsc::channel(stream::OUTGOING_MAX);
         let hello = Upward::Hello(self.hello(greeting));
         // The queue is empty, so the message fits.
         let _ = up.try_send(v1::JoinRequest { kind: Some(hello) });
@@ -308,7 +313,7 @@ impl Driver {
             address.clone(),
             requests,
             self.generation,
-            self.news_sender.clone(),
+            self.stream_event_sender.clone(),
         ));
         self.coordinator = Some(address);
         self.stream = Some(Stream {
@@ -317,7 +322,7 @@ impl Driver {
         });
     }
 
-    fn hello(&self, greeting: Greeting) -> v1::JoinHello {
+    fn hello(&self, greeting: JoinInfo) -> v1::JoinHello {
         let options = &self.options;
         let millis = |span: Duration| i64::try_from(span.as_millis()).unwrap_or(i64::MAX);
         let (member_id, member_epoch) = greeting.member.unzip();
@@ -347,14 +352,14 @@ impl Driver {
         }
     }
 
-    fn say(&mut self, up: Up) {
+    fn send_message(&mut self, up: MemberMessage) {
         let kind = match up {
-            Up::Heartbeat { applied } => Upward::Heartbeat(v1::JoinHeartbeat {
+            MemberMessage::Heartbeat { applied } => Upward::Heartbeat(v1::JoinHeartbeat {
                 applied_epoch: applied,
                 since_poll_ms: self.since_poll().as_millis() as i64,
             }),
-            Up::Subscription => Upward::Subscription(self.subscription()),
-            Up::Leave { will_return } => Upward::Leave(v1::JoinLeave { will_return }),
+            MemberMessage::Subscription => Upward::Subscription(self.subscription()),
+            MemberMessage::Leave { will_return } => Upward::Leave(v1::JoinLeave { will_return }),
         };
         let request = v1::JoinRequest { kind: Some(kind) };
         let taken = self.stream.as_ref();
@@ -375,19 +380,19 @@ impl Driver {
         now - self.polled_at
     }
 
-    fn hang_up(&mut self) {
+    fn disconnect(&mut self) {
         if let Some(stream) = self.stream.take() {
             // Messages still queued are no longer needed.
             stream.task.abort();
         }
     }
 
-    fn on_news(&mut self, generation: u64, news: News) {
+    fn on_stream_event(&mut self, generation: u64, event: StreamEvent) {
         if generation != self.generation || self.stream.is_none() {
             return;
         }
-        match news {
-            News::Names(names) => {
+        match event {
+            StreamEvent::Names(names) => {
                 let named = names.into_iter().filter(|(_, name)| !name.is_empty());
                 let named: HashMap<_, _> = named.collect();
                 // Keep the names of unassigned topics only while a partition is still held.
@@ -396,22 +401,24 @@ impl Driver {
                     .retain(|topic, _| reading.keys().any(|tp| tp.topic == *topic));
                 self.names.extend(named);
             }
-            News::Said(said) => {
+            StreamEvent::Message(message) => {
                 // Keep the ID after other errors: that broker may not know of an earlier successful
                 // attempt.
-                let is_used = match &said {
-                    Down::Welcome(_) => true,
-                    Down::Failure(error) => error.reason == Some(Reason::MemberFenced),
+                let is_used = match &message {
+                    CoordinatorMessage::Welcome(_) => true,
+                    CoordinatorMessage::Failure(error) => {
+                        error.reason == Some(Reason::MemberFenced)
+                    }
                     _ => false,
                 };
                 if is_used {
                     self.new_member_id = new_member_id();
                 }
-                self.core.heard(Instant::now(), said);
+                self.core.on_message(Instant::now(), message);
             }
-            News::Ended(in_order) => {
+            StreamEvent::Ended(graceful) => {
                 self.stream = None;
-                self.core.broken(in_order);
+                self.core.on_stream_end(graceful);
             }
         }
     }
@@ -430,7 +437,7 @@ impl Driver {
                 let stopping =
                     |one: &Release| one.ticket == ticket && matches!(one.step, Step::Stopping(_));
                 if self.releases.iter().any(stopping) {
-                    self.listen(ticket);
+                    self.call_revoked_listener(ticket);
                 }
             }
             Command::JoinAgain => {
@@ -453,32 +460,32 @@ impl Driver {
             .map(|one| one.ticket)
             .collect();
         for ticket in stopping {
-            self.listen(ticket);
+            self.call_revoked_listener(ticket);
         }
         let until = Instant::now() + self.options.leave_timeout;
         let will_return = self.options.instance_id.is_some();
         self.core.leave(until, will_return);
     }
 
-    fn on_answer(&mut self, answer: Answer) {
-        match answer {
-            Answer::Located(Ok((address, epoch, known))) => {
+    fn on_task_result(&mut self, result: TaskResult) {
+        match result {
+            TaskResult::Located(Ok((address, epoch, known))) => {
                 self.known = Some(known);
                 self.core.located(Instant::now(), Ok((address, epoch)));
             }
-            Answer::Located(Err(error)) => {
+            TaskResult::Located(Err(error)) => {
                 tracing::debug!(%error, "no coordinator found");
                 self.core.located(Instant::now(), Err(error));
             }
-            Answer::Begin(number, found) => self.begin(number, found),
-            Answer::Listened(ticket) => {
+            TaskResult::StartsResolved(number, found) => self.begin(number, found),
+            TaskResult::ListenerDone(ticket) => {
                 let listening =
                     |one: &Release| one.ticket == ticket && matches!(one.step, Step::Listening);
                 if self.releases.iter().any(listening) {
                     self.commit_release(ticket);
                 }
             }
-            Answer::Committed(parts, answer) => self.on_committed(parts, answer),
+            TaskResult::Committed(parts, result) => self.on_committed(parts, result),
         }
     }
 }

@@ -5,51 +5,51 @@ use std::time::Instant;
 
 use tokio::sync::mpsc;
 
-use super::{Answer, Driver, Reading, Release, Step};
+use super::{Driver, HeldPartition, Release, Step, TaskResult};
 use crate::consumer::Position;
-use crate::consumer::reader::Begin;
+use crate::consumer::reader::PartitionStart;
 use crate::error::Error;
 use crate::group::commits::Entry;
-use crate::group::core::{Committed, Tp};
+use crate::group::core::{Committed, TopicIdPartition};
 use crate::group::shared::Start;
-use crate::group::starts::{Beginning, Resolver};
+use crate::group::starts::{ResolvedStart, Resolver};
 use crate::group::types::{Revocation, TopicPartition};
 
 impl Driver {
-    pub(super) fn start(&mut self, parts: Vec<(Tp, Committed)>) {
+    pub(super) fn start(&mut self, parts: Vec<(TopicIdPartition, Committed)>) {
         self.next_ticket += 1;
         let number = self.next_ticket;
-        let mut asked = Vec::with_capacity(parts.len());
+        let mut assigned = Vec::with_capacity(parts.len());
         for (tp, committed) in parts {
             let Some(topic) = self.names.get(&tp.topic).cloned() else {
                 tracing::warn!(topic = %tp.topic, "skipping an assigned topic whose name is unknown");
                 continue;
             };
             match committed {
-                Committed::At(offset) => self.commits.know(tp, Some(offset)),
-                Committed::Nothing | Committed::Unknown => self.commits.know(tp, None),
+                Committed::At(offset) => self.commits.set_committed(tp, Some(offset)),
+                Committed::Nothing | Committed::Unknown => self.commits.set_committed(tp, None),
             }
-            let reading = Reading {
+            let reading = HeldPartition {
                 topic: topic.clone(),
                 progress: Arc::default(),
                 starting: Some(number),
             };
             self.reading.insert(tp, reading);
-            asked.push((tp, topic, committed));
+            assigned.push((tp, topic, committed));
         }
         // Announce all partitions first, so that the application never sees a partial assignment.
         self.mailbox.put(|mail| {
-            for (tp, topic, _) in &asked {
+            for (tp, topic, _) in &assigned {
                 let awaited = TopicPartition::new(topic.clone(), tp.partition);
                 mail.changes.entry(*tp).or_default().start = Some(Start::Awaited(awaited));
             }
         });
         // Without a listener, a committed offset needs no lookup.
-        let (ready, open): (Vec<_>, Vec<_>) = asked
+        let (ready, open): (Vec<_>, Vec<_>) = assigned
             .into_iter()
             .partition(|(_, _, at)| self.listening.is_none() && matches!(at, Committed::At(_)));
         let ready = ready.into_iter().filter_map(|(tp, topic, at)| match at {
-            Committed::At(offset) => Some(Beginning {
+            Committed::At(offset) => Some(ResolvedStart {
                 tp,
                 topic,
                 committed: Some(offset),
@@ -69,21 +69,21 @@ impl Driver {
             known: self.known.clone().unwrap_or_default(),
             listening: self.listening.clone(),
         };
-        let reply = self.answers_sender.clone();
+        let reply = self.task_result_sender.clone();
         // Start each partition once it is resolved, so that a leaderless one does not delay the
         // others.
-        let (tell, mut told) = mpsc::channel(1);
+        let (sender, mut receiver) = mpsc::channel(1);
         self.tasks.spawn(async move {
-            let pass_on = async {
-                while let Some(found) = told.recv().await {
-                    let _ = reply.send(Answer::Begin(number, found)).await;
+            let forward = async {
+                while let Some(found) = receiver.recv().await {
+                    let _ = reply.send(TaskResult::StartsResolved(number, found)).await;
                 }
             };
-            tokio::join!(resolver.resolve(open, tell), pass_on);
+            tokio::join!(resolver.resolve(open, sender), forward);
         });
     }
 
-    pub(super) fn begin(&mut self, number: u64, found: Vec<Beginning>) {
+    pub(super) fn begin(&mut self, number: u64, found: Vec<ResolvedStart>) {
         let mut changes = Vec::with_capacity(found.len());
         for one in found {
             let reading = self.reading.get_mut(&one.tp);
@@ -92,9 +92,9 @@ impl Driver {
             };
             reading.starting = None;
             if self.commits.committed(&one.tp).is_none() {
-                self.commits.know(one.tp, one.committed);
+                self.commits.set_committed(one.tp, one.committed);
             }
-            let begin = |offset| Begin {
+            let begin = |offset| PartitionStart {
                 topic: one.topic,
                 topic_id: one.tp.topic.0,
                 partition: one.tp.partition,
@@ -127,7 +127,7 @@ impl Driver {
         });
     }
 
-    pub(super) fn release(&mut self, parts: Vec<Tp>, until: Instant) {
+    pub(super) fn release(&mut self, parts: Vec<TopicIdPartition>, until: Instant) {
         self.next_ticket += 1;
         let ticket = self.next_ticket;
         let now = Instant::now();
@@ -150,12 +150,12 @@ impl Driver {
             step,
         });
         if listens {
-            self.listen(ticket);
+            self.call_revoked_listener(ticket);
         }
     }
 
     /// Instructs the consumer to stop reading these partitions.
-    pub(super) fn stop(&mut self, parts: &[Tp], ticket: Option<u64>) {
+    pub(super) fn stop(&mut self, parts: &[TopicIdPartition], ticket: Option<u64>) {
         let mut stops = Vec::with_capacity(parts.len());
         for tp in parts {
             if let Some(reading) = self.reading.get_mut(tp) {
@@ -176,7 +176,7 @@ impl Driver {
     }
 
     /// Calls the listener once the application has stopped or timed out.
-    pub(super) fn listen(&mut self, ticket: u64) {
+    pub(super) fn call_revoked_listener(&mut self, ticket: u64) {
         let Some(at) = self.releases.iter().position(|one| one.ticket == ticket) else {
             return;
         };
@@ -190,17 +190,17 @@ impl Driver {
             deadline,
             committer: self.committer.clone(),
         };
-        let told = listening.revoked(revocation);
-        let reply = self.answers_sender.clone();
+        let receiver = listening.revoked(revocation);
+        let reply = self.task_result_sender.clone();
         self.tasks.spawn(async move {
             // Continue even if the listener was dropped or timed out.
-            let _ = tokio::time::timeout_at(deadline.into(), told).await;
-            let _ = reply.send(Answer::Listened(ticket)).await;
+            let _ = tokio::time::timeout_at(deadline.into(), receiver).await;
+            let _ = reply.send(TaskResult::ListenerDone(ticket)).await;
         });
     }
 
-    pub(super) fn named(&self, parts: &[Tp]) -> Vec<TopicPartition> {
-        let name = |tp: &Tp| {
+    pub(super) fn named(&self, parts: &[TopicIdPartition]) -> Vec<TopicPartition> {
+        let name = |tp: &TopicIdPartition| {
             let reading = self.reading.get(tp)?;
             Some(TopicPartition::new(reading.topic.clone(), tp.partition))
         };
@@ -214,7 +214,7 @@ impl Driver {
         self.releases[at].step = Step::Committing;
         if self.options.auto_commit.is_some() {
             let parts = self.releases[at].parts.clone();
-            self.commit_done(&parts);
+            self.commit_processed(&parts);
         }
     }
 
@@ -230,13 +230,13 @@ impl Driver {
         let release = self.releases.swap_remove(at);
         for tp in &release.parts {
             self.reading.remove(tp);
-            self.commits.know(*tp, None);
+            self.commits.set_committed(*tp, None);
         }
         self.core.released(Instant::now(), &release.parts);
         true
     }
 
-    pub(super) fn lose(&mut self, parts: &[Tp], why: &Error) {
+    pub(super) fn lose(&mut self, parts: &[TopicIdPartition], why: &Error) {
         tracing::warn!(%why, partitions = parts.len(), "partitions are lost");
         let named = self.named(parts);
         self.stop(parts, None);
@@ -244,7 +244,7 @@ impl Driver {
             self.mailbox
                 .put(|mail| mail.tickets.retain(|known| *known != release.ticket));
         }
-        self.commits.forget(parts, why);
+        self.commits.remove_partitions(parts, why);
         for tp in parts {
             self.reading.remove(tp);
         }

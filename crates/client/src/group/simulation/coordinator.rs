@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
 
-use super::super::core::{Down, Greeting, Tp, Welcome};
+use super::super::core::{CoordinatorMessage, JoinInfo, TopicIdPartition, Welcome};
 use super::tp;
 
 pub(super) const SESSION: Duration = Duration::from_millis(900);
@@ -16,27 +16,27 @@ pub(super) const PARTITIONS: i32 = 7;
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) epoch: i64,
-    pub(super) held: BTreeSet<Tp>,
+    pub(super) held: BTreeSet<TopicIdPartition>,
     instance: Option<String>,
     heard_at: Instant,
     pub(super) link: Option<u64>,
-    under_way: Option<UnderWay>,
-    target: BTreeSet<Tp>,
-    untold: bool,
+    under_way: Option<PendingAssignment>,
+    target: BTreeSet<TopicIdPartition>,
+    needs_assignment: bool,
     /// The member replaced another and has received no assignment yet.
     idle: bool,
     ousted: bool,
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct PendingAssignment {
     epoch: i64,
-    told: BTreeSet<Tp>,
+    partitions: BTreeSet<TopicIdPartition>,
     until: Instant,
 }
 
 /// Outgoing messages with their stream IDs.
-pub(super) type Told = Vec<(u64, Down)>;
+pub(super) type Outbox = Vec<(u64, CoordinatorMessage)>;
 
 #[derive(Default)]
 pub(super) struct Coordinator {
@@ -45,15 +45,15 @@ pub(super) struct Coordinator {
     next_member: u64,
     pub(super) members: BTreeMap<String, Member>,
     /// The owner of each partition and the epoch in which it was assigned.
-    holders: BTreeMap<Tp, (String, i64)>,
-    pub(super) committed: BTreeMap<Tp, i64>,
-    pub(super) told: Told,
+    holders: BTreeMap<TopicIdPartition, (String, i64)>,
+    pub(super) committed: BTreeMap<TopicIdPartition, i64>,
+    pub(super) outbox: Outbox,
     /// Acknowledged releases: the member and its partitions.
-    pub(super) acked: Vec<(String, Vec<Tp>)>,
+    pub(super) acked: Vec<(String, Vec<TopicIdPartition>)>,
 }
 
-fn failure(reason: Reason, why: &str) -> Down {
-    Down::Failure(ApiError::new(reason, why))
+fn failure(reason: Reason, why: &str) -> CoordinatorMessage {
+    CoordinatorMessage::Failure(ApiError::new(reason, why))
 }
 
 impl Coordinator {
@@ -67,23 +67,24 @@ impl Coordinator {
         &mut self,
         now: Instant,
         link: u64,
-        greeting: &Greeting,
+        greeting: &JoinInfo,
         instance: Option<&str>,
     ) {
         let id = match &greeting.member {
             Some((id, epoch)) => {
                 let known = self.members.get_mut(id);
                 let Some(member) = known.filter(|one| *epoch <= one.epoch && !one.ousted) else {
-                    self.told
+                    self.outbox
                         .push((link, failure(Reason::MemberFenced, "unknown")));
                     return;
                 };
                 member.link = Some(link);
                 member.heard_at = now;
                 member.under_way = None;
-                member.untold = true;
-                let owned: BTreeSet<Tp> = greeting.owned.iter().copied().collect();
-                let unknown: Vec<Tp> = member.held.difference(&owned).copied().collect();
+                member.needs_assignment = true;
+                let owned: BTreeSet<TopicIdPartition> = greeting.owned.iter().copied().collect();
+                let unknown: Vec<TopicIdPartition> =
+                    member.held.difference(&owned).copied().collect();
                 self.release(&id.clone(), &unknown);
                 id.clone()
             }
@@ -99,7 +100,7 @@ impl Coordinator {
                     link: Some(link),
                     under_way: None,
                     target: BTreeSet::new(),
-                    untold: false,
+                    needs_assignment: false,
                     idle: false,
                     ousted: false,
                 };
@@ -108,11 +109,11 @@ impl Coordinator {
                 if let Some(old) = replaced.map(|(id, _)| id.clone()) {
                     let old = self.members.remove(&old).unwrap();
                     if let Some(link) = old.link {
-                        self.told
+                        self.outbox
                             .push((link, failure(Reason::InstanceFenced, "replaced")));
                     }
                     member.held = old.held;
-                    member.untold = true;
+                    member.needs_assignment = true;
                     member.idle = true;
                     for tp in &member.held {
                         self.holders.insert(*tp, (id.clone(), self.epoch));
@@ -122,13 +123,13 @@ impl Coordinator {
                 id
             }
         };
-        let welcome = Down::Welcome(Welcome {
+        let welcome = CoordinatorMessage::Welcome(Welcome {
             member: id,
             heartbeat: HEARTBEAT,
             session: SESSION,
             rebalance: REBALANCE,
         });
-        self.told.push((link, welcome));
+        self.outbox.push((link, welcome));
         self.retarget(now);
     }
 
@@ -138,10 +139,14 @@ impl Coordinator {
         };
         let member = self.members.get_mut(&id).unwrap();
         member.heard_at = now;
-        self.told.push((link, Down::Beat));
+        self.outbox.push((link, CoordinatorMessage::HeartbeatAck));
         let acked = member.under_way.take_if(|one| Some(one.epoch) == applied);
         if let Some(under_way) = acked {
-            let gone: Vec<Tp> = member.held.difference(&under_way.told).copied().collect();
+            let gone: Vec<TopicIdPartition> = member
+                .held
+                .difference(&under_way.partitions)
+                .copied()
+                .collect();
             self.acked.push((id.clone(), gone.clone()));
             self.release(&id, &gone);
             self.reconcile(now);
@@ -163,9 +168,10 @@ impl Coordinator {
     }
 
     /// Evicts a member with the given reason.
-    pub(super) fn put_out(&mut self, now: Instant, link: u64, reason: Reason) {
+    pub(super) fn evict(&mut self, now: Instant, link: u64, reason: Reason) {
         if let Some(id) = self.member_of(link) {
-            self.told.push((link, failure(reason, "the test wants it")));
+            self.outbox
+                .push((link, failure(reason, "the test wants it")));
             // The member may read until it receives the error or its session expires.
             let member = self.members.get_mut(&id).unwrap();
             member.ousted = true;
@@ -179,7 +185,7 @@ impl Coordinator {
     /// restarts.
     pub(super) fn fail_over(&mut self, now: Instant) {
         self.term += 1;
-        self.told.clear();
+        self.outbox.clear();
         for member in self.members.values_mut() {
             member.link = None;
             member.under_way = None;
@@ -202,7 +208,7 @@ impl Coordinator {
         let gone: Vec<String> = gone.map(|(id, _)| id.clone()).collect();
         for id in gone {
             if let Some(link) = self.members[&id].link {
-                self.told
+                self.outbox
                     .push((link, failure(Reason::MemberFenced, "silent")));
             }
             self.remove(now, &id);
@@ -216,7 +222,7 @@ impl Coordinator {
                 member.ousted = true;
                 member.under_way = None;
                 if let Some(link) = member.link.take() {
-                    self.told
+                    self.outbox
                         .push((link, failure(Reason::MemberFenced, "slow")));
                 }
             }
@@ -224,7 +230,13 @@ impl Coordinator {
     }
 
     /// Returns whether the commit is accepted.
-    pub(super) fn commit(&mut self, member: &str, epoch: i64, tp: Tp, offset: i64) -> bool {
+    pub(super) fn commit(
+        &mut self,
+        member: &str,
+        epoch: i64,
+        tp: TopicIdPartition,
+        offset: i64,
+    ) -> bool {
         let holder = self.holders.get(&tp);
         let taken = holder.is_some_and(|(id, granted)| id == member && *granted <= epoch);
         let known = self
@@ -243,7 +255,7 @@ impl Coordinator {
         true
     }
 
-    fn release(&mut self, id: &str, parts: &[Tp]) {
+    fn release(&mut self, id: &str, parts: &[TopicIdPartition]) {
         let Some(member) = self.members.get_mut(id) else {
             return;
         };
@@ -268,7 +280,7 @@ impl Coordinator {
             return;
         }
         let quota = (PARTITIONS as usize).div_ceil(count);
-        let mut left: BTreeSet<Tp> = (0..PARTITIONS).map(tp).collect();
+        let mut left: BTreeSet<TopicIdPartition> = (0..PARTITIONS).map(tp).collect();
         for member in self.members.values_mut() {
             member.target = member.held.iter().copied().take(quota).collect();
             left = &left - &member.target;
@@ -286,10 +298,11 @@ impl Coordinator {
                 continue;
             };
             let keep = &member.held & &member.target;
-            let free = |tp: &&Tp| !self.holders.contains_key(tp);
-            let grants: BTreeSet<Tp> = member.target.iter().filter(free).copied().collect();
+            let free = |tp: &&TopicIdPartition| !self.holders.contains_key(tp);
+            let grants: BTreeSet<TopicIdPartition> =
+                member.target.iter().filter(free).copied().collect();
             let moves = keep != member.held || !grants.is_empty();
-            if !moves && !member.untold {
+            if !moves && !member.needs_assignment {
                 continue;
             }
             if moves {
@@ -299,25 +312,25 @@ impl Coordinator {
             for tp in &grants {
                 self.holders.insert(*tp, (id.clone(), self.epoch));
             }
-            let new: Vec<Tp> = match std::mem::take(&mut member.idle) {
+            let new: Vec<TopicIdPartition> = match std::mem::take(&mut member.idle) {
                 true => (&keep | &grants).into_iter().collect(),
                 false => grants.iter().copied().collect(),
             };
             member.held.extend(grants.iter().copied());
-            member.untold = false;
+            member.needs_assignment = false;
             let told = &keep | &grants;
-            member.under_way = Some(UnderWay {
+            member.under_way = Some(PendingAssignment {
                 epoch: member.epoch,
-                told: told.clone(),
+                partitions: told.clone(),
                 until: now + REBALANCE,
             });
-            let start = |tp: Tp| (tp, self.committed.get(&tp).copied());
-            let assignment = Down::Assignment {
+            let start = |tp: TopicIdPartition| (tp, self.committed.get(&tp).copied());
+            let assignment = CoordinatorMessage::Assignment {
                 epoch: member.epoch,
                 partitions: told,
                 starts: new.into_iter().map(start).collect(),
             };
-            self.told.push((link, assignment));
+            self.outbox.push((link, assignment));
         }
     }
 }

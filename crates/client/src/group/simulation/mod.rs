@@ -14,7 +14,10 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use timberline_proto::error::Reason;
 
-use super::core::{Action, Committed, Core, Down, Greeting, Rules, Tp, Up};
+use super::core::{
+    Action, Committed, CoordinatorMessage, Core, CoreConfig, JoinInfo, MemberMessage,
+    TopicIdPartition,
+};
 use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::types::TopicId;
@@ -23,8 +26,8 @@ use coordinator::{Coordinator, PARTITIONS, REBALANCE};
 const MEMBERS: usize = 4;
 const STEPS: usize = 3_000;
 
-fn tp(partition: i32) -> Tp {
-    Tp {
+fn tp(partition: i32) -> TopicIdPartition {
+    TopicIdPartition {
         topic: TopicId([3; 16]),
         partition,
     }
@@ -35,24 +38,24 @@ fn ms(ms: u64) -> Duration {
 }
 
 #[derive(Debug)]
-enum Said {
-    Hello(Greeting),
-    Up(Up),
+enum Request {
+    Hello(JoinInfo),
+    Up(MemberMessage),
 }
 
 struct Stream {
     id: u64,
     /// The term of the connected coordinator.
     term: i64,
-    up: VecDeque<Said>,
-    down: VecDeque<Down>,
+    up: VecDeque<Request>,
+    down: VecDeque<CoordinatorMessage>,
     /// Set when the coordinator's side has closed; true if gracefully.
     ended: Option<bool>,
 }
 
 /// A release in progress in the application.
 struct Release {
-    parts: Vec<Tp>,
+    parts: Vec<TopicIdPartition>,
     stops_at: Instant,
     until: Instant,
 }
@@ -64,9 +67,9 @@ struct Process {
     stream: Option<Stream>,
     locate_at: Option<Instant>,
     /// The position in each partition being read.
-    reading: BTreeMap<Tp, i64>,
+    reading: BTreeMap<TopicIdPartition, i64>,
     /// Partitions that are stopped but whose offsets are not committed yet.
-    stopped: BTreeMap<Tp, i64>,
+    stopped: BTreeMap<TopicIdPartition, i64>,
     releases: Vec<Release>,
     leaving: bool,
     over: bool,
@@ -82,8 +85,8 @@ struct World {
     processes: Vec<Process>,
     next_stream: u64,
     faults: bool,
-    read: BTreeMap<Tp, BTreeSet<i64>>,
-    met: BTreeMap<&'static str, u32>,
+    read: BTreeMap<TopicIdPartition, BTreeSet<i64>>,
+    coverage: BTreeMap<&'static str, u32>,
     began: Instant,
     traced: bool,
 }
@@ -92,7 +95,7 @@ impl Process {
     fn new(now: Instant, instance: Option<String>) -> Process {
         let backoff = Backoff::new(ms(5), ms(80));
         Process {
-            core: Core::new(now, Rules { backoff }),
+            core: Core::new(now, CoreConfig { backoff }),
             instance,
             stream: None,
             locate_at: None,
@@ -121,14 +124,14 @@ impl World {
             next_stream: 0,
             faults: true,
             read: BTreeMap::new(),
-            met: BTreeMap::new(),
+            coverage: BTreeMap::new(),
             began: now,
             traced: std::env::var_os("SIM_SEED").is_some(),
         }
     }
 
-    fn meet(&mut self, what: &'static str) {
-        *self.met.entry(what).or_default() += 1;
+    fn record_coverage(&mut self, what: &'static str) {
+        *self.coverage.entry(what).or_default() += 1;
     }
 
     /// Prints an event when a single seed is run.
@@ -153,23 +156,26 @@ impl World {
                 Action::Locate { pause } => {
                     self.processes[at].locate_at = Some(now + pause + ms(1));
                 }
-                Action::Connect { greeting, .. } => {
-                    self.hang_up(at);
+                Action::Connect {
+                    join_info: greeting,
+                    ..
+                } => {
+                    self.disconnect(at);
                     self.next_stream += 1;
                     self.processes[at].stream = Some(Stream {
                         id: self.next_stream,
                         term: self.coordinator.term,
-                        up: VecDeque::from([Said::Hello(greeting)]),
+                        up: VecDeque::from([Request::Hello(greeting)]),
                         down: VecDeque::new(),
                         ended: None,
                     });
                 }
-                Action::Say(up) => {
+                Action::Send(up) => {
                     if let Some(stream) = &mut self.processes[at].stream {
-                        stream.up.push_back(Said::Up(up));
+                        stream.up.push_back(Request::Up(up));
                     }
                 }
-                Action::HangUp => self.hang_up(at),
+                Action::Disconnect => self.disconnect(at),
                 Action::Release { parts, until } => {
                     let slow = self.faults && self.chance(40);
                     let takes = match slow {
@@ -180,7 +186,7 @@ impl World {
                         let process = &self.processes[at];
                         assert!(process.reading.contains_key(tp), "released, and not read");
                     }
-                    self.meet(if slow { "slow release" } else { "release" });
+                    self.record_coverage(if slow { "slow release" } else { "release" });
                     self.processes[at].releases.push(Release {
                         parts,
                         stops_at: now + takes,
@@ -193,7 +199,7 @@ impl World {
                             Committed::At(offset) => offset,
                             Committed::Nothing => 0,
                             Committed::Unknown => {
-                                self.meet("unknown start");
+                                self.record_coverage("unknown start");
                                 let known = self.coordinator.committed.get(&tp);
                                 known.copied().unwrap_or(0)
                             }
@@ -202,7 +208,7 @@ impl World {
                     }
                 }
                 Action::Lost { parts, .. } => {
-                    self.meet("lost");
+                    self.record_coverage("lost");
                     let process = &mut self.processes[at];
                     for tp in &parts {
                         process.reading.remove(tp);
@@ -216,18 +222,18 @@ impl World {
                         matches!(reason, Some(Reason::PollTimeout | Reason::InstanceFenced)),
                         "{error}"
                     );
-                    self.meet("ended");
+                    self.record_coverage("ended");
                     self.processes[at].over = true;
                 }
                 Action::Left => {
-                    self.meet("left");
+                    self.record_coverage("left");
                     self.processes[at].over = true;
                 }
             }
         }
     }
 
-    fn start(&mut self, at: usize, tp: Tp, from: i64) {
+    fn start(&mut self, at: usize, tp: TopicIdPartition, from: i64) {
         for other in 0..self.processes.len() {
             let reads = self.processes[other].reading.contains_key(&tp);
             assert!(!reads, "{tp:?} is read by {other} and started by {at}");
@@ -236,10 +242,10 @@ impl World {
         let end = read.last().map_or(0, |last| last + 1);
         assert!(from <= end, "{tp:?} starts at {from}, read up to {end}");
         self.processes[at].reading.insert(tp, from);
-        self.meet("start");
+        self.record_coverage("start");
     }
 
-    fn hang_up(&mut self, at: usize) {
+    fn disconnect(&mut self, at: usize) {
         if let Some(stream) = self.processes[at].stream.take() {
             self.coordinator.broken(stream.id);
         }
@@ -248,7 +254,7 @@ impl World {
     // Simulated events.
 
     /// Advances time, firing each timer when it is due.
-    fn pass(&mut self, span: Duration) {
+    fn advance_time(&mut self, span: Duration) {
         let until = self.now + span;
         loop {
             let timers = self.processes.iter();
@@ -263,7 +269,7 @@ impl World {
             // Members go first, so that a session never expires at the coordinator before it does
             // at the member.
             for at in 0..self.processes.len() {
-                self.ring(at);
+                self.fire_timers(at);
             }
             if self.coordinator_wake().is_some_and(|wake| wake <= self.now) {
                 self.coordinator.tick(self.now);
@@ -288,7 +294,7 @@ impl World {
         }
     }
 
-    fn ring(&mut self, at: usize) {
+    fn fire_timers(&mut self, at: usize) {
         let now = self.now;
         let process = &mut self.processes[at];
         if process.over {
@@ -334,10 +340,10 @@ impl World {
                 }
             }
         }
-        for (link, down) in std::mem::take(&mut self.coordinator.told) {
+        for (link, down) in std::mem::take(&mut self.coordinator.outbox) {
             for process in &mut self.processes {
                 if let Some(stream) = process.stream.as_mut().filter(|one| one.id == link) {
-                    let last = matches!(down, Down::Failure(_));
+                    let last = matches!(down, CoordinatorMessage::Failure(_));
                     stream.down.push_back(down.clone());
                     if last {
                         stream.ended = Some(true);
@@ -369,16 +375,18 @@ impl World {
         let link = stream.id;
         let traced = self.traced.then(|| format!("{said:?}"));
         match said {
-            Said::Hello(greeting) => {
+            Request::Hello(greeting) => {
                 let instance = instance.as_deref();
                 self.coordinator.hello(now, link, &greeting, instance);
             }
-            Said::Up(Up::Heartbeat { applied }) => self.coordinator.heartbeat(now, link, applied),
-            Said::Up(Up::Leave { .. }) => {
+            Request::Up(MemberMessage::Heartbeat { applied }) => {
+                self.coordinator.heartbeat(now, link, applied)
+            }
+            Request::Up(MemberMessage::Leave { .. }) => {
                 self.coordinator.leave(now, link);
                 stream.ended = Some(true);
             }
-            Said::Up(Up::Subscription) => {}
+            Request::Up(MemberMessage::Subscription) => {}
         }
         if let Some(said) = traced {
             self.trace(at, &said);
@@ -400,13 +408,13 @@ impl World {
         let Process { stream, core, .. } = &mut self.processes[at];
         let Some(open) = stream else { return };
         match open.down.pop_front() {
-            Some(down) => core.heard(now, down),
+            Some(down) => core.on_message(now, down),
             None => {
                 if let Some(in_order) = open.ended {
                     let id = open.id;
                     *stream = None;
                     self.coordinator.broken(id);
-                    core.broken(in_order);
+                    core.on_stream_end(in_order);
                 }
             }
         }
@@ -433,7 +441,7 @@ impl World {
     }
 
     /// Returns whether the commit was accepted, or `None` if there is no response.
-    fn commit(&mut self, at: usize, tp: Tp, offset: i64) -> Option<bool> {
+    fn commit(&mut self, at: usize, tp: TopicIdPartition, offset: i64) -> Option<bool> {
         if self.down_until.is_some() || self.hangs_until.is_some() {
             return None;
         }
@@ -485,7 +493,7 @@ impl World {
             70..=79 => self.work_at_releases(at),
             80..=97 => {
                 let span = ms(self.random.random_range(0..30));
-                self.pass(span);
+                self.advance_time(span);
             }
             _ if self.faults => self.fault(at),
             _ => {}
@@ -502,27 +510,27 @@ impl World {
                     stream.ended = Some(self.random.random());
                     let id = stream.id;
                     self.coordinator.broken(id);
-                    self.meet("broken stream");
+                    self.record_coverage("broken stream");
                 }
             }
             5 => {
                 self.down_until = Some(now + ms(self.random.random_range(10..1_500)));
                 self.hangs_until = None;
-                self.meet("coordinator killed");
+                self.record_coverage("coordinator killed");
             }
             6 => {
                 self.hangs_until = Some(now + ms(self.random.random_range(10..1_200)));
-                self.meet("coordinator hangs");
+                self.record_coverage("coordinator hangs");
             }
             7 => {
                 if let Some(stream) = &mut self.processes[at].stream {
-                    stream.down.push_back(Down::GoAway);
-                    self.meet("go away");
+                    stream.down.push_back(CoordinatorMessage::GoAway);
+                    self.record_coverage("go away");
                 }
             }
             8 => {
-                self.hang_up(at);
-                self.meet("killed");
+                self.disconnect(at);
+                self.record_coverage("killed");
                 self.processes[at].over = true;
                 self.processes[at].reading.clear();
             }
@@ -540,8 +548,8 @@ impl World {
                     false => Reason::MemberFenced,
                 };
                 if let Some(link) = link.filter(|_| self.down_until.is_none()) {
-                    self.meet("put out");
-                    self.coordinator.put_out(now, link, reason);
+                    self.record_coverage("put out");
+                    self.coordinator.evict(now, link, reason);
                     self.settle();
                 }
             }
@@ -555,13 +563,13 @@ impl World {
             "over, and still reads"
         );
         let instance = self.processes[at].instance.clone();
-        self.hang_up(at);
+        self.disconnect(at);
         self.processes[at] = Process::new(self.now, instance);
         self.act(at);
     }
 
     fn is_whole(&self) -> bool {
-        let reading: Vec<Tp> = self
+        let reading: Vec<TopicIdPartition> = self
             .processes
             .iter()
             .flat_map(|process| process.reading.keys().copied())
@@ -585,7 +593,7 @@ impl World {
             world.is_whole() && settled
         };
         while !quiet(self) {
-            assert!(self.now < end, "not whole again: {:?}", self.met);
+            assert!(self.now < end, "not whole again: {:?}", self.coverage);
             self.step();
         }
         // No record was skipped.
@@ -608,7 +616,7 @@ fn seeds() {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);
             world.run();
-            world.met
+            world.coverage
         });
         match outcome {
             Ok(more) => more.into_iter().for_each(|(what, count)| {

@@ -24,12 +24,12 @@ impl Driver {
                 producer_id: bump.map(|epoch| epoch.producer_id),
                 producer_epoch: bump.map(|epoch| i32::from(epoch.epoch)),
             };
-            let answer = client
-                .call_soon("InitProducer", |connection| async move {
+            let response = client
+                .quick_call("InitProducer", |connection| async move {
                     connection.producer().init_producer(request).await
                 })
                 .await;
-            let epoch = answer.and_then(|answer| read_epoch(&answer, bump));
+            let epoch = response.and_then(|response| read_epoch(&response, bump));
             let _ = reply.send(Command::Initialized(bump, epoch)).await;
         });
     }
@@ -48,20 +48,20 @@ impl Driver {
             return self.init_producer(bump.filter(|_| !new_id), pause);
         }
         self.core
-            .epoch_refused(false, Some(error), &mut self.actions);
+            .epoch_rejected(false, Some(error), &mut self.actions);
         self.act();
     }
 }
 
 /// Validates the producer ID and epoch that the broker granted.
-fn read_epoch(answer: &v1::InitProducerResponse, bump: Option<Epoch>) -> Result<Epoch> {
-    let epoch = i16::try_from(answer.producer_epoch)
+fn read_epoch(response: &v1::InitProducerResponse, bump: Option<Epoch>) -> Result<Epoch> {
+    let epoch = i16::try_from(response.producer_epoch)
         .ok()
         .filter(|&epoch| epoch >= 0);
     let granted = epoch
-        .filter(|_| answer.producer_id >= 0)
+        .filter(|_| response.producer_id >= 0)
         .map(|epoch| Epoch {
-            producer_id: answer.producer_id,
+            producer_id: response.producer_id,
             epoch,
         });
     granted
@@ -69,7 +69,7 @@ fn read_epoch(answer: &v1::InitProducerResponse, bump: Option<Epoch>) -> Result<
         .ok_or_else(|| Error::Protocol {
             message: format!(
                 "InitProducer granted id {} and epoch {}, which is out of range or not new",
-                answer.producer_id, answer.producer_epoch
+                response.producer_id, response.producer_epoch
             ),
         })
 }

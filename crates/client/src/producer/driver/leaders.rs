@@ -39,17 +39,17 @@ impl Driver {
 
     /// Restarts lookups on other brokers, because requests to a stopping broker may hang until it
     /// exits.
-    pub(super) fn ask_others(&mut self, id: RouteId) {
-        self.client.leave(&self.routes[id as usize].address);
-        let mut asked = Vec::new();
+    pub(super) fn restart_lookups(&mut self, id: RouteId) {
+        self.client.avoid_broker(&self.routes[id as usize].address);
+        let mut restarted = Vec::new();
         for (topic, lookup) in &mut self.lookups {
             if let Some(task) = lookup.task.take() {
                 task.abort();
                 lookup.not_before = Instant::now();
-                asked.push(topic.clone());
+                restarted.push(topic.clone());
             }
         }
-        for topic in asked {
+        for topic in restarted {
             self.locate(topic);
         }
     }
@@ -64,7 +64,7 @@ impl Driver {
                 if let Err(error) = self.shared.adopt(&view) {
                     tracing::warn!(%error, %topic, "could not register the topic with the producer");
                 }
-                self.learn_slots();
+                self.register_new_slots();
                 self.apply_leaders(&view);
                 self.locate_if_stranded(topic);
             }
@@ -105,12 +105,12 @@ impl Driver {
             if &*partition.topic_name != topic || but == Some(&partition.topic_id[..]) {
                 continue;
             }
-            self.shared.forget(topic, &partition.topic_id);
+            self.shared.evict_topic(topic, &partition.topic_id);
             for batch in partition.take() {
                 self.enqueue(slot as SlotId, batch);
             }
             self.core
-                .fail_gone(slot as SlotId, error, &mut self.actions);
+                .fail_deleted_topic(slot as SlotId, error, &mut self.actions);
             self.act();
         }
     }
@@ -137,9 +137,9 @@ impl Driver {
             }
             let number = partition.partition as usize;
             let leader = view.leaders.get(number).cloned().flatten();
-            let told = view.info.partitions.get(number);
-            let epoch = told.map_or(-1, |told| told.leader_epoch);
-            self.follow(slot as SlotId, leader.as_deref(), epoch);
+            let reported = view.info.partitions.get(number);
+            let epoch = reported.map_or(-1, |reported| reported.leader_epoch);
+            self.set_leader(slot as SlotId, leader.as_deref(), epoch);
         }
         if replaced {
             let message = format!("topic {} was deleted and recreated", view.info.name);
@@ -151,7 +151,7 @@ impl Driver {
 
     /// Sets a slot's leader (`None` if it has none), ignoring stale epochs. Batches in flight to
     /// the old leader are resent to the new one.
-    pub(super) fn follow(&mut self, slot: SlotId, leader: Option<&str>, epoch: i32) {
+    pub(super) fn set_leader(&mut self, slot: SlotId, leader: Option<&str>, epoch: i32) {
         let known = self.slots[slot as usize].leader_epoch;
         let old = self.core.route_of(slot);
         if epoch < known {
@@ -165,29 +165,29 @@ impl Driver {
             self.core.moved(slot, old);
         }
         self.core.set_route(slot, new);
-        self.note_reached(slot);
+        self.publish_route_state(slot);
     }
 
     /// Publishes the leader's reachability and adaptive batch size to the partition.
-    pub(super) fn note_reached(&self, slot: SlotId) {
+    pub(super) fn publish_route_state(&self, slot: SlotId) {
         let route = self.core.route_of(slot);
         let route = route.map(|route| &self.routes[route as usize]);
         let partition = &self.slots[slot as usize].partition;
-        partition.set_reached(route.is_some_and(|route| !route.is_away));
+        partition.set_reachable(route.is_some_and(|route| !route.is_down));
         partition.enlarge_batches(route.map_or(0, |route| route.batch_bytes));
     }
 
     /// Probes partitions that keyless records skip. They get no traffic, so their recovery would
     /// otherwise go unnoticed.
-    pub(super) fn look_for_passed_by(&mut self) {
-        for topic in self.shared.take_passed_by() {
+    pub(super) fn probe_skipped_partitions(&mut self) {
+        for topic in self.shared.take_skipped() {
             let mut unknown = false;
             for slot in 0..self.slots.len() {
                 if self.slots[slot].partition.topic_name != topic {
                     continue;
                 }
                 match self.core.route_of(slot as SlotId) {
-                    Some(route) if self.routes[route as usize].is_away => self.connect(route),
+                    Some(route) if self.routes[route as usize].is_down => self.connect(route),
                     Some(_) => {}
                     None => unknown = true,
                 }
@@ -203,16 +203,16 @@ impl Driver {
     pub(super) fn follow_hint(
         &mut self,
         slot: SlotId,
-        refused_by: RouteId,
+        rejected_by: RouteId,
         hint: &LeaderHint,
     ) -> bool {
         let known = self.slots[slot as usize].leader_epoch;
         if hint.epoch > known {
-            self.follow(slot, Some(&hint.address), hint.epoch);
+            self.set_leader(slot, Some(&hint.address), hint.epoch);
             return true;
         }
         // Later batches in the window carry the same hint.
-        let now = self.core.route_of(slot).filter(|&now| now != refused_by);
+        let now = self.core.route_of(slot).filter(|&now| now != rejected_by);
         hint.epoch == known
             && now.is_some_and(|now| *self.routes[now as usize].address == *hint.address)
     }

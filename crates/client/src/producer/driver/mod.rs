@@ -21,11 +21,11 @@ use self::throughput::Throughput;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::Result;
-use crate::keepalive::Watch;
+use crate::keepalive::ProgressMonitor;
 use crate::metadata::TopicView;
 use crate::producer::accumulator::Partition;
 use crate::producer::batch::ClosedBatch;
-use crate::producer::core::{Action, Core, Epoch, Payload, RouteId, Rules, SlotId};
+use crate::producer::core::{Action, Core, CoreConfig, Epoch, Payload, RouteId, SlotId};
 use crate::producer::delivery::{BatchAck, Completion};
 use crate::producer::shared::Shared;
 use crate::producer::stream::StreamEvent;
@@ -35,10 +35,10 @@ const QUEUE: usize = 1024;
 /// Interval between checks for unresponsive streams and expired metadata.
 const HOUSEKEEPING: Duration = Duration::from_millis(250);
 /// Maximum stream events handled per loop iteration.
-const EVENTS_AT_ONCE: usize = 64;
+const EVENTS_PER_ITERATION: usize = 64;
 /// Minimum linger while a response is outstanding. A single-record batch costs the broker about as
 /// much as a full one.
-const GATHER_MIN: Duration = Duration::from_millis(10);
+const PIPELINED_LINGER_MIN: Duration = Duration::from_millis(10);
 
 /// A message to the driver from a producer handle or a background task.
 pub(crate) enum Command {
@@ -65,13 +65,13 @@ struct Route {
     generation: u64,
     state: RouteState,
     /// True from the end of a stream until the next one is ready.
-    is_away: bool,
+    is_down: bool,
     backoff: Backoff,
-    heard_at: Instant,
+    last_event_at: Instant,
     /// Monitors the current connection. `last_progress_at` is when it last showed traffic while
     /// responses were overdue.
-    watch: Option<Watch>,
-    moved_at: Instant,
+    watch: Option<ProgressMonitor>,
+    last_progress_at: Instant,
     /// The batch size adapted to latency and throughput; 0 until known.
     batch_bytes: usize,
     /// The broker's batch size limit.
@@ -79,9 +79,9 @@ struct Route {
     /// The correlation ID and send time of the batch being timed.
     timed: Option<(u64, Instant)>,
     /// The lowest acknowledgement latency on this stream, including replication.
-    quickest: Option<Duration>,
+    min_latency: Option<Duration>,
     /// The latest measured acknowledgement latency.
-    answer_time: Duration,
+    last_latency: Duration,
     throughput: Throughput,
 }
 
@@ -112,8 +112,8 @@ pub(crate) struct Driver {
     timers: BTreeSet<(Instant, SlotId)>,
     commands: mpsc::Receiver<Command>,
     to_self: mpsc::Sender<Command>,
-    news: mpsc::Receiver<StreamEvent>,
-    news_sender: mpsc::Sender<StreamEvent>,
+    stream_events: mpsc::Receiver<StreamEvent>,
+    stream_event_sender: mpsc::Sender<StreamEvent>,
     init_backoff: Backoff,
     actions: Vec<Action<ClosedBatch>>,
 }
@@ -133,7 +133,7 @@ impl Driver {
             shared.options.retry_backoff,
             shared.options.retry_backoff_max,
         );
-        let rules = Rules {
+        let rules = CoreConfig {
             max_in_flight: shared.options.max_in_flight_per_partition,
             idempotent: shared.options.idempotent,
             transactional: shared.options.transactional_id.is_some(),
@@ -150,15 +150,15 @@ impl Driver {
             timers: BTreeSet::new(),
             commands,
             to_self,
-            news,
-            news_sender,
+            stream_events: news,
+            stream_event_sender: news_sender,
             init_backoff: backoff,
             actions: Vec::new(),
         }
     }
 
     pub(crate) async fn run(mut self) {
-        let (to_self, mut answers) = mpsc::channel(QUEUE);
+        let (to_self, mut task_results) = mpsc::channel(QUEUE);
         self.to_self = to_self;
         let mut housekeeping = tokio::time::interval(HOUSEKEEPING);
         housekeeping.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -170,19 +170,19 @@ impl Driver {
             let busy = self.core.batch_count() > 0 || !self.slots.is_empty();
             tokio::select! {
                 () = shared.wake.notified() => {}
-                Some(event) = self.news.recv() => {
-                    self.on_news(event);
-                    for _ in 1..EVENTS_AT_ONCE {
-                        let Ok(event) = self.news.try_recv() else { break };
-                        self.on_news(event);
+                Some(event) = self.stream_events.recv() => {
+                    self.on_stream_event(event);
+                    for _ in 1..EVENTS_PER_ITERATION {
+                        let Ok(event) = self.stream_events.try_recv() else { break };
+                        self.on_stream_event(event);
                     }
                 }
                 Some(command) = self.commands.recv() => self.on_command(command),
-                Some(command) = answers.recv() => self.on_command(command),
+                Some(command) = task_results.recv() => self.on_command(command),
                 () = sleep_until(timer) => {}
-                _ = housekeeping.tick(), if busy => self.keep_house(),
+                _ = housekeeping.tick(), if busy => self.run_housekeeping(),
             }
-            self.learn_slots();
+            self.register_new_slots();
             shared.take_ready(&mut ready);
             for slot in ready.drain(..) {
                 self.serve(slot, false);
@@ -206,7 +206,7 @@ impl Driver {
     }
 
     /// Registers the partitions added since the last call.
-    fn learn_slots(&mut self) {
+    fn register_new_slots(&mut self) {
         let known = self.slots.len();
         let shared = self.shared.clone();
         let slots = shared.slots.read();
@@ -253,23 +253,23 @@ impl Driver {
     /// deadline, so that unsendable batches still time out.
     fn closes_at(&self, slot: SlotId, (since, timeout): (Instant, Duration)) -> Instant {
         // A short delivery timeout shortens the linger.
-        let gathers = self.gathers_for(slot);
-        since + gathers.map_or(timeout, |time| time.min(timeout / 2))
+        let linger = self.effective_linger(slot);
+        since + linger.map_or(timeout, |time| time.min(timeout / 2))
     }
 
     /// Returns how long a partial batch stays open, or `None` to wait for a response. At high
     /// latency, partial batches are spaced evenly across the window, so that a record waits one
     /// round trip instead of two (ADR 0040).
-    fn gathers_for(&self, slot: SlotId) -> Option<Duration> {
+    fn effective_linger(&self, slot: SlotId) -> Option<Duration> {
         let options = &self.shared.options;
         if self.core.is_idle(slot) {
             return Some(options.linger);
         }
         let route = self.core.route_of(slot);
-        let route = route.filter(|_| self.core.takes_small_batch(slot))?;
+        let route = route.filter(|_| self.core.accepts_partial_batch(slot))?;
         let intervals = options.max_in_flight_per_partition.saturating_sub(1).max(1);
-        let interval = self.routes[route as usize].answer_time / intervals as u32;
-        Some(interval.max(GATHER_MIN).max(options.linger))
+        let interval = self.routes[route as usize].last_latency / intervals as u32;
+        Some(interval.max(PIPELINED_LINGER_MIN).max(options.linger))
     }
 
     fn enqueue(&mut self, slot: SlotId, batch: ClosedBatch) {
@@ -310,7 +310,7 @@ impl Driver {
     }
 
     fn close_all(&mut self) {
-        self.learn_slots();
+        self.register_new_slots();
         for slot in &self.slots {
             slot.partition.close();
         }
@@ -357,7 +357,7 @@ impl Driver {
     }
 
     fn on_command(&mut self, command: Command) {
-        self.learn_slots();
+        self.register_new_slots();
         match command {
             Command::Seen(view) => self.apply_leaders(&view),
             Command::Located(topic, view) => self.on_located(&topic, view),

@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as Down;
+use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
 
 use super::throughput::Throughput;
 use super::{Driver, Route, RouteState};
 use crate::backoff::Backoff;
 use crate::client::{is_misdirected, leader_hint};
 use crate::error::Error;
-use crate::keepalive::Watch;
+use crate::keepalive::ProgressMonitor;
 use crate::producer::batch::Wire;
 use crate::producer::core::{Action, RouteId, SlotId};
 use crate::producer::delivery::BatchAck;
-use crate::producer::stream::{self, News, StreamEvent};
+use crate::producer::stream::{self, EventKind, StreamEvent};
 
 /// If responses are overdue for this long, refresh metadata in case the broker lost leadership.
-const SILENT_AFTER: Duration = Duration::from_millis(500);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 
 impl Driver {
     pub(super) fn transmit(&mut self, route: RouteId, correlation_id: u64, wire: Wire) {
@@ -69,7 +69,7 @@ impl Driver {
             id,
             route.generation,
             pause,
-            self.news_sender.clone(),
+            self.stream_event_sender.clone(),
         ));
         route.state = RouteState::Busy(task.abort_handle());
     }
@@ -85,35 +85,35 @@ impl Driver {
             address: address.clone(),
             generation: 0,
             state: RouteState::Idle,
-            is_away: false,
+            is_down: false,
             backoff: Backoff::new(options.retry_backoff, options.retry_backoff_max),
-            heard_at: Instant::now(),
+            last_event_at: Instant::now(),
             watch: None,
             batch_bytes: 0,
             batch_bytes_max: usize::MAX,
             timed: None,
-            quickest: None,
-            answer_time: Duration::ZERO,
+            min_latency: None,
+            last_latency: Duration::ZERO,
             throughput: Throughput::new(Instant::now()),
-            moved_at: Instant::now(),
+            last_progress_at: Instant::now(),
         });
         self.by_address.insert(address, route);
         route
     }
 
-    pub(super) fn on_news(&mut self, event: StreamEvent) {
+    pub(super) fn on_stream_event(&mut self, event: StreamEvent) {
         let route = &mut self.routes[event.route as usize];
         if route.generation != event.generation {
             return;
         }
-        route.heard_at = Instant::now();
-        match event.news {
-            News::Ready(ready) => {
+        route.last_event_at = Instant::now();
+        match event.kind {
+            EventKind::Ready(ready) => {
                 let RouteState::Busy(task) = &route.state else {
                     return;
                 };
                 route.state = RouteState::Ready(task.clone(), ready.requests);
-                route.is_away = false;
+                route.is_down = false;
                 route.watch = Some(ready.watch);
                 route.backoff.reset();
                 let hello = ready.hello;
@@ -123,25 +123,25 @@ impl Driver {
                     self.shared.limit_batches(bytes);
                 }
                 route.batch_bytes_max = largest.unwrap_or(usize::MAX);
-                (route.timed, route.quickest) = (None, None);
-                route.answer_time = ready.round_trip;
-                route.throughput = Throughput::new(route.heard_at);
-                let filling = self.shared.options.batch_bytes_for(ready.round_trip, 0.0);
-                route.batch_bytes = filling.min(route.batch_bytes_max);
+                (route.timed, route.min_latency) = (None, None);
+                route.last_latency = ready.round_trip;
+                route.throughput = Throughput::new(route.last_event_at);
+                let batch_bytes = self.shared.options.batch_bytes_for(ready.round_trip, 0.0);
+                route.batch_bytes = batch_bytes.min(route.batch_bytes_max);
                 let max_bytes = bound(hello.max_in_flight_bytes).unwrap_or(usize::MAX);
                 self.core.route_up(event.route, max_bytes);
-                self.note_reached_on(event.route);
+                self.publish_route_to_slots(event.route);
                 self.serve_all(false);
             }
-            News::Said(said) => self.on_said(event.route, said),
-            News::Ended(error) => self.on_ended(event.route, &error),
+            EventKind::Message(message) => self.on_message(event.route, message),
+            EventKind::Ended(error) => self.on_ended(event.route, &error),
         }
     }
 
-    fn on_said(&mut self, route: RouteId, said: Down) {
+    fn on_message(&mut self, route: RouteId, message: CoordinatorMessage) {
         let now = Instant::now();
-        let (correlation_id, answer) = match said {
-            Down::Ack(ack) => (
+        let (correlation_id, response) = match message {
+            CoordinatorMessage::Ack(ack) => (
                 ack.correlation_id,
                 Ok(BatchAck {
                     base_offset: ack.base_offset,
@@ -149,37 +149,38 @@ impl Driver {
                     duplicate: ack.duplicate,
                 }),
             ),
-            Down::Failure(failure) => {
+            CoordinatorMessage::Failure(failure) => {
                 let error = ApiError::from_item(&failure.error.unwrap_or_default());
                 (failure.correlation_id, Err(error))
             }
-            Down::LeaderMoved(moved) => return self.on_moved(route, &moved),
-            Down::GoAway(reason) => {
+            CoordinatorMessage::LeaderMoved(moved) => return self.on_moved(route, &moved),
+            CoordinatorMessage::GoAway(reason) => {
                 tracing::info!(reason = reason.reason, "broker is draining");
                 return self.drain(route);
             }
-            Down::Hello(_) => return,
+            CoordinatorMessage::Hello(_) => return,
         };
-        let (is_written, unanswered) = (answer.is_ok(), self.core.unanswered_bytes(route));
+        let (is_written, outstanding) = (response.is_ok(), self.core.outstanding_bytes(route));
         let address = &self.routes[route as usize].address;
-        if matches!(&answer, Err(error) if is_misdirected(error, address)) && self.core.is_up(route)
+        if matches!(&response, Err(error) if is_misdirected(error, address))
+            && self.core.is_up(route)
         {
             self.drain(route);
         }
-        let largest = answer.as_ref().err().and_then(largest_batch);
-        let hint = answer.as_ref().err().and_then(leader_hint);
+        let largest = response.as_ref().err().and_then(largest_batch);
+        let hint = response.as_ref().err().and_then(leader_hint);
         let slot = self
             .core
-            .answered(correlation_id, answer, now, &mut self.actions);
-        let bytes = unanswered - self.core.unanswered_bytes(route);
-        self.note_answer(route, correlation_id, is_written.then_some(bytes), now);
+            .on_response(correlation_id, response, now, &mut self.actions);
+        let bytes = outstanding - self.core.outstanding_bytes(route);
+        self.record_response(route, correlation_id, is_written.then_some(bytes), now);
         if let (Some(slot), Some(bytes)) = (slot, largest) {
             self.slots[slot as usize].partition.limit_batches(bytes);
         }
         if let (Some(slot), Some(hint)) = (slot, hint)
             && self.follow_hint(slot, route, &hint)
         {
-            self.core.hurry(slot);
+            self.core.retry_now(slot);
             self.actions
                 .retain(|action| !matches!(action, Action::Locate { .. }));
         }
@@ -194,7 +195,7 @@ impl Driver {
 
     /// Adapts the batch size to acknowledgement latency and throughput. `written` is the batch's
     /// size, or `None` if it was rejected.
-    fn note_answer(
+    fn record_response(
         &mut self,
         id: RouteId,
         correlation_id: u64,
@@ -211,13 +212,15 @@ impl Driver {
             return;
         };
         let took = now.duration_since(sent);
-        let quickest = route.quickest.map_or(took, |quickest| quickest.min(took));
-        (route.answer_time, route.quickest) = (took, Some(quickest));
+        let quickest = route
+            .min_latency
+            .map_or(took, |quickest| quickest.min(took));
+        (route.last_latency, route.min_latency) = (took, Some(quickest));
         let rate = route.throughput.bytes_per_second;
-        let filling = self.shared.options.batch_bytes_for(quickest, rate);
-        let filling = filling.min(route.batch_bytes_max);
-        if std::mem::replace(&mut route.batch_bytes, filling) != filling {
-            self.note_reached_on(id);
+        let batch_bytes = self.shared.options.batch_bytes_for(quickest, rate);
+        let batch_bytes = batch_bytes.min(route.batch_bytes_max);
+        if std::mem::replace(&mut route.batch_bytes, batch_bytes) != batch_bytes {
+            self.publish_route_to_slots(id);
         }
     }
 
@@ -230,8 +233,8 @@ impl Driver {
         };
         self.core.moved(slot, from);
         let to = Some(moved.leader_address.as_str()).filter(|address| !address.is_empty());
-        self.follow(slot, to, moved.leader_epoch);
-        self.core.hurry(slot);
+        self.set_leader(slot, to, moved.leader_epoch);
+        self.core.retry_now(slot);
         self.serve(slot, false);
     }
 
@@ -242,7 +245,7 @@ impl Driver {
         if let RouteState::Ready(task, _) = &route.state {
             route.state = RouteState::Busy(task.clone());
         }
-        self.ask_others(id);
+        self.restart_lookups(id);
         self.locate_all_of(id);
     }
 
@@ -250,40 +253,40 @@ impl Driver {
         tracing::debug!(%error, "produce stream ended");
         let before = std::mem::replace(&mut self.routes[id as usize].state, RouteState::Idle);
         if matches!(before, RouteState::Ready(..)) {
-            self.ask_others(id);
+            self.restart_lookups(id);
         }
         self.core.route_down(id, &error.to_string());
-        self.routes[id as usize].is_away = true;
-        self.note_reached_on(id);
+        self.routes[id as usize].is_down = true;
+        self.publish_route_to_slots(id);
         self.locate_all_of(id);
         self.serve_all(false);
     }
 
-    fn note_reached_on(&self, route: RouteId) {
+    fn publish_route_to_slots(&self, route: RouteId) {
         for slot in 0..self.slots.len() as SlotId {
             if self.core.route_of(slot) == Some(route) {
-                self.note_reached(slot);
+                self.publish_route_state(slot);
             }
         }
     }
 
-    pub(super) fn keep_house(&mut self) {
-        let patience = self.client.options().request_timeout;
+    pub(super) fn run_housekeeping(&mut self) {
+        let timeout = self.client.options().request_timeout;
         for id in 0..self.routes.len() as RouteId {
             let route = &mut self.routes[id as usize];
-            let silent_for = route.heard_at.elapsed();
+            let silent_for = route.last_event_at.elapsed();
             if !self.core.is_waiting(id) {
-                route.heard_at = Instant::now();
+                route.last_event_at = Instant::now();
                 continue;
             }
-            if silent_for < SILENT_AFTER {
+            if silent_for < UNRESPONSIVE_AFTER {
                 continue;
             }
             // On a slow link, replacing the stream would restart a large batch forever.
-            if route.watch.as_mut().is_some_and(Watch::is_slow) {
-                route.moved_at = Instant::now();
+            if route.watch.as_mut().is_some_and(ProgressMonitor::is_slow) {
+                route.last_progress_at = Instant::now();
             }
-            if silent_for.min(route.moved_at.elapsed()) <= patience {
+            if silent_for.min(route.last_progress_at.elapsed()) <= timeout {
                 self.locate_all_of(id);
             } else {
                 if let RouteState::Busy(task) | RouteState::Ready(task, _) = &route.state {
@@ -292,12 +295,12 @@ impl Driver {
                 route.generation += 1;
                 let error = Error::Timeout {
                     what: format!("the produce stream to {}", route.address),
-                    after: patience,
+                    after: timeout,
                 };
                 self.on_ended(id, &error);
             }
         }
-        self.look_for_passed_by();
+        self.probe_skipped_partitions();
         let age = self.client.options().metadata_max_age;
         for topic in self.shared.topic_names() {
             if self.client.is_stale(&topic, age) {
@@ -309,7 +312,7 @@ impl Driver {
 
 /// Extracts the topic's batch size limit from a `RECORD_TOO_LARGE` error.
 fn largest_batch(error: &ApiError) -> Option<usize> {
-    let told = error.metadata.get("max_message_bytes");
-    let told = told.filter(|_| error.reason == Some(Reason::RecordTooLarge))?;
-    told.parse().ok()
+    let limit = error.metadata.get("max_message_bytes");
+    let limit = limit.filter(|_| error.reason == Some(Reason::RecordTooLarge))?;
+    limit.parse().ok()
 }

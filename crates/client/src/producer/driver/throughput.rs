@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 /// The measurement window; long enough that a burst does not overstate a slow link's rate.
-const COUNTED_FOR: Duration = Duration::from_millis(100);
+const WINDOW: Duration = Duration::from_millis(100);
 
 /// The throughput of one stream.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Throughput {
     pub(super) fn count(&mut self, bytes: usize, now: Instant) {
         self.bytes += bytes;
         let time = now.saturating_duration_since(self.since);
-        if time >= COUNTED_FOR {
+        if time >= WINDOW {
             self.bytes_per_second = self.bytes as f64 / time.as_secs_f64();
             (self.since, self.bytes) = (now, 0);
         }
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_no_rate_and_a_pause_ends_one() {
+    fn rate_ignores_bursts_and_drops_after_a_pause() {
         let began = Instant::now();
         let mut throughput = Throughput::new(began);
         let mut after = |bytes, ms| {

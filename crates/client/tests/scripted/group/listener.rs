@@ -10,34 +10,36 @@ use timberline_client::{
 };
 use tokio::sync::Notify;
 
-use super::service::Heard::{Applied, Commit};
-use super::{expect, expect_nothing, fill, options, rarely};
+use super::service::Received::{Applied, Commit};
+use super::{expect, expect_nothing, fill, options, without_periodic_commits};
 use crate::broker::Broker;
 use crate::{client, soon};
 
 /// Records its callbacks, and blocks a revocation until the test releases it.
 #[derive(Clone, Default)]
-struct Notes {
-    told: Arc<Mutex<Vec<String>>>,
+struct RecordingListener {
+    calls: Arc<Mutex<Vec<String>>>,
     go: Arc<Notify>,
     /// Overrides the start position.
     start: Option<Position>,
 }
 
-impl Notes {
+impl RecordingListener {
     fn write(&self, what: &str, partitions: impl Iterator<Item = TopicPartition>) {
         let names: Vec<_> = partitions.map(|one| one.to_string()).collect();
-        self.told.lock().push(format!("{what} {}", names.join(" ")));
+        self.calls
+            .lock()
+            .push(format!("{what} {}", names.join(" ")));
     }
 }
 
-impl Notes {
+impl RecordingListener {
     fn has(&self, what: &str) -> bool {
-        self.told.lock().iter().any(|told| told == what)
+        self.calls.lock().iter().any(|told| told == what)
     }
 }
 
-impl RebalanceListener for Notes {
+impl RebalanceListener for RecordingListener {
     fn assigned<'a>(&'a self, partitions: &'a mut [AssignedPartition]) -> ListenerFuture<'a> {
         Box::pin(async move {
             self.write(
@@ -67,7 +69,11 @@ impl RebalanceListener for Notes {
     }
 }
 
-async fn start(broker: &Broker, options: super::GroupOptions, notes: &Notes) -> GroupConsumer {
+async fn start(
+    broker: &Broker,
+    options: super::GroupOptions,
+    notes: &RecordingListener,
+) -> GroupConsumer {
     let client = client(broker).await;
     let consumer = client.group_consumer_with(options, notes.clone());
     let consumer = consumer.await.unwrap();
@@ -78,11 +84,11 @@ async fn start(broker: &Broker, options: super::GroupOptions, notes: &Notes) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_waits_for_the_listener_and_the_rest_is_read_on() {
+async fn a_release_waits_for_the_listener_while_other_partitions_continue() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..9);
     let groups = &broker.state.groups;
-    let notes = Notes::default();
+    let notes = RecordingListener::default();
     let mut consumer = start(&broker, options().auto_commit(None), &notes).await;
     expect(&mut consumer, 0, 0..9).await;
     groups.assign(2, &[1], &[]);
@@ -96,13 +102,13 @@ async fn a_release_waits_for_the_listener_and_the_rest_is_read_on() {
     expect(&mut consumer, 1, 0..3).await;
     fill(&broker, 0, 9..12);
     expect(&mut consumer, 1, 3..6).await;
-    assert_eq!(*notes.told.lock(), ["assigned t/0 t/1", "revoked t/0"]);
-    assert!(!groups.heard().contains(&Applied(2)));
+    assert_eq!(*notes.calls.lock(), ["assigned t/0 t/1", "revoked t/0"]);
+    assert!(!groups.received().contains(&Applied(2)));
     notes.go.notify_one();
     groups.applied(2).await;
-    let heard = groups.heard();
+    let heard = groups.received();
     assert_eq!(heard[heard.len() - 2..], [Commit(0, 7, false), Applied(2)]);
-    assert_eq!(notes.told.lock().last().map(String::as_str), Some("done "));
+    assert_eq!(notes.calls.lock().last().map(String::as_str), Some("done "));
     expect_nothing(&mut consumer).await;
     // `close` also calls the listener.
     notes.go.notify_one();
@@ -113,20 +119,20 @@ async fn a_release_waits_for_the_listener_and_the_rest_is_read_on() {
         .await
         .unwrap()
         .unwrap();
-    assert!(notes.told.lock().contains(&"revoked t/1".to_owned()));
+    assert!(notes.calls.lock().contains(&"revoked t/1".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listener_says_where_to_begin_and_hears_what_is_lost() {
+async fn a_listener_sets_start_positions_and_is_notified_of_losses() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..9);
-    let notes = Notes {
+    let notes = RecordingListener {
         start: Some(Position::Offset(5)),
-        ..Notes::default()
+        ..RecordingListener::default()
     };
     fill(&broker, 1, 0..3);
     // The start position is past the other partition's end, so the reset policy applies there.
-    let mut consumer = start(&broker, rarely(), &notes).await;
+    let mut consumer = start(&broker, without_periodic_commits(), &notes).await;
     let mut seen = Vec::new();
     for _ in 0..7 {
         let record = soon(consumer.recv()).await.unwrap();

@@ -11,7 +11,7 @@ use timberline_client::{
 
 use crate::broker::Broker;
 use crate::{client, soon};
-use service::Heard::{self, Applied, Commit, Hello, Leave};
+use service::Received::{self, Applied, Commit, Hello, Leave};
 
 /// Batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
 fn fill(broker: &Broker, partition: usize, records: std::ops::Range<usize>) {
@@ -29,7 +29,7 @@ fn options() -> GroupOptions {
 }
 
 /// Options that commit only explicitly or on release.
-fn rarely() -> GroupOptions {
+fn without_periodic_commits() -> GroupOptions {
     options().auto_commit(Duration::from_secs(3_600))
 }
 
@@ -61,27 +61,27 @@ async fn expect_nothing(consumer: &mut GroupConsumer) {
     assert!(waited.is_err(), "{waited:?}");
 }
 
-fn commits(broker: &Broker) -> Vec<Heard> {
-    let heard = broker.state.groups.heard();
-    let is_commit = |one: &Heard| matches!(one, Commit(..));
+fn commits(broker: &Broker) -> Vec<Received> {
+    let heard = broker.state.groups.received();
+    let is_commit = |one: &Received| matches!(one, Commit(..));
     heard.into_iter().filter(is_commit).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_goes_is_done_with_and_committed_before_it_is_acknowledged() {
+async fn revoked_partitions_are_committed_before_the_acknowledgement() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..30);
     let groups = &broker.state.groups;
-    let mut consumer = member_of(&broker, rarely(), &[0]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..5).await;
     // The application is still processing record 4.
     groups.assign(2, &[1], &[1]);
     fill(&broker, 1, 0..3);
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert!(!groups.heard().contains(&Applied(2)));
+    assert!(!groups.received().contains(&Applied(2)));
     // The next poll returns records of the new assignment.
     expect(&mut consumer, 1, 0..3).await;
-    let heard = groups.heard();
+    let heard = groups.received();
     let tail = heard
         .iter()
         .filter(|one| !matches!(one, Applied(1) | Hello(..)));
@@ -97,14 +97,14 @@ async fn a_lost_stream_and_a_go_away_are_not_noticed() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..300);
     let groups = &broker.state.groups;
-    let mut consumer = member_of(&broker, rarely(), &[0, 1]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0, 1]).await;
     for round in 0..4_i64 {
         match round % 2 {
             0 => groups.break_stream(),
             _ => {
                 let reason = "draining".to_owned();
                 let kind = timberline_proto::v1::JoinGoAway { reason };
-                groups.say(timberline_proto::v1::join_response::Kind::GoAway(kind));
+                groups.send(timberline_proto::v1::join_response::Kind::GoAway(kind));
             }
         }
         expect(&mut consumer, 0, round * 30..(round + 1) * 30).await;
@@ -112,7 +112,7 @@ async fn a_lost_stream_and_a_go_away_are_not_noticed() {
         // The assignment is unchanged.
         groups.assign(1, &[0, 1], &[]);
     }
-    let back = groups.heard();
+    let back = groups.received();
     let back = back.iter().filter(|one| matches!(one, Hello(Some(_), _)));
     let expected = Hello(Some("m1".to_owned()), vec![0, 1]);
     assert!(back.clone().count() == 4 && back.into_iter().all(|one| *one == expected));
@@ -121,18 +121,18 @@ async fn a_lost_stream_and_a_go_away_are_not_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_fenced_or_cut_off_begins_again_where_the_group_stands() {
+async fn fenced_or_expired_member_resumes_at_the_committed_offset() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..60);
     let groups = &broker.state.groups;
     groups.script(|script| script.session_ms = 2_000);
-    let mut consumer = member_of(&broker, rarely(), &[0]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..9).await;
     soon(consumer.commit()).await.unwrap();
     expect(&mut consumer, 0, 9..12).await;
     groups.fail(Reason::MemberFenced);
     groups.joined(2).await;
-    assert_eq!(groups.heard().last(), Some(&Hello(None, vec![])));
+    assert_eq!(groups.received().last(), Some(&Hello(None, vec![])));
     groups.assign(7, &[0], &[0]);
     groups.applied(7).await;
     expect(&mut consumer, 0, 9..15).await;
@@ -140,7 +140,9 @@ async fn who_is_fenced_or_cut_off_begins_again_where_the_group_stands() {
     groups.script(|script| script.silent = true);
     groups
         .until("it comes back holding nothing", |script| {
-            script.heard.contains(&Hello(Some("m2".to_owned()), vec![]))
+            script
+                .received
+                .contains(&Hello(Some("m2".to_owned()), vec![]))
         })
         .await;
     expect_nothing(&mut consumer).await;
@@ -154,11 +156,11 @@ async fn who_is_fenced_or_cut_off_begins_again_where_the_group_stands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_coordinator_that_is_behind_ends_nothing_and_moves_nobody() {
+async fn a_lagging_coordinator_does_not_change_membership_or_position() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..60);
     let groups = &broker.state.groups;
-    let mut consumer = member_of(&broker, rarely(), &[0]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..9).await;
     soon(consumer.commit()).await.unwrap();
     // The member is fenced, and at first gets neither the topic nor its committed offsets.
@@ -167,19 +169,19 @@ async fn a_coordinator_that_is_behind_ends_nothing_and_moves_nobody() {
     groups.fail(Reason::UnknownTopic);
     groups.joined(3).await;
     let unknown = ApiError::new(Reason::UnknownTopic, "never heard of it");
-    groups.script(|script| script.refuse_questions.push_back(unknown));
+    groups.script(|script| script.reject_offset_fetches.push_back(unknown));
     groups.assign(7, &[0], &[]);
     groups.applied(7).await;
     expect(&mut consumer, 0, 9..15).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_poll_is_told_and_joins_again() {
+async fn poll_timeout_is_reported_and_the_member_rejoins() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..6);
     let groups = &broker.state.groups;
     groups.script(|script| script.session_ms = 2_000);
-    let mut consumer = member_of(&broker, rarely(), &[0]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..2).await;
     groups
         .until("its age is told", |script| script.since_poll_ms > 100)
@@ -194,11 +196,11 @@ async fn who_does_not_poll_is_told_and_joins_again() {
         }
     });
     assert_eq!(told.await.reason(), Some(Reason::PollTimeout));
-    assert_eq!(groups.heard().last(), Some(&Applied(1)));
+    assert_eq!(groups.received().last(), Some(&Applied(1)));
     // Polling again rejoins the group.
     expect_nothing(&mut consumer).await;
     groups.joined(2).await;
-    assert_eq!(groups.heard().last(), Some(&Hello(None, vec![])));
+    assert_eq!(groups.received().last(), Some(&Hello(None, vec![])));
     groups.assign(2, &[0], &[0]);
     expect(&mut consumer, 0, 0..6).await;
     groups
@@ -218,7 +220,7 @@ async fn without_a_committed_offset_the_policy_decides_and_what_is_added_is_read
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..9);
     let groups = &broker.state.groups;
-    let latest = rarely().offset_reset(OffsetReset::Latest);
+    let latest = without_periodic_commits().offset_reset(OffsetReset::Latest);
     let mut consumer = member_of(&broker, latest, &[0]).await;
     expect_nothing(&mut consumer).await;
     // The reset offset is committed so that the next owner uses it too.
@@ -239,14 +241,14 @@ async fn without_a_committed_offset_the_policy_decides_and_what_is_added_is_read
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_that_leaves_it_to_the_application() {
+async fn error_reset_policy_lets_the_application_choose() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..9);
     fill(&broker, 1, 0..3);
     broker.state.groups.script(|script| {
         script.committed.insert(1, 0);
     });
-    let strict = rarely().offset_reset(OffsetReset::Error);
+    let strict = without_periodic_commits().offset_reset(OffsetReset::Error);
     let mut consumer = member_of(&broker, strict, &[0, 1]).await;
     let mut read = 0;
     let error = loop {
@@ -275,7 +277,7 @@ async fn a_policy_that_leaves_it_to_the_application() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
+async fn commits_are_retried_and_rewind_only_explicitly() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..30);
     let groups = &broker.state.groups;
@@ -294,7 +296,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
             Reason::Overloaded,
         ] {
             script
-                .refuse_commits
+                .reject_commits
                 .push_back(ApiError::new(reason, "again"));
         }
     });
@@ -337,7 +339,7 @@ async fn commits_are_taken_refused_repeated_and_go_back_only_on_purpose() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_done_with_is_committed_by_itself() {
+async fn processed_records_are_auto_committed() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..30);
     let groups = &broker.state.groups;
@@ -357,7 +359,7 @@ async fn what_is_done_with_is_committed_by_itself() {
         .await;
     // `close` marks all returned records as processed.
     soon(consumer.close()).await.unwrap();
-    let heard = groups.heard();
+    let heard = groups.received();
     assert_eq!(
         heard[heard.len() - 2..],
         [Commit(0, 6, false), Leave(false)]
@@ -365,10 +367,10 @@ async fn what_is_done_with_is_committed_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_partition_hands_out_nothing_and_others_go_on() {
+async fn pausing_a_partition_does_not_affect_others() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..9);
-    let mut consumer = member_of(&broker, rarely(), &[0, 1]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0, 1]).await;
     expect(&mut consumer, 0, 0..4).await;
     consumer.pause("t", 0).unwrap();
     assert_eq!(consumer.is_paused("t", 0), Some(true));
@@ -383,34 +385,41 @@ async fn a_paused_partition_hands_out_nothing_and_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_static_member_says_that_it_comes_back() {
+async fn a_leaving_static_member_announces_its_return() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..3);
-    let mut consumer = member_of(&broker, rarely().instance_id("i".to_owned()), &[0]).await;
+    let mut consumer = member_of(
+        &broker,
+        without_periodic_commits().instance_id("i".to_owned()),
+        &[0],
+    )
+    .await;
     expect(&mut consumer, 0, 0..3).await;
     let hello = broker.state.groups.0.lock().hellos[0].clone();
     assert_eq!(hello.instance_id.as_deref(), Some("i"));
     soon(consumer.close()).await.unwrap();
-    let heard = broker.state.groups.heard();
+    let heard = broker.state.groups.received();
     assert_eq!(heard[heard.len() - 2..], [Commit(0, 3, false), Leave(true)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_consumer_leaves_without_what_it_had_in_hand() {
+async fn a_dropped_consumer_does_not_commit_its_current_record() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..3);
-    let mut consumer = member_of(&broker, rarely(), &[0]).await;
+    let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..3).await;
     drop(consumer);
     let groups = &broker.state.groups;
     groups
-        .until("it leaves", |script| script.heard.contains(&Leave(false)))
+        .until("it leaves", |script| {
+            script.received.contains(&Leave(false))
+        })
         .await;
     assert_eq!(commits(&broker), [Commit(0, 2, false)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn options_that_make_no_sense_are_refused() {
+async fn invalid_options_are_rejected() {
     let broker = Broker::start(1).await;
     let client = client(&broker).await;
     for (options, named) in [

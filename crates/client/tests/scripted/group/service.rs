@@ -9,7 +9,7 @@ use timberline_client::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::join_request::Kind as Up;
-use timberline_proto::v1::join_response::Kind as Down;
+use timberline_proto::v1::join_response::Kind as CoordinatorMessage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -18,7 +18,7 @@ use crate::broker::TOPIC_ID;
 
 /// A message received by the coordinator.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Heard {
+pub(crate) enum Received {
     /// A hello message with its member ID and partitions.
     Hello(Option<String>, Vec<i32>),
     Applied(i64),
@@ -28,13 +28,13 @@ pub(crate) enum Heard {
 }
 
 pub(crate) struct Script {
-    pub(crate) heard: Vec<Heard>,
+    pub(crate) received: Vec<Received>,
     pub(crate) hellos: Vec<v1::JoinHello>,
     pub(crate) committed: BTreeMap<i32, i64>,
     /// Errors for the next commits.
-    pub(crate) refuse_commits: VecDeque<ApiError>,
+    pub(crate) reject_commits: VecDeque<ApiError>,
     /// Errors for the next committed-offset requests.
-    pub(crate) refuse_questions: VecDeque<ApiError>,
+    pub(crate) reject_offset_fetches: VecDeque<ApiError>,
     /// Handshakes and heartbeats get no response.
     pub(crate) silent: bool,
     pub(crate) since_poll_ms: i64,
@@ -50,11 +50,11 @@ pub(crate) struct Groups(pub(crate) Arc<Mutex<Script>>);
 impl Groups {
     pub(crate) fn new(address: String) -> Groups {
         Groups(Arc::new(Mutex::new(Script {
-            heard: Vec::new(),
+            received: Vec::new(),
             hellos: Vec::new(),
             committed: BTreeMap::new(),
-            refuse_commits: VecDeque::new(),
-            refuse_questions: VecDeque::new(),
+            reject_commits: VecDeque::new(),
+            reject_offset_fetches: VecDeque::new(),
             silent: false,
             since_poll_ms: 0,
             session_ms: 20_000,
@@ -68,11 +68,11 @@ impl Groups {
         change(&mut self.0.lock());
     }
 
-    pub(crate) fn heard(&self) -> Vec<Heard> {
-        self.0.lock().heard.clone()
+    pub(crate) fn received(&self) -> Vec<Received> {
+        self.0.lock().received.clone()
     }
 
-    pub(crate) fn say(&self, kind: Down) {
+    pub(crate) fn send(&self, kind: CoordinatorMessage) {
         let script = self.0.lock();
         let stream = script.stream.as_ref().expect("nobody has joined");
         let _ = stream.send(Ok(v1::JoinResponse { kind: Some(kind) }));
@@ -87,7 +87,7 @@ impl Groups {
             offset: committed.get(partition).copied(),
             leader_epoch: None,
         };
-        self.say(Down::Assignment(v1::JoinAssignment {
+        self.send(CoordinatorMessage::Assignment(v1::JoinAssignment {
             member_epoch: epoch,
             partitions: vec![v1::TopicPartitions {
                 topic_id: TOPIC_ID.to_vec().into(),
@@ -101,7 +101,7 @@ impl Groups {
     /// Ends the membership and closes the stream gracefully.
     pub(crate) fn fail(&self, reason: Reason) {
         let error = Some(ApiError::new(reason, "scripted").to_item());
-        self.say(Down::Failure(v1::JoinFailure { error }));
+        self.send(CoordinatorMessage::Failure(v1::JoinFailure { error }));
         self.0.lock().stream = None;
     }
 
@@ -119,7 +119,7 @@ impl Groups {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("never: {what}; heard {:?}", self.heard());
+        panic!("never: {what}; heard {:?}", self.received());
     }
 
     /// Waits for a total of `times` handshakes.
@@ -129,9 +129,9 @@ impl Groups {
     }
 
     pub(crate) async fn applied(&self, epoch: i64) {
-        let applied = Heard::Applied(epoch);
+        let applied = Received::Applied(epoch);
         self.until("an assignment is applied", |script| {
-            script.heard.contains(&applied)
+            script.received.contains(&applied)
         })
         .await;
     }
@@ -142,20 +142,20 @@ fn unscripted<T>() -> Result<Response<T>, Status> {
 }
 
 impl Script {
-    fn hear(&mut self, kind: Up) -> Option<Down> {
+    fn receive(&mut self, kind: Up) -> Option<CoordinatorMessage> {
         match kind {
             Up::Hello(hello) => {
                 let owned = hello.owned.iter();
                 let owned = owned.flat_map(|topic| topic.partitions.clone()).collect();
-                self.heard
-                    .push(Heard::Hello(hello.member_id.clone(), owned));
+                self.received
+                    .push(Received::Hello(hello.member_id.clone(), owned));
                 let member_id = hello.member_id.clone().unwrap_or_else(|| {
                     self.members += 1;
                     format!("m{}", self.members)
                 });
                 self.hellos.push(hello);
                 let answered = !self.silent;
-                answered.then_some(Down::Hello(v1::JoinHelloAck {
+                answered.then_some(CoordinatorMessage::Hello(v1::JoinHelloAck {
                     hello: None,
                     member_id,
                     assignor: "sticky".to_owned(),
@@ -169,15 +169,15 @@ impl Script {
             Up::Heartbeat(beat) => {
                 self.since_poll_ms = beat.since_poll_ms;
                 if let Some(epoch) = beat.applied_epoch {
-                    let applied = Heard::Applied(epoch);
-                    if self.heard.last() != Some(&applied) {
-                        self.heard.push(applied);
+                    let applied = Received::Applied(epoch);
+                    if self.received.last() != Some(&applied) {
+                        self.received.push(applied);
                     }
                 }
-                (!self.silent).then_some(Down::Beat(v1::JoinBeat {}))
+                (!self.silent).then_some(CoordinatorMessage::Beat(v1::JoinBeat {}))
             }
             Up::Leave(leave) => {
-                self.heard.push(Heard::Leave(leave.will_return));
+                self.received.push(Received::Leave(leave.will_return));
                 self.stream = None;
                 None
             }
@@ -214,7 +214,7 @@ impl GroupService for Groups {
             let mut first = Some(sender);
             while let Ok(Some(request)) = requests.message().await {
                 let mut script = script.lock();
-                let answer = script.hear(request.kind.unwrap());
+                let answer = script.receive(request.kind.unwrap());
                 if let Some(sender) = first.take() {
                     script.stream = Some(sender);
                 }
@@ -232,7 +232,7 @@ impl GroupService for Groups {
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
         let mut script = self.0.lock();
-        if let Some(error) = script.refuse_commits.pop_front() {
+        if let Some(error) = script.reject_commits.pop_front() {
             return Err(error.into());
         }
         let mut results = Vec::new();
@@ -246,8 +246,8 @@ impl GroupService for Groups {
             if error.is_none() {
                 script.committed.insert(partition, offset);
                 script
-                    .heard
-                    .push(Heard::Commit(partition, offset, item.rewind));
+                    .received
+                    .push(Received::Commit(partition, offset, item.rewind));
             }
             results.push(v1::CommitResult {
                 topic_id: TOPIC_ID.to_vec().into(),
@@ -262,7 +262,7 @@ impl GroupService for Groups {
         &self,
         request: Request<v1::FetchOffsetsRequest>,
     ) -> Result<Response<v1::FetchOffsetsResponse>, Status> {
-        if let Some(error) = self.0.lock().refuse_questions.pop_front() {
+        if let Some(error) = self.0.lock().reject_offset_fetches.pop_front() {
             return Err(error.into());
         }
         let committed = self.0.lock().committed.clone();

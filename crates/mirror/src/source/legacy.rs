@@ -14,13 +14,13 @@ use snap::raw::{Decoder, decompress_len};
 use timberline_record::{Codec, Limits, Record};
 use xxhash_rust::xxh32::xxh32;
 
-use super::records::Part;
+use super::records::DecodedBatch;
 
 /// Where the offset and length fields end, and where the checksummed bytes start.
 const LENGTH_END: usize = 12;
 const CHECKED_FROM: usize = 16;
 /// The attribute bit for `LogAppendTime`.
-const BROKERS_TIME: u8 = 8;
+const LOG_APPEND_TIME: u8 = 8;
 /// LZ4 frame header: the magic number's length (the flags follow it), the content-size flag, and
 /// that field's length.
 const FRAME_MAGIC_LEN: usize = 4;
@@ -40,14 +40,14 @@ struct Message {
 }
 
 /// Decodes a message, expanding it if it is compressed.
-pub(super) fn part(message: Bytes) -> Part {
+pub(super) fn part(message: Bytes) -> DecodedBatch {
     let offset = message.as_ref().get_i64();
     let records = read(message).and_then(|message| match message.attributes & 7 {
         0 => Ok(vec![record(message)]),
         _ => unpack(message),
     });
     let first = records.as_ref().ok().and_then(|records| records.first());
-    Part {
+    DecodedBatch {
         first_offset: first.map_or(offset, |first| first.offset),
         next_offset: offset + 1,
         records,
@@ -101,12 +101,12 @@ fn read(mut message: Bytes) -> Result<Message, String> {
 /// Extracts the messages from a compressed wrapper message.
 fn unpack(outer: Message) -> Result<Vec<Record>, String> {
     let codec = Codec::from_attributes(i16::from(outer.attributes));
-    let codec = codec.map_err(|why| why.to_string())?;
+    let codec = codec.map_err(|error| error.to_string())?;
     let mut packed = outer.value.unwrap_or_default();
     if codec == Codec::Lz4 && outer.format == 0 {
-        packed = with_true_check(&packed);
+        packed = fix_lz4_header_checksum(&packed);
     }
-    let unpacked = decompress(codec, &packed).map_err(|why| format!("{codec}: {why}"))?;
+    let unpacked = decompress(codec, &packed).map_err(|error| format!("{codec}: {error}"))?;
     let mut unpacked = Bytes::from(unpacked);
     let mut records = Vec::new();
     while unpacked.len() >= LENGTH_END {
@@ -115,7 +115,7 @@ fn unpack(outer: Message) -> Result<Vec<Record>, String> {
             return Err("a message is truncated".to_owned());
         }
         let mut record = record(read(unpacked.split_to(LENGTH_END + length))?);
-        if outer.attributes & BROKERS_TIME != 0 {
+        if outer.attributes & LOG_APPEND_TIME != 0 {
             record.timestamp = outer.timestamp;
         }
         records.push(record);
@@ -169,7 +169,7 @@ fn snappy(block: &[u8], limit: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Corrects an LZ4 frame's header checksum, which Kafka clients computed incorrectly in format 0.
-fn with_true_check(frame: &Bytes) -> Bytes {
+fn fix_lz4_header_checksum(frame: &Bytes) -> Bytes {
     let flags = frame.get(FRAME_MAGIC_LEN).copied().unwrap_or_default();
     let length = match flags & FLAG_CONTENT_LEN {
         0 => 2,
@@ -215,7 +215,7 @@ mod tests {
         out.finish().unwrap()
     }
 
-    fn shown(part: Part) -> (i64, i64, Vec<(i64, i64)>) {
+    fn shown(part: DecodedBatch) -> (i64, i64, Vec<(i64, i64)>) {
         let records = part.records.unwrap().into_iter();
         let records = records.map(|one| (one.offset, one.timestamp)).collect();
         (part.first_offset, part.next_offset, records)
@@ -231,7 +231,12 @@ mod tests {
         let inner = [message(0, 0, Some(5), b"a"), message(1, 0, Some(6), b"b")].concat();
         let packed = shown(part(message(9, 1, Some(6), &gzip(&inner))));
         assert_eq!(packed, (8, 10, vec![(8, 5), (9, 6)]));
-        let packed = shown(part(message(9, 1 | BROKERS_TIME, Some(70), &gzip(&inner))));
+        let packed = shown(part(message(
+            9,
+            1 | LOG_APPEND_TIME,
+            Some(70),
+            &gzip(&inner),
+        )));
         assert_eq!(packed.2, [(8, 70), (9, 70)]);
         let inner = [message(8, 0, None, b"a"), message(9, 0, None, b"b")].concat();
         let packed = shown(part(message(9, 1, None, &gzip(&inner))));
@@ -239,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_told() {
+    fn corruption_is_detected() {
         let whole = message(7, 0, Some(5), b"abc");
         for at in 12..whole.len() {
             let mut damaged = whole.to_vec();

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::types::{AssignedPartition, RebalanceListener, Revocation, TopicPartition};
 
 /// Timeout for the `assigned` and `lost` callbacks. `revoked` is bounded by the rebalance timeout.
-pub(super) const LISTEN_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const LISTENER_TIMEOUT: Duration = Duration::from_secs(30);
 
 enum Call {
     Assigned(
@@ -22,15 +22,15 @@ enum Call {
 /// A handle to the listener task, which ends when the last handle is dropped. The channel is
 /// unbounded, but only one assignment is in progress at a time.
 #[derive(Clone)]
-pub(crate) struct Listening {
+pub(crate) struct ListenerHandle {
     calls: mpsc::UnboundedSender<Call>,
 }
 
-impl Listening {
-    pub(crate) fn start(listener: Arc<dyn RebalanceListener>) -> Listening {
+impl ListenerHandle {
+    pub(crate) fn start(listener: Arc<dyn RebalanceListener>) -> ListenerHandle {
         let (sender, calls) = mpsc::unbounded_channel();
         tokio::spawn(run(listener, calls));
-        Listening { calls: sender }
+        ListenerHandle { calls: sender }
     }
 
     /// Replies with the partitions as modified by the listener, or drops `reply` on timeout.
@@ -44,9 +44,9 @@ impl Listening {
 
     /// The returned receiver resolves when the listener finishes or times out.
     pub(crate) fn revoked(&self, revocation: Revocation) -> oneshot::Receiver<()> {
-        let (reply, told) = oneshot::channel();
+        let (reply, callback) = oneshot::channel();
         let _ = self.calls.send(Call::Revoked(revocation, reply));
-        told
+        callback
     }
 
     pub(crate) fn lost(&self, partitions: Vec<TopicPartition>) {
@@ -58,8 +58,10 @@ async fn run(listener: Arc<dyn RebalanceListener>, mut calls: mpsc::UnboundedRec
     while let Some(call) = calls.recv().await {
         let finished = match call {
             Call::Assigned(mut partitions, reply) => {
-                let told = listener.assigned(&mut partitions);
-                let finished = tokio::time::timeout(LISTEN_WITHIN, told).await.is_ok();
+                let callback = listener.assigned(&mut partitions);
+                let finished = tokio::time::timeout(LISTENER_TIMEOUT, callback)
+                    .await
+                    .is_ok();
                 if finished {
                     let _ = reply.send(partitions);
                 }
@@ -69,14 +71,16 @@ async fn run(listener: Arc<dyn RebalanceListener>, mut calls: mpsc::UnboundedRec
                 let left = revocation
                     .deadline
                     .saturating_duration_since(Instant::now());
-                let told = listener.revoked(&revocation);
-                let finished = tokio::time::timeout(left, told).await.is_ok();
+                let callback = listener.revoked(&revocation);
+                let finished = tokio::time::timeout(left, callback).await.is_ok();
                 let _ = reply.send(());
                 finished
             }
             Call::Lost(partitions) => {
-                let told = listener.lost(&partitions);
-                tokio::time::timeout(LISTEN_WITHIN, told).await.is_ok()
+                let callback = listener.lost(&partitions);
+                tokio::time::timeout(LISTENER_TIMEOUT, callback)
+                    .await
+                    .is_ok()
             }
         };
         if !finished {

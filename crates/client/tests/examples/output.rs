@@ -17,26 +17,26 @@ async fn send(client: &Client, records: impl IntoIterator<Item = ProducerRecord>
 }
 
 #[test]
-fn hello_says_what_is_stored_and_what_comes_back() {
+fn hello_prints_stored_and_consumed_records() {
     let mut broker = Broker::start();
-    let told = broker.example("hello", &["greetings"]).ends();
-    let words: Vec<_> = told.lines().map(|line| line.split(' ')).collect();
-    assert_eq!(words.len(), 6, "{told}");
+    let output = broker.example("hello", &["greetings"]).wait_for_exit();
+    let words: Vec<_> = output.lines().map(|line| line.split(' ')).collect();
+    assert_eq!(words.len(), 6, "{output}");
     let read = words.iter().filter_map(|words| words.clone().nth(2));
     assert_eq!(read.collect::<Vec<_>>(), ["hello", "from", "timberline"]);
     let places = |verb: &str| -> Vec<&str> {
-        let lines = told.lines().filter_map(|line| line.strip_prefix(verb));
+        let lines = output.lines().filter_map(|line| line.strip_prefix(verb));
         lines.filter_map(|rest| rest.split(' ').nth(1)).collect()
     };
     assert_eq!(places("stored").len(), 3);
     assert_eq!(places("stored"), places("read"));
     // Run again with the existing topic.
-    let again = broker.example("hello", &["greetings"]).ends();
+    let again = broker.example("hello", &["greetings"]).wait_for_exit();
     assert!(again.contains("/3 hello\n"), "{again}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_is_told_to_stop_leaves_nothing_to_repeat() {
+async fn a_graceful_worker_stop_causes_no_redelivery() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 3).await;
     let numbers = |range: std::ops::Range<u64>| {
@@ -46,11 +46,11 @@ async fn a_worker_that_is_told_to_stop_leaves_nothing_to_repeat() {
     };
     send(&client, numbers(0..300)).await;
     let mut first = broker.example("worker", &["orders", "mailer"]);
-    first.says(300);
+    first.wait_for_lines(300);
     let first = first.stop();
     send(&client, numbers(300..600)).await;
     let mut second = broker.example("worker", &["orders", "mailer"]);
-    second.says(300);
+    second.wait_for_lines(300);
     let second = second.stop();
     assert!(first.ends_with("left\n") && second.ends_with("left\n"));
     let values = |said: &str| -> Vec<u64> {
@@ -70,9 +70,9 @@ async fn workers_of_which_one_is_killed_handle_every_record() {
     let load = crate::harness::Load::start(client, "orders");
     let mut killed = broker.example("worker", &["orders", "mailer"]);
     let mut stays = broker.example("worker", &["orders", "mailer"]);
-    killed.says(200);
-    stays.says(200);
-    let first = killed.said();
+    killed.wait_for_lines(200);
+    stays.wait_for_lines(200);
+    let first = killed.output();
     killed.kill();
     let sent = load.stop().await;
     let handled = |said: &str| -> BTreeSet<u64> {
@@ -81,7 +81,7 @@ async fn workers_of_which_one_is_killed_handle_every_record() {
     };
     let first = handled(&first);
     crate::harness::wait_for("every record", || {
-        let mut all = handled(&stays.said());
+        let mut all = handled(&stays.output());
         all.extend(&first);
         (all.len() as u64 == sent).then_some(())
     });
@@ -89,26 +89,26 @@ async fn workers_of_which_one_is_killed_handle_every_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_group_of_a_fan_out_reads_everything_and_goes_on_where_it_was() {
+async fn each_fan_out_group_reads_everything_and_resumes() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 3).await;
     let records = |count| {
         (0..count).map(|one: u32| ProducerRecord::keyed("orders", one.to_string(), "order"))
     };
     send(&client, records(300)).await;
-    let told = broker
+    let output = broker
         .example("fan_out", &["orders", "billing", "audit"])
-        .ends();
-    assert_eq!(told, "billing: 300 records\naudit: 300 records\n");
+        .wait_for_exit();
+    assert_eq!(output, "billing: 300 records\naudit: 300 records\n");
     send(&client, records(50)).await;
-    let told = broker
+    let output = broker
         .example("fan_out", &["orders", "billing", "search"])
-        .ends();
-    assert_eq!(told, "billing: 50 records\nsearch: 350 records\n");
+        .wait_for_exit();
+    assert_eq!(output, "billing: 50 records\nsearch: 350 records\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_begins_at_the_time_asked_for() {
+async fn replay_starts_at_the_requested_time() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 3).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -124,26 +124,35 @@ async fn a_replay_begins_at_the_time_asked_for() {
         });
         send(&client, records).await;
     }
-    let told = broker.example("replay", &["orders", "7200"]).ends();
-    assert_eq!(told.lines().count(), 20, "{told}");
-    assert!(told.lines().all(|line| line.ends_with(" new")), "{told}");
-    let told = broker.example("replay", &["orders", "36000"]).ends();
-    assert_eq!(told.lines().count(), 50, "{told}");
-    let told = broker.example("replay", &["orders", "60"]).ends();
-    assert_eq!(told, "");
+    let output = broker
+        .example("replay", &["orders", "7200"])
+        .wait_for_exit();
+    assert_eq!(output.lines().count(), 20, "{output}");
+    assert!(
+        output.lines().all(|line| line.ends_with(" new")),
+        "{output}"
+    );
+    let output = broker
+        .example("replay", &["orders", "36000"])
+        .wait_for_exit();
+    assert_eq!(output.lines().count(), 50, "{output}");
+    let output = broker.example("replay", &["orders", "60"]).wait_for_exit();
+    assert_eq!(output, "");
 }
 
 #[test]
-fn traced_goes_on_with_the_trace_of_what_it_read() {
+fn traced_propagates_the_trace() {
     let mut broker = Broker::start();
-    let told = broker.example("traced", &["orders", "invoices"]).ends();
-    let spans: Vec<Vec<&str>> = told
+    let output = broker
+        .example("traced", &["orders", "invoices"])
+        .wait_for_exit();
+    let spans: Vec<Vec<&str>> = output
         .lines()
         .map(|line| line.split_whitespace().nth(1).unwrap().split('-').collect())
         .collect();
     let [order, invoice] = &spans[..] else {
-        panic!("{told}");
+        panic!("{output}");
     };
-    assert_eq!((order[1], order[3]), (invoice[1], invoice[3]), "{told}");
-    assert_ne!(order[2], invoice[2], "{told}");
+    assert_eq!((order[1], order[3]), (invoice[1], invoice[3]), "{output}");
+    assert_ne!(order[2], invoice[2], "{output}");
 }

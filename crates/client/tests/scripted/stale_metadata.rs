@@ -25,7 +25,7 @@ async fn client_of(brokers: [&Broker; 2], request_timeout: Duration) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_denies_a_topic_is_asked_again() {
+async fn unknown_topic_from_a_leader_is_retried() {
     let broker = Broker::start(2).await;
     broker.fill(1, &[&["0"], &["1"]]);
     let client = client(&broker).await;
@@ -34,9 +34,9 @@ async fn a_leader_that_denies_a_topic_is_asked_again() {
     let reasons = [Reason::UnknownTopic, Reason::UnknownPartition];
     broker.faults(|faults| {
         for reason in reasons.into_iter().cycle().take(8) {
-            faults.refuse.push_back(denial(reason));
-            faults.refuse_fetch.push_back(denial(reason));
-            faults.refuse_offsets.push_back(denial(reason));
+            faults.reject.push_back(denial(reason));
+            faults.reject_fetch.push_back(denial(reason));
+            faults.reject_offsets.push_back(denial(reason));
         }
     });
     let mut deliveries = Vec::new();
@@ -60,21 +60,21 @@ async fn a_leader_that_denies_a_topic_is_asked_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metadata_that_know_less_than_the_client_are_not_taken_in() {
-    let (behind, well) = (Broker::start(3).await, Broker::start(3).await);
-    let client = client_of([&behind, &well], Duration::from_secs(20)).await;
+async fn metadata_older_than_the_cache_is_rejected() {
+    let (lagging, healthy) = (Broker::start(3).await, Broker::start(3).await);
+    let client = client_of([&lagging, &healthy], Duration::from_secs(20)).await;
     soon(client.metadata("t")).await.unwrap();
     let partitions = async || {
         // `trim` always refreshes the metadata.
         soon(client.admin().trim("t", &[], false)).await.unwrap();
         soon(client.metadata("t")).await.unwrap().partitions.len()
     };
-    behind.faults(|faults| faults.denies = true);
+    lagging.faults(|faults| faults.omits_topic = true);
     for _ in 0..4 {
         assert_eq!(partitions().await, 3);
     }
-    behind.faults(|faults| {
-        faults.denies = false;
+    lagging.faults(|faults| {
+        faults.omits_topic = false;
         faults.partitions_max = Some(1);
     });
     for _ in 0..4 {
@@ -83,7 +83,7 @@ async fn metadata_that_know_less_than_the_client_are_not_taken_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_that_all_deny_is_gone() {
+async fn a_topic_unknown_to_all_brokers_counts_as_deleted() {
     let (one, other) = (Broker::start(1).await, Broker::start(1).await);
     let client = client_of([&one, &other], Duration::from_secs(1)).await;
     let producer = client.producer(ProducerOptions::default()).await.unwrap();
@@ -91,9 +91,9 @@ async fn a_topic_that_all_deny_is_gone() {
     soon(producer.send(record()).await.unwrap()).await.unwrap();
     for broker in [&one, &other] {
         broker.faults(|faults| {
-            faults.denies = true;
+            faults.omits_topic = true;
             let denials = std::iter::repeat_with(|| denial(Reason::UnknownTopic));
-            faults.refuse = denials.take(10_000).collect();
+            faults.reject = denials.take(10_000).collect();
         });
     }
     let error = soon(producer.send(record()).await.unwrap()).await;
@@ -104,13 +104,13 @@ async fn a_topic_that_all_deny_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_can_not_know_yet_is_left_for_another() {
-    let (unsure, well) = (Broker::start(1).await, Broker::start(1).await);
-    unsure.faults(|faults| {
+async fn client_fails_over_from_a_broker_without_metadata() {
+    let (starting, healthy) = (Broker::start(1).await, Broker::start(1).await);
+    starting.faults(|faults| {
         let wait = denial(Reason::NoLeader).with_retry_after(Duration::from_secs(60));
-        faults.refuse_metadata = std::iter::repeat_n(wait, 100).collect();
+        faults.reject_metadata = std::iter::repeat_n(wait, 100).collect();
     });
-    let client = client_of([&unsure, &well], Duration::from_secs(20)).await;
+    let client = client_of([&starting, &healthy], Duration::from_secs(20)).await;
     for _ in 0..4 {
         soon(client.metadata("t")).await.unwrap();
         soon(client.admin().trim("t", &[], false)).await.unwrap();
@@ -118,7 +118,7 @@ async fn one_that_can_not_know_yet_is_left_for_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_starts_with_the_brokers_can_wait_for_them() {
+async fn connect_can_wait_for_brokers_to_start() {
     let mut broker = Broker::start(1).await;
     broker.kill();
     let options = ClientOptions::default()
@@ -133,19 +133,19 @@ async fn who_starts_with_the_brokers_can_wait_for_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_that_was_added_is_looked_for_at_every_broker() {
-    let (behind, well) = (Broker::start(3).await, Broker::start(3).await);
-    for broker in [&behind, &well] {
+    let (lagging, healthy) = (Broker::start(3).await, Broker::start(3).await);
+    for broker in [&lagging, &healthy] {
         broker.fill(2, &[&["0"]]);
         broker.faults(|faults| faults.partitions_max = Some(1));
     }
-    let client = client_of([&behind, &well], Duration::from_secs(20)).await;
+    let client = client_of([&lagging, &healthy], Duration::from_secs(20)).await;
     let producer = client.producer(ProducerOptions::default()).await.unwrap();
     let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
     let record = |partition| ProducerRecord::value("t", "1").with_partition(partition);
     let error = soon(producer.send(record(2))).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
     // One broker now knows the new partition.
-    well.faults(|faults| faults.partitions_max = None);
+    healthy.faults(|faults| faults.partitions_max = None);
     soon(consumer.assign("t", 2, Position::Earliest))
         .await
         .unwrap();

@@ -10,49 +10,49 @@ use timberline_tls::{Outgoing, TLS_FAILED, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes of the peer's response to inspect after a failed write.
-const ANSWER_BYTES: usize = 512;
+const RESPONSE_BYTES: usize = 512;
 
 /// The peer's reason for rejecting the connection, once known.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Refusal(Arc<OnceLock<String>>);
+pub(crate) struct Rejection(Arc<OnceLock<String>>);
 
-impl Refusal {
+impl Rejection {
     /// Returns the rejection if there is one, otherwise `error`.
     pub(crate) fn or(
         &self,
         error: hyper::Error,
     ) -> Box<dyn std::error::Error + Send + Sync + 'static> {
         match self.0.get() {
-            Some(why) => why.as_str().into(),
+            Some(reason) => reason.as_str().into(),
             None => Box::new(error),
         }
     }
 
-    fn is(&self, why: &str) -> io::Error {
-        let _ = self.0.set(why.to_owned());
-        io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
+    fn record(&self, reason: &str) -> io::Error {
+        let _ = self.0.set(reason.to_owned());
+        io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
     }
 }
 
 /// A stream wrapper that detects a rejection.
-pub(crate) struct Listening<S> {
+pub(crate) struct RejectionDetector<S> {
     stream: Outgoing<S>,
-    refusal: Refusal,
+    rejection: Rejection,
     /// Whether nothing has been received yet.
     is_new: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
-    pub(crate) fn new(stream: Outgoing<S>) -> Listening<S> {
-        Listening {
+impl<S: AsyncRead + AsyncWrite + Unpin> RejectionDetector<S> {
+    pub(crate) fn new(stream: Outgoing<S>) -> RejectionDetector<S> {
+        RejectionDetector {
             stream,
-            refusal: Refusal::default(),
+            rejection: Rejection::default(),
             is_new: true,
         }
     }
 
-    pub(crate) fn refusal(&self) -> Refusal {
-        self.refusal.clone()
+    pub(crate) fn rejection(&self) -> Rejection {
+        self.rejection.clone()
     }
 
     fn read(
@@ -63,17 +63,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
         let before = buffer.filled().len();
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         if let Err(error) = read {
-            let why = error.to_string();
-            return Poll::Ready(Err(match why.starts_with(TLS_FAILED) {
-                true => self.refusal.is(&why),
+            let reason = error.to_string();
+            return Poll::Ready(Err(match reason.starts_with(TLS_FAILED) {
+                true => self.rejection.record(&reason),
                 false => error,
             }));
         }
-        let came = &buffer.filled()[before..];
-        if self.is_new && !came.is_empty() {
+        let received = &buffer.filled()[before..];
+        if self.is_new && !received.is_empty() {
             self.is_new = false;
-            if matches!(self.stream, Outgoing::Plain(_)) && asks_for_tls(came) {
-                return Poll::Ready(Err(self.refusal.is(TLS_ONLY)));
+            if matches!(self.stream, Outgoing::Plain(_)) && asks_for_tls(received) {
+                return Poll::Ready(Err(self.rejection.record(TLS_ONLY)));
             }
         }
         Poll::Ready(Ok(()))
@@ -87,9 +87,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if self.is_new && matches!(result, Poll::Ready(Err(_))) {
-            let mut answer = [0; ANSWER_BYTES];
-            let mut answer = ReadBuf::new(&mut answer);
-            if let Poll::Ready(Err(error)) = self.read(context, &mut answer) {
+            let mut response = [0; RESPONSE_BYTES];
+            let mut response = ReadBuf::new(&mut response);
+            if let Poll::Ready(Err(error)) = self.read(context, &mut response) {
                 return Poll::Ready(Err(error));
             }
         }
@@ -97,7 +97,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for RejectionDetector<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -107,7 +107,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Listening<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Listening<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for RejectionDetector<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -39,7 +39,7 @@ async fn expect(consumer: &mut Consumer, offsets: std::ops::Range<i64>) {
     }
 }
 
-fn refused(leader: &Broker) -> ApiError {
+fn not_leader(leader: &Broker) -> ApiError {
     ApiError::new(Reason::NotLeader, "not in sync")
         .with("leader_address", leader.state.address)
         .with("leader_epoch", 1)
@@ -82,7 +82,7 @@ async fn a_replica_that_dies_is_left_without_an_outage_and_nothing_is_missed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_is_not_in_sync_is_left_and_read_from_again_later() {
     let (leader, near) = cluster().await;
-    near.faults(|faults| faults.refuse_fetch.push_back(refused(&leader)));
+    near.faults(|faults| faults.reject_fetch.push_back(not_leader(&leader)));
     let mut consumer = consumer(&leader, "near").await;
     expect(&mut consumer, 0..4).await;
     assert_eq!(
@@ -116,7 +116,7 @@ async fn a_replica_comes_into_sync_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_at_a_replica_is_none_of_the_partition() {
+async fn corruption_on_a_follower_falls_back_to_the_leader() {
     let (leader, near) = cluster().await;
     near.faults(|faults| faults.damage_offset = Some(2));
     let mut consumer = consumer(&leader, "near").await;
@@ -125,7 +125,7 @@ async fn damage_at_a_replica_is_none_of_the_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_position_is_out_of_range_only_when_the_leader_says_so() {
+async fn only_the_leader_can_report_offset_out_of_range() {
     let (leader, near) = cluster().await;
     near.state.logs.lock()[0].log_start = 3;
     let mut consumer = consumer(&leader, "near").await;
